@@ -75,7 +75,8 @@ class SyncerRuntime:
         learners find it again; not on another machine, where they may be others'.
 
         Raises:
-            ValueError: the address is taken, or open to other hosts without keys.
+            OSError: the address is taken.
+            ValueError: it is open to other hosts without keys.
         """
         folder, keys = settings.run_dir / "syncer", settings.keys
         may_be_open = config.insecure or keys is not None

@@ -16,7 +16,7 @@ from tests.forked import Forked
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 START_S = 60.0  # imports and joining, on a busy machine
 END_S = 20.0
-WRONG_SETTING, INTERRUPTED = 2, 130
+FAILED, WRONG_SETTING, INTERRUPTED = 1, 2, 130
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_a_port_in_use(tmp_path, start):
         listen = f"tcp://127.0.0.1:{taken.getsockname()[1]}"
         run_dir = ("--run-dir", str(tmp_path / "run"))
         syncer = start("syncer", "dd_lightning.cli", "syncer", "--listen", listen, *run_dir)
-        assert syncer.wait(START_S) == WRONG_SETTING
+        assert syncer.wait(START_S) == FAILED  # a later start may succeed
     assert syncer.stdout.read() == ""
     said = (tmp_path / "syncer.err").read_text()
     assert listen.removeprefix("tcp://") in said and "free port" in said

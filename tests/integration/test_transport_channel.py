@@ -326,7 +326,7 @@ def test_connecting_is_bounded_and_names_the_cause():
 
 def test_a_taken_port_and_an_open_host():
     with connected() as (syncer, _):
-        with pytest.raises(ValueError, match=f"port {syncer.port}.*Give a free port"):
+        with pytest.raises(OSError, match=f"port {syncer.port}.*Give a free port"):
             SyncerChannel("127.0.0.1", syncer.port)
         with pytest.raises(ValueError, match="insecure: true"):
             SyncerChannel("0.0.0.0")

@@ -170,7 +170,7 @@ def test_an_attempt_that_fails_prints_nothing(capfd):
 
 def test_a_port_in_use_and_an_open_host(store):
     port = parse_address(store.address).port
-    with pytest.raises(ValueError, match=f"Stop what uses port {port}"):
+    with pytest.raises(OSError, match=f"Stop what uses port {port}"):
         StoreServer(store.address, {})
     with pytest.raises(ValueError, match="insecure: true"):
         StoreServer("tcp://0.0.0.0:0", {})
