@@ -39,6 +39,7 @@ from dd_lightning.learner.lightning import (
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.values import GroupValues, ModelValues
 from dd_lightning.protocol import (
+    STOPPED_EARLY,
     CutLink,
     Join,
     LearnerLink,
@@ -49,6 +50,8 @@ from dd_lightning.protocol import (
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.theta import load_theta
 from dd_lightning.transport import each_syncer
+
+MOST_SKIPPED = 100  # steps in a row, by the gradient scaler; about 15 are normal at the start
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +159,7 @@ class LearnerHooks(Strategy):
     _data_restored = False  # a LightningDataModule had a state in it
     _without_folder: tuple[Any, ...] = ()  # checkpoint callbacks that were given no folder
     _counter: StepCounter | None = None
+    _skipped = 0  # steps in a row, by the gradient scaler
     _global: GlobalValidation | None = None
     _flush_callback: Callback | None = None
     _theta: Mapping[str, Tensor] | None = None  # the global weights after a fit
@@ -267,6 +271,7 @@ class LearnerHooks(Strategy):
         part = restored["cut"] if join.cut else None
         address = self.identity.syncer.partition(",")[0]
         first = self._attach(address, join, values, part)
+        first.start_step = int(restored.get("start_step", 0))  # absent in older ones
         if group is not None:
             return LeadingSession(first, self._attach_others, group)
         trainer = self._trainer
@@ -345,6 +350,7 @@ class LearnerHooks(Strategy):
             run_id=str(restored.get("run_id", "")),
             tensors=values.infos,
             dtype=values.main_dtype,
+            frozen=values.frozen_digests(),
             **held,
             state_from="checkpoint" if restored else "cold",
             state_step=step,
@@ -465,16 +471,31 @@ class LearnerHooks(Strategy):
         session, counter = self._joined, self._counter
         assert counter is not None  # made in on_train_start
         if counter.has_stepped():
+            self._skipped = 0
             is_last = bool(session.finish_reason) or self._has_done(session.steps + 1)
             tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
             session.step(tokens if self._counts_tokens else 0, loss)
         else:
             session.poll()
+            self._end_if_overflowed()
         if session.reset_inner:
             for optimizer in self.optimizers:
                 optimizer.state.clear()
             session.reset_inner = False
         self._stop_if_done()
+
+    def _end_if_overflowed(self) -> None:
+        """Raises RuntimeError if the gradient scaler skips every step: the fit would never end."""
+        if not self._automatic or getattr(self.precision_plugin, "scaler", None) is None:
+            return
+        self._skipped += 1
+        if self._skipped >= MOST_SKIPPED:
+            raise RuntimeError(
+                f"{self._skipped} steps in a row were skipped, since their gradients overflowed in "
+                "16 bits: the weights of this learner are of no use any more. Start it again "
+                "without its checkpoint, and it takes over the global ones; precision=bf16-mixed "
+                "does not overflow."
+            )
 
     def _stop_if_done(self) -> None:
         session = self._joined
@@ -505,7 +526,8 @@ class LearnerHooks(Strategy):
             self._boundary()
         if self._counter is not None and self._counter.is_behind:
             session.poll(self._counter.take(wait=True)[0])
-        session.finish(session.finish_reason or "done")
+        has_stopped = self._trainer.should_stop and not self._has_done(session.steps)
+        session.finish(session.finish_reason or (STOPPED_EARLY if has_stopped else "done"))
         self._theta = session.theta
 
     def on_train_end(self) -> None:

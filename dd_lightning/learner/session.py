@@ -118,7 +118,7 @@ class LearnerSession:
         reach("learner.joining")
         self._first.comm.start()
         self._wait_until_admitted(self._first)
-        if self._first.start_step:
+        if self._first.start_step and not self._first.join.step:
             log.warning(
                 "the others are at step %d: this learner begins there, and ends with them",
                 self._first.start_step,
@@ -337,6 +337,7 @@ class LearnerSession:
             "data_position": self.data_position,
             "rng": rng_states(),
             "unfrozen": self._first.values.unfrozen,
+            "start_step": self._first.start_step,
             **self.core.state_dict(),
         }
 

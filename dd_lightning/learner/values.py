@@ -41,8 +41,9 @@ from dd_lightning.learner.transfers import (
     accelerator_of,
     copy_into,
 )
-from dd_lightning.protocol import TensorInfo
+from dd_lightning.protocol import TensorInfo, checksum
 
+SAMPLE = 16  # elements of a frozen parameter that are compared
 _FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 
 
@@ -122,6 +123,19 @@ class ModelValues:
                 module_name = first if first in self._tensors else ""
                 infos.append(TensorInfo(name, tuple(buffer.shape), "buffer", module_name))
         return infos
+
+    def frozen_digests(self) -> tuple[str, str]:
+        """Of the names of frozen parameters, and of the first values of each: nothing of them
+        travels, so whoever has other ones would train another model."""
+        frozen = {
+            name: tensor.detach().reshape(-1)[:SAMPLE].to("cpu", torch.bfloat16)
+            for name, tensor in sorted(self._tensors.items())
+            if not tensor.requires_grad and not is_sharded(tensor)
+        }
+        if not frozen:
+            return "", ""
+        values = torch.cat([*frozen.values()]).view(torch.int16).numpy()
+        return checksum(" ".join(frozen).encode()), checksum(values.tobytes())
 
     @property
     def unfrozen(self) -> list[str]:

@@ -107,6 +107,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "Rejoin",
             "Released",
             "RoundKey",
+            "STOPPED_EARLY",
             "SendInitial",
             "StateChunk",
             "StateComing",

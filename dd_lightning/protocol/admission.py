@@ -32,6 +32,7 @@ class Admission:
     def __init__(self, run: RunState) -> None:
         self.run = run
         self.refused = RefusalRows(run, most=1)
+        self._frozen: dict[str, str] = {}  # digest of frozen values, by that of their names
 
     def join(self, session: str, message: Join, now: float, peer_address: str) -> Member | None:
         """Admit, repeat the answer, or refuse. The member, if this is a new one."""
@@ -175,6 +176,7 @@ class Admission:
                 run.note(chosen)
             run.set_layout(build_layout(message.tensors, run.config.algorithm, run.config.part))
         run.first_run = message.first_run
+        self._compare_frozen(message)
         resumptions = (plugin.resume(message, now) for plugin in run.plugins)
         resume = next((found for found in resumptions if found is not None), None)
         # A process that was restored from its part of a consistent cut holds something to build on
@@ -287,6 +289,16 @@ class Admission:
         member.on_tape = previous.on_tape
         member.coalesced_most = previous.coalesced_most
         member.rtt_ms = previous.rtt_ms
+
+    def _compare_frozen(self, message: Join) -> None:
+        names, values = message.frozen
+        if values != self._frozen.setdefault(names, values):
+            self.run.warn_once(
+                f"frozen {message.learner}",
+                f"learner {message.learner} has other values in its frozen parameters than those "
+                "before it. They never travel, so it trains another model: seed them alike "
+                "(seed_everything), or load them from the same checkpoint",
+            )
 
     def _free_slot(self, message: Join) -> int:
         """The slot that was asked for, else that of the learner's number, else any free one."""

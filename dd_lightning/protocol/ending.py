@@ -55,6 +55,8 @@ class RunEnding:
         self.retry_s = 0.0  # none is handed out before
         self.resumed_s: float | None = None  # since when a resumed run waits for learners
         self.ending_s: float | None = None  # since when the end waits for the last checkpoint
+        # has any done all that it was to do, and not stopped early?
+        self.is_plan_done = bool(run.finished_learners)
         self.alone_s: float | None = None  # since when all learners but one are done
         self.decided: tuple[str, str] | None = None  # (status, reason) of the end
         self.over = False
@@ -208,8 +210,7 @@ class RunEnding:
         """The last learner still training gets `timeouts.finish`; a met budget ends everyone."""
         run = self.run
         busy = [m for m in run.live if m.state != FINISHING]
-        others_done = bool(run.finished_learners) or bool(run.in_state(FINISHING))
-        alone = len(busy) == 1 and others_done and not run.expects_rejoin(now)
+        alone = len(busy) == 1 and self.is_plan_done and not run.expects_rejoin(now)
         if not alone:
             self.alone_s = None
         elif self.alone_s is None:

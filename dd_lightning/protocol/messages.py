@@ -145,6 +145,7 @@ class Join(Message):
     takeover: bool = False
     tensors: tuple[TensorInfo, ...] = ()
     dtype: str = "float32"  # of the learner's own parameters
+    frozen: tuple[str, str] = ("", "")  # digests of names and values of those that never travel
     step: Count = 0  # inner steps done, over all incarnations that state was carried through
     odometer: Count = 0  # tokens of this incarnation
     versions: tuple[Version, ...] = ()  # held per fragment
@@ -260,6 +261,9 @@ class Checkpointed(OfGeneration):
 
     step: Count
     data_position: Count
+
+
+STOPPED_EARLY = "stopped early"  # reason of a Finish: others need not end for it
 
 
 class Finish(OfGeneration):

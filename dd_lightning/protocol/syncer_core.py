@@ -18,6 +18,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.layout import restored_layout
 from dd_lightning.protocol.messages import (
+    STOPPED_EARLY,
     Applied,
     Checkpointed,
     Contributed,
@@ -319,6 +320,7 @@ class SyncerCore:
         member.account.saw(message.odometer)
         member.step = max(member.step, message.step)
         self._move(member, FINISHING, now)
+        self.ending.is_plan_done |= message.reason != STOPPED_EARLY
         self.ending.finish(member, now)
 
     def _progress(self, member: Member, message: Progress, _: Any, now: float) -> None:

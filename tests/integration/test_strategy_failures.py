@@ -12,11 +12,13 @@ import time
 import lightning.pytorch as pl
 import pytest
 import torch
+from lightning.pytorch.plugins.precision import MixedPrecision
 from torch import nn
 
 from dd_lightning.lab.chaos import poison
 from dd_lightning.learner import DecoupledDiLoCoStrategy
 from dd_lightning.protocol import SyncerConfig
+from tests.syncer_process import until
 from tests.trainers import QUIET, WAIT_S, Regression, loader, run_threads
 
 pytestmark = [
@@ -299,3 +301,92 @@ def test_parameters_that_turned_nan_in_every_fragment_are_reloaded_at_once(synce
     assert all(torch.isfinite(p).all() for p in module.parameters())
     for state in fitted.optimizers[0].state.values():
         assert torch.isfinite(state["exp_avg"]).all()
+
+
+@pytest.mark.filterwarnings("ignore:this learner begins with an empty inner optimizer")
+@pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
+def test_a_newcomer_that_went_on_from_its_checkpoint_ends_with_the_others_too(syncer, tmp_path):
+    running = syncer(config(None))
+    half, done = threading.Event(), threading.Event()
+
+    def hold():
+        until(lambda: running.core.run.clock.value > 0)
+        half.set()
+        assert done.wait(WAIT_S)
+
+    def save_and_fail():
+        first.save_checkpoint(tmp_path / "last.ckpt")
+        raise ZeroDivisionError
+
+    first = trainer(40, "1", [At(6, save_and_fail)])
+
+    def late():
+        assert half.wait(WAIT_S)
+        try:
+            with pytest.raises(ZeroDivisionError):
+                first.fit(Regression(), loader())
+            begun_at = running.events("join")[-1]["start_step"]
+            again = trainer(40, "1", [At(40 - begun_at, done.set)])
+            again.fit(Regression(), loader(), ckpt_path=tmp_path / "last.ckpt")
+            assert again.global_step == 40 - begun_at < 40
+        finally:
+            done.set()
+
+    run_threads(lambda: trainer(40, "0", [At(20, hold)]).fit(Regression(), loader()), late)
+    assert running.events("join")[-1]["state_from"] == "checkpoint"
+
+
+def test_a_learner_whose_every_step_overflows_ends_with_a_word(syncer):
+    syncer(config())
+    scaler = torch.amp.GradScaler("cpu")
+
+    class Overflowing(Regression):
+        def training_step(self, batch, batch_idx):
+            return super().training_step(batch, batch_idx) * float("inf")
+
+    one = trainer(1000)
+    one.strategy.precision_plugin = MixedPrecision("16-mixed", "cpu", scaler)
+    with pytest.raises(RuntimeError, match="100 steps in a row were skipped"):
+        one.fit(Overflowing(), loader())
+
+
+@pytest.mark.parametrize("early", [True, False])
+def test_whoever_stops_early_ends_nobody_else(syncer, early):
+    syncer(config(2, timeouts={"finish": 0.2}))
+    steps, planned = {}, 100 if early else 5000
+
+    class Stop(pl.Callback):
+        def on_train_batch_end(self, trainer, *_):
+            trainer.should_stop = early and trainer.global_step >= 10
+
+    class Slow(pl.Callback):
+        def on_train_batch_end(self, *_):
+            time.sleep(0.01)
+
+    def learner(name, most, callbacks):
+        one = trainer(most, name, callbacks)
+        one.fit(Regression(), loader())
+        steps[name] = one.global_step
+
+    run_threads(
+        lambda: learner("0", 1000 if early else 10, [Stop()]),
+        lambda: learner("1", planned, [Slow()]),
+    )
+    assert steps["0"] == 10 and (steps["1"] == planned) == early
+
+
+@pytest.mark.parametrize("alike", [True, False])
+def test_other_values_in_frozen_parameters_are_said(syncer, alike):
+    running = syncer(config(2))
+
+    class Frozen(Regression):
+        def __init__(self, seed):
+            super().__init__()
+            self.fixed = nn.Parameter(torch.full((3,), 1.0 + seed), requires_grad=False)
+
+    run_threads(
+        lambda: trainer(8, "0").fit(Frozen(0), loader()),
+        lambda: trainer(8, "1").fit(Frozen(0 if alike else 1), loader()),
+    )
+    said = {e["text"] for e in running.events("warning") if "frozen" in e["text"]}
+    assert len(said) == (0 if alike else 1)
