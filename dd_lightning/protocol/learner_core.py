@@ -462,7 +462,7 @@ class LearnerCore:
             cut=self.mark,
         )
 
-    def _write(self, index: int, state: FragmentState, arrived: Tensors) -> None:
+    def _write(self, index: int, state: FragmentState, came: Tensors) -> None:
         """Put a fragment into the module by the apply mode, and count what is left of our own work.
 
         overwrite: Θ as it is. What we did since our snapshot is lost.
@@ -473,10 +473,10 @@ class LearnerCore:
         Before the first step, and at a reload, always overwrite.
         """
         if self.finishing:
-            self.came_last[index] = arrived
+            self.came_last[index] = came
         fresh = not self.loaded or state.reload
         mode = "overwrite" if fresh else self._mode(state)
-        values, arrived = self.values, self.values.near(arrived)
+        values, arrived = self.values, self.values.near(came)
         if mode == "rebase":
             assert state.base is not None  # kept since the first load
             base = values.near(state.base)
@@ -492,7 +492,10 @@ class LearnerCore:
         else:
             self._put(index, state, arrived)
             state.steps = state.tokens = 0
-        if self._keeps_base or self.deltas:
+        is_exact = all(tensor.dtype == values.dtype(name) for name, tensor in came.items())
+        if self.deltas and is_exact and not self._keeps_base:
+            state.anchor = came  # in host memory already: no second copy, none from the device
+        elif self._keeps_base or self.deltas:
             as_held = values.kept({name: t.to(values.dtype(name)) for name, t in arrived.items()})
             state.base = as_held if self._keeps_base else None
             if mode == "overwrite" and state.base is not None and state.last_sent is not None:

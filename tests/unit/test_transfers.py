@@ -128,6 +128,14 @@ def rounds(module, apply):
     return module.state_dict(), sent
 
 
+def test_theta_is_not_copied_back_from_the_device_for_the_next_difference(device, monkeypatch):
+    copies, send = [], device.send
+    monkeypatch.setattr(device, "send", lambda flat: copies.append(flat.nbytes) or send(flat))
+    _, sent = rounds(net().float(), "overwrite")
+    assert all(one.anchor is not None for one in sent)
+    assert len([size for size in copies if size > 1]) == len(sent)  # 1: has a buffer changed?
+
+
 def test_where_the_device_is_full_theta_waits_in_host_memory(device, monkeypatch):
     def full(host):
         raise torch.OutOfMemoryError
