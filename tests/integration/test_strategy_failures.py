@@ -306,7 +306,7 @@ def test_parameters_that_turned_nan_in_every_fragment_are_reloaded_at_once(synce
 @pytest.mark.filterwarnings("ignore:this learner begins with an empty inner optimizer")
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
 def test_a_newcomer_that_went_on_from_its_checkpoint_ends_with_the_others_too(syncer, tmp_path):
-    running = syncer(config(None))
+    running = syncer(config(None, timeouts={"donor": 0.2}))  # the other learner stands still
     half, done = threading.Event(), threading.Event()
 
     def hold():
