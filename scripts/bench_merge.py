@@ -115,11 +115,12 @@ class LearnerSide:
         theta = {"w": module.w.detach() + 0.01 * torch.randn(module.w.shape)}
         moved = {"w": theta["w"] + 0.01 * torch.randn(module.w.shape)}
         self.anchor = moved if self.codec.sends_deltas else None
-        self.owed = {"w": torch.zeros(module.w.shape)} if self.codec.makes_up else None
+        self.owed: dict[str, Tensor] = {}
         self.num_bytes = 4 * module.w.numel()
         self.received = ReceivedVersions()
         self.coming = self._versions(theta)
         self.apply()
+        self.contribute()  # from now on something is owed
 
     def _versions(self, theta: dict[str, Tensor]) -> Iterator[tuple[Fragment, Encoded]]:
         """As the syncer sends them; one for each repeat, made before."""
@@ -134,8 +135,9 @@ class LearnerSide:
 
     def contribute(self) -> None:
         """From parameters to bytes."""
-        read = self.values.read(0)
-        self.codec.encode(Contribution(HEADER, read, self.anchor, owed=self.owed))
+        made = Contribution(HEADER, self.values.read(0), self.anchor, owed=self.owed)
+        self.codec.encode(made)
+        self.owed = made.left_out
 
     def apply(self) -> None:
         """From bytes into parameters."""
@@ -148,7 +150,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--elements", type=int, default=1 << 24, help="of the fragment")
     parser.add_argument("--contributions", type=int, nargs="+", default=[4, 8])
-    parser.add_argument("--codec", nargs="+", default=["none"])
+    parser.add_argument("--codec", nargs="+", default=["none", "int4"])
     parser.add_argument("--threads", type=int, default=1, help="merge_threads of the syncer")
     options = parser.parse_args()
     torch.set_num_threads(1)

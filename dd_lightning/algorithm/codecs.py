@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.algorithm.sums import PIECE, Source, Whole, large_empty, pieces
+from dd_lightning.algorithm.rounding import PLAIN, ROW, Rounding, are_finite, compiled
+from dd_lightning.algorithm.sums import PIECE, Difference, Source, Whole, large_empty, pieces
 
 _DTYPES = {
     "float32": torch.float32,
@@ -26,6 +27,8 @@ _DTYPES = {
     "bfloat16": torch.bfloat16,
 }
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+_TERMS = (torch.float32, torch.float32, torch.bfloat16)  # that `round_rows` takes
+_ZEROS = np.zeros(PIECE, np.float32)  # in place of a term that is not there
 Bytes = bytes | bytearray | memoryview
 
 
@@ -93,6 +96,11 @@ class Opened:
         """Decode elements PIECE · index and following into `out`."""
         raise NotImplementedError
 
+    def add(self, index: int, base: Tensor, out: Tensor) -> None:
+        """As `put`, with `base` added. Both are float32, and not the same memory."""
+        self.put(index, out)
+        out.add_(base)
+
     def is_finite(self) -> bool:
         """Whether all its values are finite numbers."""
         raise NotImplementedError
@@ -109,9 +117,9 @@ class Opened:
 class InPieces(Protocol):
     """What a codec of deltas needs so that no tensor is in memory decoded, or encoded twice."""
 
-    def encode_pieces(self, source: Source, data: Tensor) -> Iterator[tuple[int, Tensor, Tensor]]:
-        """Write the bytes of `source` into `data`, of uint8. Yields for each piece its index, what
-        was given, and what whoever decodes it will have; both good until the next."""
+    def encode_into(self, source: Source, data: Tensor, left_out: Tensor | None = None) -> None:
+        """Write the bytes of `source` into `data`, of uint8. A codec that `makes_up` may be given
+        `left_out`, of bfloat16, and writes there what its rounding leaves out."""
         ...
 
     def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
@@ -145,8 +153,7 @@ class _Deltas(Codec, InPieces):
     def encode(self, tensor: Tensor) -> memoryview:
         dtype_name(tensor.dtype)
         data = torch.empty(self.num_bytes(tensor.shape, tensor.dtype), dtype=torch.uint8)
-        for _ in self.encode_pieces(Whole(tensor), data):
-            pass
+        self.encode_into(Whole(tensor), data)
         return _to_bytes(data)
 
     def decode(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -164,12 +171,9 @@ class BFloat16Codec(_Deltas):
     def num_bytes(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         return math.prod(shape) * torch.bfloat16.itemsize
 
-    def encode_pieces(self, source: Source, data: Tensor) -> Iterator[tuple[int, Tensor, Tensor]]:
-        given = torch.empty(min(PIECE, source.shape.numel()), dtype=source.dtype)
+    def encode_into(self, source: Source, data: Tensor, left_out: Tensor | None = None) -> None:
         for index, out in enumerate(data.view(torch.bfloat16).split(PIECE)):
-            piece = given[: len(out)]
-            source.put(index, piece)
-            yield index, piece, out.copy_(piece)
+            out.copy_(_piece_of(source, index))
 
     def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
         return _OpenedHalves(_from_bytes(buffer, shape, torch.bfloat16), dtype)
@@ -193,154 +197,113 @@ class _OpenedHalves(Opened):
         return True
 
 
-class _Rows(_Deltas):
-    """Deltas in small whole numbers: x ≈ scale · q + least, in rows of `ROW` elements.
+class _WholeNumbers(_Deltas):
+    """Deltas in whole numbers of `BITS` bits, as `rounding.py` makes them.
 
-    PyTorch's own kernels for embedding tables do it. Some keep scale and least in 16 bits; so that
-    these suffice, each piece of `PIECE` elements is divided by its unit before, a power of two.
-    The bytes have the units of all pieces in float32, then the rows, with scale and least at the
-    end of each. scale · q is exact, so every processor decodes the same bits.
+    The bytes are the grids of all rows, then their codes, then zeros up to a multiple of 4. The
+    last row of a tensor may be shorter than the others.
     """
 
     makes_up: ClassVar[bool] = True
-    ROW: ClassVar[int] = 256  # the last row of a tensor may be shorter
-    BITS: ClassVar[int]  # of q
-    ENDS: ClassVar[int]  # bytes of scale and least
-
-    def encode_pieces(self, source: Source, data: Tensor) -> Iterator[tuple[int, Tensor, Tensor]]:
-        numel = source.shape.numel()
-        units = torch.empty(_num_pieces(numel), dtype=torch.float32)
-        room = torch.empty(min(PIECE, numel), dtype=source.dtype)
-        for index, packed in enumerate(data[units.nbytes :].split(self.packed_bytes(PIECE))):
-            given = room[: numel - index * PIECE]
-            source.put(index, given)
-            units[index] = unit = _unit_of(given)
-            narrow = given.float()
-            self._write(narrow if unit == 1 else narrow / unit, packed)
-            sent = self.read(packed, len(given))
-            yield index, given, sent if unit == 1 else sent.mul_(unit)
-        data[: units.nbytes].copy_(units.view(torch.uint8))
-
-    def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
-        raw = _from_bytes(buffer, (self.num_bytes(shape, dtype),), torch.uint8)
-        return _OpenedRows(self, raw, shape, dtype)
+    BITS: ClassVar[int]
 
     def num_bytes(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         numel = math.prod(shape)
-        return 4 * _num_pieces(numel) + self.packed_bytes(numel)
+        return 4 * (math.ceil(numel / ROW) + math.ceil(numel * self.BITS / 32))
 
-    def read(self, packed: Tensor, numel: int) -> Tensor:
-        """The elements of a piece, in its unit."""
-        rows, rest = divmod(numel, self.ROW)
-        end = rows * self._row_bytes(self.ROW)
-        found = self._unpack(packed[:end].view(rows, self._row_bytes(self.ROW))).view(-1)
-        return torch.cat((found, self._unpack(packed[None, end:])[0, :rest])) if rest else found
+    def encode_into(self, source: Source, data: Tensor, left_out: Tensor | None = None) -> None:
+        _Rows(self.BITS, data, source.shape, source.dtype).write(source, left_out)
 
-    def ends_well(self, packed: Tensor) -> bool:
-        """Whether scale and least of all rows of a piece are finite."""
-        row = self._row_bytes(self.ROW)
-        whole = len(packed) // row * row
-        ends = packed[:whole].view(-1, row)[:, -self.ENDS :], packed[None, whole:][:, -self.ENDS :]
-        dtype = torch.float16 if self.ENDS == 4 else torch.float32
-        return all(bool(one.contiguous().view(dtype).isfinite().all()) for one in ends)
-
-    def _write(self, piece: Tensor, packed: Tensor) -> None:
-        rows, rest = divmod(len(piece), self.ROW)
-        end = rows * self._row_bytes(self.ROW)
-        packed[:end].copy_(self._pack(piece[: rows * self.ROW].view(rows, self.ROW)).view(-1))
-        if rest:
-            last = torch.zeros(1, _filled(rest), dtype=torch.float32)
-            last[0, :rest] = piece[-rest:]
-            packed[end:].copy_(self._pack(last)[0])
-
-    def packed_bytes(self, numel: int) -> int:
-        """Bytes of so many elements in rows."""
-        rows, rest = divmod(numel, self.ROW)
-        return rows * self._row_bytes(self.ROW) + (self._row_bytes(rest) if rest else 0)
-
-    def _row_bytes(self, numel: int) -> int:
-        return _filled(numel) * self.BITS // 8 + self.ENDS
-
-    def _pack(self, rows: Tensor) -> Tensor:
-        raise NotImplementedError
-
-    def _unpack(self, packed: Tensor) -> Tensor:
-        raise NotImplementedError
+    def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
+        data = _from_bytes(buffer, (self.num_bytes(shape, dtype),), torch.uint8)
+        return _Rows(self.BITS, data, shape, dtype)
 
 
-def _num_pieces(numel: int) -> int:
-    """As many as `pieces` gives; an empty tensor is one."""
-    return max(1, -(-numel // PIECE))
-
-
-def _filled(numel: int) -> int:
-    """Elements of a short row, with zeros so that its bytes are a multiple of 4."""
-    return -(-numel // 8) * 8
-
-
-def _unit_of(piece: Tensor) -> float:
-    """1 where 16 bits suffice for such numbers, else a power of two that brings them into their
-    range; nan if an element is not finite."""
-    norm = math.sqrt(float(torch.dot(piece, piece)))  # the fastest pass that sees every element
-    if math.isinf(norm):
-        norm = float(piece.double().norm())
-    if norm == 0 or 2**-4 < norm < 2**15:
-        return 1.0
-    return 2.0 ** (math.frexp(norm)[1] - 14) if math.isfinite(norm) else math.nan
-
-
-class _OpenedRows(Opened):
-    def __init__(
-        self, codec: _Rows, data: Tensor, shape: Sequence[int], dtype: torch.dtype
-    ) -> None:
-        super().__init__(shape, dtype)
-        self._codec = codec
-        end = 4 * _num_pieces(self.shape.numel())
-        self._units = _aligned(data[:end], torch.float32).tolist()
-        self._packed = data[end:].split(codec.packed_bytes(PIECE))
-
-    def put(self, index: int, out: Tensor) -> None:
-        found = self._codec.read(self._packed[index], len(out))
-        torch.mul(found, self._units[index], out=out)
-
-    def is_finite(self) -> bool:
-        return all(map(math.isfinite, self._units)) and all(
-            map(self._codec.ends_well, self._packed)
-        )
-
-
-class Int8Codec(_Rows):
+class Int8Codec(_WholeNumbers):
     """Codec `int8`."""
 
     name: ClassVar[str] = "int8"
-    BITS, ENDS = 8, 8
-
-    def _pack(self, rows: Tensor) -> Tensor:
-        packed = torch.ops.quantized.embedding_bag_byte_prepack(rows)
-        packed.view(torch.int32)[:, -2].bitwise_and_(~0xFF)  # 16 bits of the scale
-        return packed
-
-    def _unpack(self, packed: Tensor) -> Tensor:
-        return torch.ops.quantized.embedding_bag_byte_unpack(packed)
+    BITS = 8
 
 
-class Int4Codec(_Rows):
+class Int4Codec(_WholeNumbers):
     """Codec `int4`."""
 
     name: ClassVar[str] = "int4"
-    BITS, ENDS = 4, 4
-
-    def _pack(self, rows: Tensor) -> Tensor:
-        return torch.ops.quantized.embedding_bag_4bit_prepack(rows)
-
-    def _unpack(self, packed: Tensor) -> Tensor:
-        return torch.ops.quantized.embedding_bag_4bit_unpack(packed)
+    BITS = 4
 
 
-def _aligned(data: Tensor, dtype: torch.dtype) -> Tensor:
-    """Bytes as numbers of that type; a copy where they do not lie as such numbers must."""
-    odd = data.data_ptr() % dtype.itemsize or data.storage_offset() % dtype.itemsize
-    return (data.clone() if odd else data).view(dtype)
+class _Rows(Opened):
+    """The grids and codes of one tensor, in their bytes."""
+
+    def __init__(self, bits: int, data: Tensor, shape: Sequence[int], dtype: torch.dtype) -> None:
+        super().__init__(shape, dtype)
+        raw, end = data.numpy(), 4 * math.ceil(self.shape.numel() / ROW)
+        self._bits, self._grids, self._codes = bits, raw[:end].view(np.uint32), raw[end:]
+
+    def write(self, source: Source, left_out: Tensor | None) -> None:
+        """Round `source` into these bytes."""
+        numel = self.shape.numel()
+        self._codes[-3:] = 0  # they may lie behind the last code
+        kept = None if left_out is None else _bits_of(left_out)
+        unused = np.empty(min(PIECE, numel), np.uint16)
+        for index, terms in enumerate(_terms_of(source)):
+            left = unused if kept is None else kept[index * PIECE :]
+            for rounding, rows in self._rows(index, *terms, left):
+                rounding.round_rows(self._bits, *rows)
+
+    def put(self, index: int, out: Tensor) -> None:
+        narrow = out.float()  # `out` itself, if that is float32
+        self.add(index, torch.from_numpy(_ZEROS), narrow)
+        if narrow is not out:
+            out.copy_(narrow)
+
+    def add(self, index: int, base: Tensor, out: Tensor) -> None:
+        for rounding, rows in self._rows(index, base.numpy(), out.numpy()):
+            rounding.add_rows(self._bits, *rows)
+
+    def is_finite(self) -> bool:
+        return are_finite(self._grids)
+
+    def _rows(self, index: int, *numbers: np.ndarray) -> Iterator[tuple[Rounding, list]]:
+        """Grids, codes and `numbers` of a piece as matrices: its full rows, then a short one."""
+        numel = self.shape.numel()
+        full, rest = divmod(min(PIECE, numel - index * PIECE), ROW)
+        for first, count, width in ((0, full, ROW), (full, 1, rest)):
+            if count and width:
+                row = index * PIECE // ROW + first
+                codes = self._codes[row * ROW * self._bits // 8 :]
+                rows = [
+                    self._grids[row : row + count],
+                    _matrix(codes, count, math.ceil(width * self._bits / 8)),
+                    *(_matrix(one[first * ROW :], count, width) for one in numbers),
+                ]
+                yield compiled() if numel >= PIECE and width == ROW else PLAIN, rows
+
+
+def _matrix(flat: np.ndarray, rows: int, width: int) -> np.ndarray:
+    return flat[: rows * width].reshape(rows, width)
+
+
+def _piece_of(source: Source, index: int) -> Tensor:
+    piece = torch.empty(min(PIECE, source.shape.numel() - index * PIECE), dtype=source.dtype)
+    source.put(index, piece)
+    return piece
+
+
+def _terms_of(source: Source) -> Iterator[tuple[np.ndarray, ...]]:
+    """Each piece as the a − b + c of `round_rows`. Where it is that already, nothing is copied."""
+    begins, nothing = range(0, source.shape.numel(), PIECE), _ZEROS.view(np.uint16)
+    terms = source.terms if isinstance(source, Difference) else []
+    if terms and all(term.dtype == dtype for term, dtype in zip(terms, _TERMS, strict=False)):
+        a, b = terms[0].numpy(), terms[1].numpy()
+        c = _bits_of(terms[2]) if len(terms) == 3 else None
+        return ((a[i:], b[i:], nothing if c is None else c[i:]) for i in begins)
+    return ((_piece_of(source, i // PIECE).float().numpy(), _ZEROS, nothing) for i in begins)
+
+
+def _bits_of(halves: Tensor) -> np.ndarray:
+    return halves.view(-1).view(torch.uint16).numpy()
 
 
 def _require_little_endian() -> None:

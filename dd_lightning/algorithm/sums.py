@@ -92,17 +92,17 @@ class Difference:
 
     def __init__(self, tensor: Tensor, other: Tensor, more: Tensor | None = None) -> None:
         self.shape, self.dtype = tensor.shape, compute_dtype(tensor, other)
-        self._pieces, self._others = pieces(tensor), pieces(other)
-        self._more = None if more is None else pieces(more)
+        given = (tensor, other) if more is None else (tensor, other, more)
+        self.terms = [term.detach().contiguous().view(-1) for term in given]
 
     def put(self, index: int, out: Tensor) -> None:
-        piece, other = self._pieces[index], self._others[index]
+        piece, other, *more = (term[index * PIECE : (index + 1) * PIECE] for term in self.terms)
         if piece.dtype == out.dtype:
             torch.sub(piece, other, out=out)
         else:
             out.copy_(piece).sub_(other)  # not in 16 bits
-        if self._more is not None:
-            out.add_(self._more[index])
+        if more:
+            out.add_(*more)
 
 
 def compute_dtype(*tensors: Any) -> torch.dtype:

@@ -91,12 +91,13 @@ class Attachment:
         if self._core is None:
             self.welcome, self.config = welcome, config
             self.values.place(welcome.fragments, welcome.frozen)
+            self.comm.codec.warm_up()
             self._core = LearnerCore(
                 self.values,
                 len(welcome.fragments),
                 config.algorithm,
                 config.timeouts.round,
-                deltas=self.comm.sends_deltas,
+                deltas=self.comm.codec.sends_deltas,
                 buffers=self.values.buffers,
                 step=self.join.step,
             )
@@ -105,7 +106,7 @@ class Attachment:
         self.is_donated = welcome.donated
         part, self._part = self._part, None
         if part is not None and welcome.cut:
-            restore_cut(self._core, part["ledger"], welcome, self.comm.encode)
+            restore_cut(self._core, part["ledger"], welcome, self.comm.codec.encode)
             self.start_step = part["start_step"]
         else:
             self._core.attach(welcome)

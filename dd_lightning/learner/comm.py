@@ -28,7 +28,6 @@ from dd_lightning.learner.transfers import Staging
 from dd_lightning.protocol import (
     CHUNK_BYTES,
     Contributed,
-    Contribution,
     ContributionHeader,
     Deliver,
     Fail,
@@ -48,7 +47,6 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.transport import (
     WIDEST_BYTES,
-    Encoded,
     KeptPayloads,
     LearnerChannel,
     PayloadCodec,
@@ -182,14 +180,10 @@ class Comm(ABC):
         return bool(self.failed) or not self.inbox.is_empty
 
     @property
-    def sends_deltas(self) -> bool:
-        """Whether contributions travel as differences; known from the first welcome on."""
-        return self._codec is not None and self._codec.sends_deltas
-
-    def encode(self, contribution: Contribution) -> Encoded:
-        """As it travels; once there has been a welcome."""
+    def codec(self) -> PayloadCodec:
+        """The run's; known from the first welcome on."""
         assert self._codec is not None
-        return self._codec.encode(contribution)
+        return self._codec
 
     # ------------------------------------------------------------------ what happens
 
@@ -257,9 +251,8 @@ class Comm(ABC):
             self._codec = PayloadCodec(tensors, message.fragments, config.algorithm.codec)
             self._backoff_s = BACKOFF_S[0]
         elif isinstance(message, Fragment):
-            assert self._codec is not None  # a welcome comes before any fragment
             try:
-                payload = self._theta.take(self._codec, message, payload)
+                payload = self._theta.take(self.codec, message, payload)
             except ValueError as error:
                 self.link.spoilt(message.fragment)
                 self._lose_channel(str(error))
@@ -276,7 +269,7 @@ class Comm(ABC):
                 if extra is None or not self.channel.send(*extra):
                     return
                 continue
-            encoded = self.encode(contribution)
+            encoded = self.codec.encode(contribution)
             reach("learner.upload_encoded")
             header = self.link.header(contribution, encoded.payload)
             if not self.channel.send(header, encoded.data):

@@ -166,6 +166,7 @@ class Merger:
         self._threads = threads
         layout = theta.layout
         self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
+        self._codec.warm_up()
         self.published: dict[int, Published] = {}
         for index, version in enumerate(versions):
             values = theta.fragment(index)

@@ -24,7 +24,6 @@ from dd_lightning.algorithm import (
     InPieces,
     NoCodec,
     Opened,
-    as_source,
     dtype_from_name,
     dtype_name,
     large_empty,
@@ -158,6 +157,13 @@ class PayloadCodec:
         """Whether what rounding leaves out of a difference goes with the next one."""
         return self.sends_deltas and getattr(self.codec, "makes_up", False)
 
+    def warm_up(self) -> None:
+        """Let the codec load what it needs for tensors of this size. That may take seconds, so it
+        is done before training, and not by the thread that keeps the connection alive."""
+        if self.makes_up:
+            sizes = [math.prod(s) for name, s in self._shapes.items() if name not in self._optional]
+            self.codec.encode(torch.zeros(min(PIECE, max(sizes, default=1)), dtype=torch.float32))
+
     def encode(self, contribution: Contribution) -> Encoded:
         """Tensors in name order. Values that the codec has no difference for travel as they are.
 
@@ -199,14 +205,10 @@ class PayloadCodec:
             if name not in moves:
                 _copy_bytes(tensor, chunk)
                 continue
-            left: tuple[Tensor, ...] = ()
             if self.makes_up:
-                left_out = large_empty(tensor.numel(), moves[name].dtype)
+                left_out = large_empty(tensor.numel(), torch.bfloat16)
                 contribution.left_out[name] = left_out.view(tensor.shape)
-                left = pieces(left_out)
-            for index, given, sent in self.codec.encode_pieces(moves[name], chunk):
-                if left:
-                    torch.sub(given, sent, out=left[index])
+            self.codec.encode_into(moves[name], chunk, contribution.left_out.get(name))
         return described(self.codec.name, "delta", parts, data.numpy())
 
     def tensors(self, encoded: Encoded) -> dict[str, Tensor]:
@@ -230,10 +232,9 @@ class PayloadCodec:
                 new.copy_(theta[name].detach())
                 _copy_bytes(new, chunk)
                 continue
-            old, made = pieces(before[name]), pieces(new)
-            moved = Difference(theta[name], before[name])
-            for index, _, sent in self.codec.encode_pieces(moved, chunk):
-                torch.add(old[index], sent, out=made[index])
+            self.codec.encode_into(Difference(theta[name], before[name]), chunk)
+            change = self.codec.open(memoryview(chunk.numpy()), new.shape, new.dtype)
+            _add_changes(before[name], [change], new)
         return described(self.codec.name, CHANGE, parts, data.numpy()), room.encoded()
 
     def changed(
@@ -263,15 +264,8 @@ class PayloadCodec:
         for name, new in room.tensors.items():
             if name in self._optional:
                 new.copy_(changes[-1][name])
-                continue
-            moves = [as_source(one[name]) for one in changes]
-            work = torch.empty(min(PIECE, new.numel()), dtype=torch.float32)
-            for index, (old, made) in enumerate(
-                zip(pieces(before[name]), pieces(new), strict=True)
-            ):
-                for move in moves:
-                    move.put(index, moved := work[: len(made)])
-                    old = torch.add(old, moved, out=made)
+            else:
+                _add_changes(before[name], [one[name] for one in changes], new)
         return room.encoded()
 
     def open_changes(
@@ -280,6 +274,8 @@ class PayloadCodec:
         """The changes of Θ in a payload. Raises PayloadError as `open`."""
         if (payload.codec, payload.kind) != (self.codec.name, CHANGE):
             raise PayloadError(CODEC, f"{payload.kind} by codec {payload.codec}, not a change")
+        if any(part.dtype != "float32" for part in payload.parts):
+            raise PayloadError(CODEC, "a change of something other than float32")
         return self._opened(self.codec, fragment, payload, data, whole=True, count=count)
 
     def open(
@@ -388,6 +384,14 @@ class PayloadCodec:
             return codec.decode(data, shape, dtype)
         except Exception as error:  # a codec may be the user's: its failure is the sender's
             raise PayloadError(CODEC, f"{part.name}: {type(error).__name__}: {error}") from error
+
+
+def _add_changes(before: Tensor, changes: Sequence[Opened], out: Tensor) -> None:
+    """One after the other. Syncer and learners both do it here, and so get the same bits."""
+    for index, (old, new) in enumerate(zip(pieces(before), pieces(out), strict=True)):
+        changes[0].add(index, old, new)
+        for change in changes[1:]:
+            change.add(index, new.clone(), new)
 
 
 def _shapes_of(tensors: Mapping[str, Tensor]) -> dict[str, Sequence[int]]:

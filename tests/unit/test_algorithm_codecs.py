@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import struct
 
 import pytest
 import torch
 
+import dd_lightning.algorithm.codecs as codecs
 from dd_lightning.algorithm import (
     CODECS,
+    PIECE,
     BFloat16Codec,
     Codec,
+    Difference,
     Int4Codec,
     Int8Codec,
     NoCodec,
@@ -89,37 +93,82 @@ def test_whole_numbers_are_off_by_half_a_step_of_their_row(codec, shape, size):
     assert back.shape == tensor.shape
     for row, found in zip(tensor.view(-1).split(256), back.view(-1).split(256), strict=True):
         if row.numel():
-            ends = torch.cat((row, torch.zeros(1)))  # short rows have zeros at the end
+            ends = torch.cat((row, torch.zeros(1)))  # zero is on every grid
             step = float(ends.max() - ends.min()) / (2**codec.BITS - 1)
-            assert float((row - found).abs().max()) <= 0.52 * step  # the ends are rounded too
+            assert float((row - found).abs().max()) <= 0.501 * step
 
 
 @pytest.mark.parametrize("codec", [Int8Codec(), Int4Codec()])
 def test_what_does_not_move_stays_where_it_is(codec):
-    tensor = torch.zeros(2000)
-    assert torch.equal(codec.decode(codec.encode(tensor), (2000,), torch.float32), tensor)
+    tensor = torch.randn(2000, generator=torch.Generator().manual_seed(0))
+    tensor[300:1000] = 0
+    assert not codec.decode(codec.encode(tensor), (2000,), torch.float32)[300:1000].any()
 
 
 @pytest.mark.parametrize("codec", [Int8Codec(), Int4Codec()])
-def test_whole_numbers_times_their_scale_are_exact(codec):
+def test_whole_numbers_decode_as_their_format_says_without_any_rounding(codec):
     """So a processor that multiplies and adds in one step decodes the same bits as any other."""
-    rows = torch.randn(50, codec.ROW, generator=torch.Generator().manual_seed(2))
-    packed = codec._pack(rows)
-    ends = packed[:, -codec.ENDS :].clone().view({4: torch.float16, 8: torch.float32}[codec.ENDS])
-    scale, least = ends.double().split(1, dim=1)
-    whole = ((codec._unpack(packed).double() - least) / scale).round()
-    assert torch.equal((whole * scale).float().double(), whole * scale)
-    assert torch.equal((whole * scale + least).float(), codec._unpack(packed))
+    data = bytes(codec.encode(torch.randn(701, generator=torch.Generator().manual_seed(2))))
+    codes = (
+        data[12:] if codec.BITS == 8 else [q for two in data[12:] for q in (two % 16, two // 16)]
+    )
+    expected = []
+    for index in range(701):
+        grid = data[4 * (index // 256) :][:4]
+        (scale,) = struct.unpack("<f", b"\0" + grid[1:])
+        expected.append(scale * (codes[index] - grid[0]))  # in float64
+    assert codec.decode(data, (701,), torch.float32).tolist() == expected
+    assert not any(codes[701:])
+
+
+def rounded(codec, *terms):
+    """Of a − b + c: the bytes, at an odd address; what was left out; what they decode to."""
+    shape = terms[0].shape
+    data = torch.full((1 + codec.num_bytes(shape, torch.float32),), 77, dtype=torch.uint8)[1:]
+    left_out = torch.empty(shape, dtype=torch.bfloat16)
+    codec.encode_into(Difference(*terms), data, left_out)
+    return data, left_out, codec.decode(memoryview(data.numpy()), shape, torch.float32)
 
 
 @pytest.mark.parametrize("codec", [Int8Codec(), Int4Codec()])
-def test_a_value_that_is_not_finite_is_still_seen_after_rounding(codec):
-    for bad in (float("nan"), float("inf")):
-        tensor = torch.ones(300)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+def test_the_compiled_loops_give_the_bits_of_numpy(codec, dtype, monkeypatch):
+    generator, numel = torch.Generator().manual_seed(3), 2 * PIECE + 777
+    sizes = 10 ** torch.linspace(-46, 38, numel, dtype=torch.float64)  # all that float32 has
+    a, b, c = sizes * torch.randn(3, numel, generator=generator)
+    for row, odd in enumerate((math.nan, -math.nan, math.inf, -math.inf), start=1000):
+        a[256 * row + 5] = odd
+    a[PIECE : PIECE + 256], a[PIECE + 256 : PIECE + 512] = 1, -1  # rows of one sign
+    terms = a.to(dtype), b.to(dtype), c.bfloat16()
+    fast = rounded(codec, *terms)
+    asked = []
+    monkeypatch.setattr(codecs, "compiled", lambda: asked.append(1) or codecs.PLAIN)
+    torch.testing.assert_close(fast, rounded(codec, *terms), rtol=0, atol=0, equal_nan=True)
+    assert asked
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+def test_what_is_sent_and_what_is_left_out_make_the_whole_of_a_large_tensor(dtype):
+    a, b, c = torch.randn(3, 1001, 601, generator=torch.Generator().manual_seed(4))
+    a, b, c = a.to(dtype).T, b.to(dtype).T, c.bfloat16().T
+    _, left_out, sent = rounded(Int4Codec(), a, b, c)
+    missing = a.double() - b.double() + c.double() - sent
+    torch.testing.assert_close(left_out.double(), missing, rtol=2**-8, atol=2e-6)
+
+
+def test_small_tensors_need_no_compiler(monkeypatch):
+    monkeypatch.delattr(codecs, "compiled")
+    assert rounded(Int4Codec(), torch.ones(PIECE - 1), torch.zeros(PIECE - 1))[2].min() > 0.99
+
+
+@pytest.mark.parametrize("codec", [Int8Codec(), Int4Codec()])
+@pytest.mark.parametrize("numel", [300, PIECE])
+def test_a_value_that_is_not_finite_is_still_seen_after_rounding(codec, numel):
+    for bad in (math.nan, math.inf, -math.inf):
+        tensor = torch.ones(numel)
         tensor[270] = bad
-        encoded = codec.encode(tensor)
-        assert not codec.open(encoded, (300,), torch.float32).is_finite()
-        assert not codec.decode(encoded, (300,), torch.float32).isfinite().any()
+        opened = codec.open(codec.encode(tensor), (numel,), torch.float32)
+        assert not opened.is_finite() and opened.decoded()[270].isnan()
 
 
 @pytest.mark.parametrize("dtype", FLOATS)
@@ -162,5 +211,6 @@ def test_bytes_do_not_depend_on_the_default_dtype(codec, shape):
 def test_a_row_that_decodes_to_nothing_finite_is_seen(codec, numel):
     data = bytearray(codec.encode(torch.ones(numel)))
     assert codec.open(data, (numel,), torch.float32).is_finite()
-    data[-codec.ENDS :] = b"\xff" * codec.ENDS
-    assert not codec.open(data, (numel,), torch.float32).is_finite()
+    for scale in (math.nan, math.inf, 3e38, -3e38):
+        data[8:12] = struct.pack("<f", scale)
+        assert not codec.open(data, (numel,), torch.float32).is_finite()

@@ -323,7 +323,7 @@ def test_what_rounding_leaves_out_goes_with_the_next_difference(codec, dtype):
     )  # fmt: skip
     trained = [info.name for info in values.infos if info.is_trained]
     torch.manual_seed(0)
-    owed, moved, came = None, {}, {}
+    owed, moved, came, slack = None, {}, {}, {}
     for _ in range(4):
         read = values.read(0)
         anchor = {name: tensor + torch.randn_like(tensor) for name, tensor in read.items()}
@@ -338,7 +338,8 @@ def test_what_rounding_leaves_out_goes_with_the_next_difference(codec, dtype):
             came[name] = came.get(name, 0.0) + found
         owed = one.left_out
         for name, left in left_out.items():
-            torch.testing.assert_close(came[name] + left, moved[name], rtol=0.0, atol=1e-5)
+            slack[name] = slack.get(name, 1e-5) + left.float().abs() / 2**8  # it is kept in 16 bits
+            assert ((came[name] + left - moved[name]).abs() <= slack[name]).all()
 
 
 def test_a_channel_takes_whatever_the_model_can_need(monkeypatch):

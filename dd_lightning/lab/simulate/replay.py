@@ -23,11 +23,9 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm import (
-    CODECS,
     build_outer_optimizer,
     contribution_weight,
     join_rows,
-    resolve,
 )
 from dd_lightning.lab.launch import Settings, train
 from dd_lightning.lab.simulate.replay_script import (
@@ -110,7 +108,7 @@ class ReplaySyncer:
         self._algorithm = structs.replace(config.algorithm, max_norm_ratio=None)
         self._epoch = next(iter(script.lives.values())).joins[0].epoch
         self._layout: Layout | None = None  # once a learner has joined, as the codec
-        self._codec: PayloadCodec
+        self.codec: PayloadCodec
         self._initial: dict[str, Tensor] = {}  # what has come of version 0
         self._merger: Merger  # from version 0 on, as the optimizer
         self._optimizer: Any
@@ -216,11 +214,11 @@ class ReplaySyncer:
 
     def receive(self, script: LifeScript, contribution: Contribution) -> Contribution:
         """A contribution after its way to the syncer, with the weight that it has here."""
-        encoded, rule = self._codec.encode(contribution), self._algorithm
+        encoded, rule = self.codec.encode(contribution), self._algorithm
         header = contribution.header
         return Contribution(
             structs.replace(header, payload=encoded.payload),
-            self._codec.decode(header.fragment, encoded.payload, encoded.data),
+            self.codec.decode(header.fragment, encoded.payload, encoded.data),
             learner=script.learner,
             incarnation=script.incarnation,
             weight=contribution_weight(header.tokens, header.steps, rule.sync_every, rule.weights),
@@ -277,7 +275,7 @@ class ReplaySyncer:
                 f"{self._fingerprint}: another version of the task or of its data"
             )
         self._layout = layout
-        self._codec = PayloadCodec(layout.tensors, layout.fragments, self._algorithm.codec)
+        self.codec = PayloadCodec(layout.tensors, layout.fragments, self._algorithm.codec)
         return layout
 
     def _set_theta(self, values: Mapping[str, Tensor], versions: list[Version]) -> None:
@@ -342,9 +340,8 @@ class ReplayComm(Comm):
     # Called by the learner.
 
     @property
-    def sends_deltas(self) -> bool:
-        """Whether the run's codec encodes deltas."""
-        return resolve("codec", self._syncer.config.algorithm.codec, CODECS).encodes == "delta"
+    def codec(self) -> PayloadCodec:
+        return self._syncer.codec
 
     def start(self) -> None:
         """Nothing to connect."""

@@ -1,0 +1,161 @@
+"""Float32 numbers as whole numbers of 8 or 4 bits, and back.
+
+Numbers are taken in rows of `ROW`. Each row has a *grid*: equal steps from its least number to its
+greatest, one of them exactly at zero. A number becomes the *code* of the nearest step:
+
+    number ≈ scale · (code − zero)
+
+A grid takes 32 bits: `scale` as a float32, with `zero` in place of its lowest byte. So the scale
+has 16 significant bits and the product is exact: every processor decodes the same bits. Two codes
+of 4 bits share a byte, the first in its lower half.
+
+Both functions are here twice, with the same results. `PLAIN` is NumPy, and needs no preparation.
+`compiled()` passes over memory once and is several times as fast, but takes a second to load.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+from numpy import float32, int32, ndarray, uint8, uint16, uint32
+
+ROW = 256
+LEAST_SCALE = float32(2.0**-100)  # its reciprocal is finite
+MOST_SCALE = float32(2.0**119)  # 255 times as much is finite
+ZERO_BITS, SCALE_BITS = uint32(0xFF), uint32(0xFFFFFF00)  # of a grid
+HALF_UP = uint32(0x8000)  # added to a float32, it makes the upper half the nearest bfloat16
+NOT_FINITE = uint32(0x7FC00000)  # the grid of a row with such a number: its scale is NaN
+
+
+class Rounding(NamedTuple):
+    """`round_rows` and `add_rows`, in one of their two forms."""
+
+    round_rows: Callable[..., None]
+    add_rows: Callable[..., None]
+
+
+def are_finite(grids: ndarray) -> bool:
+    """Whether all codes stand for finite numbers on these grids."""
+    return bool(((grids & SCALE_BITS) <= MOST_SCALE.view(uint32)).all())
+
+
+# --------------------------------------------------------------------- in NumPy
+
+
+@np.errstate(all="ignore")
+def round_rows(
+    bits: int, grids: ndarray, codes: ndarray, a: ndarray, b: ndarray, c: ndarray, left: ndarray
+) -> None:
+    """Round a − b + c into `grids` and `codes`; write what that leaves out into `left`.
+
+    All arrays but `grids` are matrices, with a row for each grid. `c` and `left` hold the bits of
+    bfloat16: a learner keeps them for its whole model, and they are exact to 1/500 of a step.
+    """
+    top = float32(2**bits - 1)
+    numbers = a - b + (c.astype(uint32) << 16).view(float32)
+    least = numbers.min(1, keepdims=True, initial=0)
+    scale = (numbers.max(1, keepdims=True, initial=0) - least) / top
+    broken = ~(scale[:, 0] <= MOST_SCALE)
+    numbers[broken] = least[broken] = scale[broken] = 0
+    grid = (np.maximum(scale, LEAST_SCALE).view(uint32) + ZERO_BITS) & SCALE_BITS  # rounded up
+    scale = grid.view(float32)
+    reciprocal = 1 / scale
+    zero = np.rint(-least * reciprocal)
+    steps = np.minimum(np.rint(numbers * reciprocal), top - zero)
+    left[:] = ((numbers - steps * scale).view(uint32) + HALF_UP) >> 16
+    grids[:] = np.where(broken, NOT_FINITE, (grid | zero.astype(uint32))[:, 0])
+    whole = (steps + zero).astype(uint8)
+    if bits == 8:
+        codes[:] = whole
+    else:
+        codes[:] = whole[:, 0::2]
+        codes[:, : whole.shape[1] // 2] |= whole[:, 1::2] << 4
+
+
+@np.errstate(all="ignore")
+def add_rows(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: ndarray) -> None:
+    """Write `base` plus the numbers that the codes stand for into `out`."""
+    if bits == 4:
+        pairs = codes.astype(uint16)
+        codes = ((pairs | pairs << 4) & 0x0F0F).view(uint8)[:, : out.shape[1]]
+    scale, zero = (grids & SCALE_BITS).view(float32), (grids & ZERO_BITS).astype(float32)
+    np.add(base, (codes - zero[:, None]) * scale[:, None], out=out)
+
+
+PLAIN = Rounding(round_rows, add_rows)
+
+# --------------------------------------------------------------------- compiled, for full rows
+
+
+@functools.cache
+def compiled() -> Rounding:
+    """The loops below as machine code. Other threads go on while they run.
+
+    They check no bounds: all matrices must have a full row for each grid.
+    """
+    import numba
+
+    def compile_(loop: Callable[..., None], *matrices: numba.types.Type) -> Callable[..., None]:
+        types = numba.void(numba.int64, numba.uint32[::1], numba.uint8[:, ::1], *matrices)
+        jit = functools.partial(numba.njit, types, nogil=True, error_model="numpy")
+        try:
+            return jit(cache=True)(loop)
+        except (RuntimeError, OSError):  # no folder takes the cache: each process compiles
+            return jit()(loop)
+
+    wide, half = numba.float32[:, ::1], numba.uint16[:, ::1]
+    return Rounding(compile_(_round_loop, wide, wide, half, half), compile_(_add_loop, wide, wide))
+
+
+def _round_loop(
+    bits: int, grids: ndarray, codes: ndarray, a: ndarray, b: ndarray, c: ndarray, left: ndarray
+) -> None:
+    top = float32((1 << bits) - 1)
+    numbers, whole = np.empty(ROW, float32), np.empty(ROW, uint8)
+    signed, unsigned, pairs = numbers.view(int32), numbers.view(uint32), whole.view(uint16)
+    for row in range(len(grids)):
+        for i in range(ROW):
+            numbers[i] = a[row, i] - b[row, i] + uint32(c[row, i] << 16).view(float32)
+        # Compared as integers, which is vectorized and overlooks no NaN: the greatest positive
+        # float is the greatest signed integer, the least negative float the greatest unsigned one.
+        high, low = int32(0), uint32(1 << 31)
+        for i in range(ROW):
+            high, low = max(high, signed[i]), max(low, unsigned[i])
+        least = uint32(low).view(float32)
+        scale = (int32(high).view(float32) - least) / top
+        if not scale <= MOST_SCALE:
+            grids[row], codes[row], left[row] = NOT_FINITE, 0, 0
+            continue
+        grid = uint32((float32(max(scale, LEAST_SCALE)).view(uint32) + ZERO_BITS) & SCALE_BITS)
+        scale = grid.view(float32)
+        reciprocal = float32(1) / scale
+        zero = np.rint(-least * reciprocal)
+        grids[row] = grid | uint32(zero)
+        for i in range(ROW):
+            steps = min(np.rint(numbers[i] * reciprocal), top - zero)
+            whole[i] = int32(steps + zero)
+            left[row, i] = uint32(float32(numbers[i] - steps * scale).view(uint32) + HALF_UP) >> 16
+        if bits == 8:
+            for i in range(ROW):
+                codes[row, i] = whole[i]
+        else:
+            for i in range(ROW // 2):
+                codes[row, i] = pairs[i] | pairs[i] >> 4
+
+
+def _add_loop(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: ndarray) -> None:
+    whole = np.empty(ROW, uint8)
+    pairs = whole.view(uint16)
+    for row in range(len(grids)):
+        if bits == 8:
+            for i in range(ROW):
+                whole[i] = codes[row, i]
+        else:
+            for i in range(ROW // 2):
+                pairs[i] = (codes[row, i] | codes[row, i] << 4) & 0x0F0F
+        scale, zero = uint32(grids[row] & SCALE_BITS).view(float32), float32(grids[row] & ZERO_BITS)
+        for i in range(ROW):
+            out[row, i] = base[row, i] + (float32(whole[i]) - zero) * scale
