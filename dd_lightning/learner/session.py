@@ -281,7 +281,7 @@ class LearnerSession:
     # ------------------------------------------------------------------ end
 
     def finish(self, reason: str) -> None:
-        """Hand in what no merge has yet; bounded by `timeouts.flush`."""
+        """Hand in what no merge has yet; until `timeouts.flush` after the last that left."""
         reach("learner.finished")
         for one in self.syncers:
             one.core.finish()
@@ -291,8 +291,10 @@ class LearnerSession:
             held = one.core.join_state(self.data_position)
             one.comm.call(one.link.finish, held, reason, self.now())
         reach("learner.finish_said")
-        deadline = self.now() + self.config.timeouts.flush
+        sent, deadline = -1, 0.0
         while not self._may_go:
+            if (count := self.traffic["contributions"]) > sent:
+                sent, deadline = count, self.now() + self.config.timeouts.flush
             if self.now() >= deadline:
                 warnings.warn(
                     f"the syncer did not confirm the last contributions within timeouts.flush = "

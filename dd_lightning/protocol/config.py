@@ -158,7 +158,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     reanchor: float = 30.0  # a new epoch's first merges wait for the learners so long
     cut: float = 20.0  # a consistent cut holds back rounds at most so long
     finish: float = 60.0  # a straggler may train on so long after the last other is done
-    flush: float = 90.0  # a finished learner waits so long for its last merges
+    flush: float = 90.0  # a finished learner waits so long after its last contribution
     rejoin: float = 10.0  # a lost learner is expected back so long before the run may end
     stay: float = 0.0  # after the last learner has left, the syncer waits so long for more
     donor: float = 15.0  # a transfer of inner state without progress goes to another donor

@@ -1,9 +1,11 @@
 """How a run ends: finished learners hand in, last rounds merge that, a checkpoint holds it.
 
 A learner that has done its last step is asked once more for each fragment. It stays until it holds
-nothing that no merge has, and a checkpoint holds that merge; after `timeouts.flush` it may go, and
-what it still holds is lost (`unsent`). Without this, a run of 100 steps would lose a tenth of its
-tokens at its end.
+nothing that no merge has, and a checkpoint holds that merge. Without this, a run of 100 steps would
+lose a tenth of its tokens at its end. When it has handed in nothing new for `timeouts.flush` it may
+go, and what it still holds is lost (`unsent`).
+
+Of a large model a few fragments are asked for at a time, so that neither end holds a second model.
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ from dd_lightning.protocol.run_state import (
 )
 
 DISK = "checkpoint"  # key of the warning that one was not written
+AHEAD_ELEMENTS = 1 << 22  # of a finished learner's work, that may wait here for their rounds
+LEAST_AHEAD = 2  # fragments, however large: one travels while the other waits
 RETRY_S = (1.0, 60.0)  # first and longest pause before it is tried again
 
 
@@ -74,8 +78,32 @@ class RunEnding:
 
     def finish(self, member: Member, now: float) -> None:
         """The learner has done its last step."""
-        member.finishing_s = now
+        member.handed_in_s = now
         member.finals = {fragment: Final() for fragment in range(len(self.run.versions))}
+
+    @staticmethod
+    def came(member: Member, fragment: int, now: float) -> None:
+        """A contribution has come. For a finished learner `timeouts.flush` begins anew."""
+        final = member.finals.get(fragment)
+        if final is not None and not final.has_come:
+            final.has_come, member.handed_in_s = True, now
+
+    @property
+    def _most_ahead(self) -> int:
+        """How many fragments of a learner may wait for their rounds, and how many be in one."""
+        fitting = AHEAD_ELEMENTS // max(1, *self.run.elements)
+        return max(LEAST_AHEAD, self.rounds.most_in_flight, fitting)
+
+    def _not_yet(self, member: Member, now: float) -> set[int]:
+        """The fragments that are asked for later. None once half of `timeouts.flush` has passed in
+        vain: rounds are rare then, and memory costs less than the loss of that work."""
+        if now >= member.handed_in_s + self.run.config.timeouts.flush / 2:
+            return set()
+        with_work = [
+            f for f, one in member.finals.items() if not one.done and member.account.pending(f)
+        ]
+        later = sorted(with_work, key=self.run.book.next_number_of)[self._most_ahead :]
+        return {fragment for fragment in later if member.finals[fragment].pull is None}
 
     @staticmethod
     def _offer_withheld(member: Member) -> None:
@@ -90,8 +118,9 @@ class RunEnding:
         """Ask for each fragment that is in no open round of it and not yet handed in."""
         run, book = self.run, self.run.book
         step = median_step(run.live) or 0.0
+        not_yet = self._not_yet(member, now)
         for fragment, final in member.finals.items():
-            if final.done or self._handed_in(member.learner, fragment):
+            if final.done or fragment in not_yet or self._handed_in(member.learner, fragment):
                 continue
             if any(self._was_asked(member, final, r) for r in book.of(fragment)):
                 continue  # even if it was struck off since: its answer may be on its way
@@ -181,7 +210,7 @@ class RunEnding:
                 not member.finals[fragment].done and not self._handed_in(member.learner, fragment)
                 for member in run.in_state(FINISHING)
             )
-            if waits or book.busy(fragment):
+            if waits or book.busy(fragment) or book.in_flight >= self._most_ahead:
                 return
             round_ = self.rounds.open(now, [], last=True)
             self.rounds.close_if_ready(round_, now)
@@ -194,7 +223,7 @@ class RunEnding:
         for member in run.in_state(FINISHING):
             if member.released:
                 continue
-            flushed = now >= member.finishing_s + run.config.timeouts.flush
+            flushed = now >= member.handed_in_s + run.config.timeouts.flush
             done = member.has_handed_in
             # the checkpoint must know that the learner is done: a syncer that is resumed from it
             # would wait for one that has left
@@ -439,7 +468,7 @@ class RunEnding:
         if run.rests_since_s is not None:
             times.append(run.rests_since_s + timeouts.stay)
         for member in run.in_state(FINISHING):
-            times.append(member.finishing_s + timeouts.flush)
+            times += [member.handed_in_s + timeouts.flush / 2, member.handed_in_s + timeouts.flush]
             for final in member.finals.values():
                 if not final.done and final.pull is not None:
                     times.append(final.asked_s + self.rounds.pull_timeout(member, step))

@@ -251,6 +251,7 @@ class Final:
 
     pull: Pull | None = None  # the question that stands
     asked_s: float = 0.0
+    has_come: bool = False  # a contribution, whether it was merged or not
     done: bool = False  # it holds nothing of it any more
 
 
@@ -311,7 +312,7 @@ class Member:
     join_row_waits: bool = False  # where its state comes from is decided later
     # its end
     finals: dict[int, Final] = field(default_factory=dict)
-    finishing_s: float = 0.0  # when it did its last step
+    handed_in_s: float = 0.0  # when it did its last step, or handed in one more fragment since
     told_to_finish: str = ""  # and why
     released: bool = False
     stats_s: float = 0.0

@@ -291,6 +291,7 @@ class SyncerCore:
         self, member: Member, message: ContributionHeader, payload: Any, now: float
     ) -> None:
         self.advice.contributed(member, message)
+        self.ending.came(member, message.fragment, now)
         self.rounds.contribute(member, Contribution(message, payload), now)
 
     def _contributed(self, member: Member, message: Contributed, _: Any, now: float) -> None:

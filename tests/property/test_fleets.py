@@ -97,6 +97,14 @@ def test_many_seeded_fleets(hundred) -> None:
         play(random.Random(seed), ALL_FAULTS)
 
 
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 60))]
+)
+def test_seeded_fleets_of_a_large_model(seed, monkeypatch) -> None:
+    monkeypatch.setattr("dd_lightning.protocol.ending.AHEAD_ELEMENTS", 1)
+    play(random.Random(seed), ALL_FAULTS)
+
+
 def test_a_seed_is_repeated_event_for_event() -> None:
     first, second = (play(random.Random(7), ALL_FAULTS) for _ in range(2))
     assert first.tape == second.tape and first.num_events == second.num_events

@@ -429,3 +429,36 @@ def test_a_newcomer_takes_the_data_slot_of_a_learner_that_is_gone_for_good() -> 
     core.advance(31.0, beats=("1",), stepping=True)
     core.join("3")
     assert core.member("3").data_slot == 0 and core.core.run.slots == {"1": 1, "3": 0}
+
+
+def large(monkeypatch, specs: list[Spec]) -> Fleet:
+    """As of billions of parameters: the syncer has room for few fragments at a time."""
+    monkeypatch.setattr("dd_lightning.protocol.ending.AHEAD_ELEMENTS", 1)
+    played = fleet(specs, fragments=24, sync_every=24)
+    played.merge_s, played.codec = 4.0, "int4"
+    return played
+
+
+@pytest.mark.parametrize("steps", [60, 64])
+def test_the_last_work_on_a_large_model_comes_by_and_by_and_none_is_lost(monkeypatch, steps):
+    """The far learner needs longer than timeouts.flush for it, the near one no time at all."""
+    near, far = Spec(steps=60, step_s=10.0), Spec(steps=steps, step_s=10.0, transfer=5.0)
+    played, held = large(monkeypatch, [near, far]), []
+
+    def count(_) -> None:
+        run = played.core.run
+        in_rounds = sum(round_.holds("0", 1) for round_ in run.book.all())
+        held.append(in_rounds + sum("0" in inbox for inbox in run.final_inbox.values()))
+
+    played.hooks.append(count)
+    finished(played)
+    assert "unsent" not in causes(played)
+    assert 0 < max(held) <= 6  # of 24: three rounds at once, and as many to come
+
+
+def test_a_finished_learner_hands_in_all_of_a_large_model_if_no_round_comes_soon(monkeypatch):
+    played = large(
+        monkeypatch, [Spec(steps=40), Spec(steps=5, step_s=30.0), Spec(steps=5, step_s=30.0)]
+    )
+    finished(played)
+    assert "unsent" not in causes(played, "0")
