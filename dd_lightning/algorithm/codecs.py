@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from dd_lightning.algorithm.checks import refuse
-from dd_lightning.algorithm.rounding import PLAIN, ROW, Rounding, are_finite, compiled
+from dd_lightning.algorithm.rounding import PLAIN, ROW, Rounding, are_finite, for_full_rows
 from dd_lightning.algorithm.sums import PIECE, Difference, Source, Whole, large_empty, pieces
 
 _DTYPES = {
@@ -278,7 +278,7 @@ class _Rows(Opened):
                     _matrix(codes, count, math.ceil(width * self._bits / 8)),
                     *(_matrix(one[first * ROW :], count, width) for one in numbers),
                 ]
-                yield compiled() if numel >= PIECE and width == ROW else PLAIN, rows
+                yield for_full_rows(numel >= PIECE) if width == ROW else PLAIN, rows
 
 
 def _matrix(flat: np.ndarray, rows: int, width: int) -> np.ndarray:

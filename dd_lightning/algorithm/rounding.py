@@ -10,7 +10,7 @@ has 16 significant bits and the product is exact: every processor decodes the sa
 of 4 bits share a byte, the first in its lower half.
 
 Both functions are here twice, with the same results. `PLAIN` is NumPy, and needs no preparation.
-`compiled()` passes over memory once and is several times as fast, but takes a second to load.
+The compiled ones pass over memory once and are several times as fast, but take a second to load.
 """
 
 from __future__ import annotations
@@ -90,8 +90,13 @@ PLAIN = Rounding(round_rows, add_rows)
 # --------------------------------------------------------------------- compiled, for full rows
 
 
+def for_full_rows(is_large: bool) -> Rounding:
+    """The compiled functions, from the first large tensor of this process on."""
+    return _compiled() if is_large or _compiled.cache_info().currsize else PLAIN
+
+
 @functools.cache
-def compiled() -> Rounding:
+def _compiled() -> Rounding:
     """The loops below as machine code. Other threads go on while they run.
 
     They check no bounds: all matrices must have a full row for each grid.

@@ -144,6 +144,7 @@ class Merger:
 
     Args:
         held: what learners hold of the versions, where that is known already.
+        published: the same as it travels, by fragment; it is taken over without a copy.
         timer: seconds, to measure merges by.
         threads: that merge; the result is the same with any number.
     """
@@ -157,6 +158,7 @@ class Merger:
         timer: Callable[[], float] = time.perf_counter,
         threads: int = 1,
         held: Mapping[str, Tensor] | None = None,
+        published: Mapping[int, Published] | None = None,
     ) -> None:
         self.theta = theta
         self._timer = timer
@@ -167,8 +169,10 @@ class Merger:
         layout = theta.layout
         self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
         self._codec.warm_up()
-        self.published: dict[int, Published] = {}
+        self.published = dict(sorted((published or {}).items()))
         for index, version in enumerate(versions):
+            if index in self.published:
+                continue
             values = theta.fragment(index)
             if held is not None:
                 values = {name: held[name] for name in values}

@@ -292,6 +292,7 @@ class SyncerRun:
             self._runtime.timer,
             config.merge_threads,
             held,
+            self.server.published,
         )
         self._module = SyncerModule(
             merger, config, self.server.deliver, self._checkpoint_io.move_away

@@ -158,11 +158,12 @@ class PayloadCodec:
         return self.sends_deltas and getattr(self.codec, "makes_up", False)
 
     def warm_up(self) -> None:
-        """Let the codec load what it needs for tensors of this size. That may take seconds, so it
+        """Let the codec load what it needs for a model of this size. That may take seconds, so it
         is done before training, and not by the thread that keeps the connection alive."""
         if self.makes_up:
             sizes = [math.prod(s) for name, s in self._shapes.items() if name not in self._optional]
-            self.codec.encode(torch.zeros(min(PIECE, max(sizes, default=1)), dtype=torch.float32))
+            if max(sizes, default=0) >= PIECE or sum(sizes) >= 8 * PIECE:
+                self.codec.encode(torch.zeros(PIECE, dtype=torch.float32))
 
     def encode(self, contribution: Contribution) -> Encoded:
         """Tensors in name order. Values that the codec has no difference for travel as they are.

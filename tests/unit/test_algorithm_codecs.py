@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import struct
 
@@ -142,9 +143,9 @@ def test_the_compiled_loops_give_the_bits_of_numpy(codec, dtype, monkeypatch):
     terms = a.to(dtype), b.to(dtype), c.bfloat16()
     fast = rounded(codec, *terms)
     asked = []
-    monkeypatch.setattr(codecs, "compiled", lambda: asked.append(1) or codecs.PLAIN)
+    monkeypatch.setattr(codecs, "for_full_rows", lambda large: asked.append(large) or codecs.PLAIN)
     torch.testing.assert_close(fast, rounded(codec, *terms), rtol=0, atol=0, equal_nan=True)
-    assert asked
+    assert set(asked) == {True}
 
 
 @pytest.mark.parametrize("dtype", FLOATS)
@@ -157,7 +158,7 @@ def test_what_is_sent_and_what_is_left_out_make_the_whole_of_a_large_tensor(dtyp
 
 
 def test_small_tensors_need_no_compiler(monkeypatch):
-    monkeypatch.delattr(codecs, "compiled")
+    monkeypatch.setattr("dd_lightning.algorithm.rounding._compiled", functools.cache(pytest.fail))
     assert rounded(Int4Codec(), torch.ones(PIECE - 1), torch.zeros(PIECE - 1))[2].min() > 0.99
 
 

@@ -87,6 +87,7 @@ class Estimate:
     syncer_memory: float  # of each of them
     syncer_memory_empty: float  # of it, without a model
     syncer_memory_share: float  # of the memory of its machine
+    merge_s: float  # of one fragment, from all learners
     syncer_cpu_share: float  # of one core of each
     learner_memory: float  # on its host: with AdamW's training where that happens there too
     boundary_share: float  # of a step, for copies
@@ -190,6 +191,7 @@ def estimate_run(
         syncer_memory=needed,
         syncer_memory_empty=SYNCER_BASE_BYTES,
         syncer_memory_share=shares["syncer memory"],
+        merge_s=len(rows) * whole / MERGE_BYTES_S,
         syncer_cpu_share=shares["syncer CPU"],
         learner_memory=LEARNER_BASE_BYTES + parameters * learner_bytes,
         boundary_share=shares["boundary"],
