@@ -155,7 +155,9 @@ def main() -> int:
     print(f"{estimated['parameters']:,} parameters; a syncer without a model takes {empty:.0f} MB")
     for name, (measured, expected) in found.items():
         print(f"{name:<22}{measured:>8.4g}, estimated {expected:>8.4g} ({expected / measured:.2f})")
-    return int(any(abs(expected / measured - 1) > TOLERANCE for measured, expected in found.values()))
+    return int(
+        any(abs(expected / measured - 1) > TOLERANCE for measured, expected in found.values())
+    )
 
 
 if __name__ == "__main__":

@@ -116,8 +116,8 @@ class StepCounter:
 
     A step is real if an optimizer's post-step hook fired and, under automatic optimization, at
     least one `training_step` returned a loss. A fused optimizer's hook fires in steps too that the
-    gradient scaler skips: there its scale must not have dropped, and reading it waits for the
-    device. Tokens of a skipped step count with the next.
+    gradient scaler skips: on a CPU its scale must not have dropped. On an accelerator that would
+    mean a wait, so there these rare steps count. Tokens of a skipped step count with the next.
 
     What a device computes (the loss, the sum of an attention mask) is not waited for: it counts
     with the step at whose end it has come, usually the next one.
@@ -138,7 +138,9 @@ class StepCounter:
         self.batches = batches
         self._tokens, self._automatic = tokens, automatic
         is_fused = any(getattr(opt, "_step_supports_amp_scaling", False) for opt in optimizers)
-        self._scaler = scaler if is_fused else None
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        is_cpu = all(parameter.is_cpu for group in groups for parameter in group["params"])
+        self._scaler = scaler if is_fused and is_cpu else None
         self._pending_tokens = self._since_step = 0
         self._loss: Any = None
         self._late_tokens, self._late_losses = LateNumbers(), LateNumbers()

@@ -62,6 +62,7 @@ _SHAPING = ("amsgrad", "centered", "nesterov")  # options that decide which entr
 _DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in SIZES}
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 AHEAD_BYTES = WINDOW * CHUNK_BYTES  # put together and not sent yet
+PORTIONS = 64  # in which a state is put together, where these are larger than that
 
 # --------------------------------------------------------------------- what an optimizer keeps
 
@@ -340,8 +341,8 @@ class InnerExchange:
     in a section.
 
     A donor's state is copied between two steps, and handed over before the next one. One in shards
-    is put together at later boundaries, entry by entry, at most `AHEAD_BYTES` (or one entry) at
-    each. Where the donor pauses or ends, `timeouts.donor` passes and another one is asked.
+    is put together at later boundaries, entry by entry, a portion (or one entry) at each.
+    Where the donor pauses or ends, `timeouts.donor` passes and another one is asked.
 
     Args:
         syncer: relays the states.
@@ -359,7 +360,7 @@ class InnerExchange:
         self._donating = 0  # the transfer that a copy is for
         self._source: StateSource | None = None  # of what is in shards
         self._left: deque[Entry] = deque()  # of it, not put together yet
-        self._given_bytes = 0
+        self._given_bytes, self._portion_bytes = 0, AHEAD_BYTES
         self._asked: DonateState | None = None  # a copy is to begin at the next boundary
 
     # ------------------------------------------------------------------ both
@@ -481,6 +482,7 @@ class InnerExchange:
             return
         entries = self._shards.copy_slices(self._copies)
         self._left, self._given_bytes = deque(entries), 0
+        self._portion_bytes = max(AHEAD_BYTES, sum(one.num_bytes for one in entries) // PORTIONS)
         self._source = StateSource(transfer, step, [(entry, None) for entry in entries])
         self._donate(self._source)
 
@@ -488,7 +490,7 @@ class InnerExchange:
         begun = self._given_bytes
         while self._left:
             ahead = self._given_bytes - source.taken_bytes
-            if max(ahead, self._given_bytes - begun) >= AHEAD_BYTES:
+            if max(ahead, self._given_bytes - begun) >= self._portion_bytes:
                 return
             entry = self._left.popleft()
             data = shards.whole(entry)

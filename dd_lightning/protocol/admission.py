@@ -222,7 +222,7 @@ class Admission:
         run.lost_at.pop(learner, None)
         run.ever_joined = True
         if run.rests_since_s is not None:
-            run.rests_since_s = None
+            run.rests_since_s, run.is_plan_done = None, False
             run.begins_anew, run.finished_learners = run.finished_learners, set()
         if resume is not None:
             resume(member)
@@ -333,7 +333,8 @@ class Admission:
         member.account.saw(join.odometer)
         is_new_epoch = any(version[0] < run.epoch for version in member.versions)
         for fragment in fragments:
-            member.held_pull.add(fragment)
+            if member.versions[fragment] != run.versions[fragment] or fragment in run.reanchor:
+                member.held_pull.add(fragment)  # else it has missed nothing, and sends as always
             if fragment < len(join.pending):
                 settled = join.odometer - join.pending[fragment][1]
                 cause = "rollback" if is_new_epoch else ""
@@ -419,8 +420,8 @@ class Admission:
         run = self.run
         heir = next(iter(run.live), None)
         run.initial_from = None if heir is None else heir.learner
+        run.initial_missing = set(range(len(run.versions)))  # all of it is one learner's
         if heir is not None:
-            run.initial_missing = set(range(len(run.versions)))
             self._ask_for_initial(heir, now)
 
     def _ask_for_initial(self, holder: Member, now: float) -> None:

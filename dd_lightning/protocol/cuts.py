@@ -255,7 +255,7 @@ class Cuts(SyncerPlugin):
         steps_to_go = 0
         if at_clock is not None:
             steps_to_go = at_clock - min((m.clock or 0) for m in run.live)
-        patience_s = run.config.timeouts.cut + 2 * steps_to_go * (median_step(run.training) or 0.0)
+        patience_s = self._hold_s + 2 * steps_to_go * (median_step(run.training) or 0.0)
         parts = {m.learner: CutPart(m, now) for m in run.live}
         self.in_progress = CutInProgress(cut, now, now + patience_s, at_clock, parts)
         for member in run.live:
@@ -263,6 +263,11 @@ class Cuts(SyncerPlugin):
         run.write_row("cut", cut=cut, state="asked", learners=sorted(parts), at_clock=at_clock)
         self._core.settle(now)
         return cut
+
+    @property
+    def _hold_s(self) -> float:
+        """Learners record after the step that they are in, or the next."""
+        return max(self.run.config.timeouts.cut, 3 * (median_step(self.run.training) or 0.0))
 
     def _objection(self) -> str:
         run = self.run
@@ -391,7 +396,7 @@ class Cuts(SyncerPlugin):
         recorded = any(part.recorded is not None for part in cut.parts.values())
         if not cut.holds and (recorded or any(map(self.holds_back, self.run.book.all()))):
             cut.holds = True
-            cut.deadline_s = min(cut.deadline_s, now + self.run.config.timeouts.cut)
+            cut.deadline_s = min(cut.deadline_s, now + self._hold_s)
 
     def _record_if_ready(self, cut: CutInProgress, now: float) -> None:
         finishing = [m.learner for m in self.run.in_state(FINISHING) if m.learner in cut.parts]
@@ -636,7 +641,7 @@ class CutRestore(SyncerPlugin):
         """When the learners that are still missing are given up."""
         if not self._awaited or self._began_s is None:
             return []
-        return [self._began_s + self.run.config.timeouts.reanchor]
+        return [self._began_s + max(self.run.config.timeouts.reanchor, self.run.whole_state_s)]
 
     def after_event(self, now: float) -> None:
         """Go on without those who have not come in time."""

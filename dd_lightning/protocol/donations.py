@@ -45,6 +45,7 @@ from dd_lightning.protocol.run_state import (
     TRAINING,
     Member,
     SyncerPlugin,
+    median_step,
 )
 
 # --------------------------------------------------------------------- the pieces
@@ -426,7 +427,6 @@ class Donations(SyncerPlugin):
 
     def after_event(self, now: float) -> None:
         """After every event: begin what may begin, end what cannot go on."""
-        timeout_s = self.run.config.timeouts.donor
         for waiting in list(self.receivers.values()):
             if waiting.member.state != JOINING:
                 self._forget(waiting, "the receiver is gone")
@@ -434,15 +434,19 @@ class Donations(SyncerPlugin):
             if waiting.transfer is not None:
                 if not self._donates(waiting.transfer):
                     self._another(waiting, "the donor is gone", now)
-                elif now >= waiting.since_s + timeout_s:
-                    self._another(waiting, f"no progress for {timeout_s:g} s", now)
+                elif now >= waiting.since_s + self._patience_s:
+                    self._another(waiting, f"no progress for {self._patience_s:g} s", now)
             if waiting.transfer is None:
                 self._begin(waiting, now)
 
     def deadlines(self) -> list[float]:
         """When `after_event` is needed next."""
-        timeout_s = self.run.config.timeouts.donor
-        return [waiting.since_s + timeout_s for waiting in self.receivers.values()]
+        return [waiting.since_s + self._patience_s for waiting in self.receivers.values()]
+
+    @property
+    def _patience_s(self) -> float:
+        """A donor begins its copy after the step that it is in, and has it a step later."""
+        return max(self.run.config.timeouts.donor, 3 * (median_step(self.run.training) or 0.0))
 
     def close(self) -> None:
         """The run is over."""
@@ -470,7 +474,7 @@ class Donations(SyncerPlugin):
             self._ask(waiting.transfer)
         elif able:
             return  # each is donating; a transfer without progress ends
-        elif now >= waiting.since_s + self.run.config.timeouts.donor or not any(
+        elif now >= waiting.since_s + self._patience_s or not any(
             self._may_donate_soon(m, optimizer) for m in others
         ):
             self._give_up(waiting, NOBODY)

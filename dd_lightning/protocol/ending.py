@@ -59,8 +59,6 @@ class RunEnding:
         self.retry_s = 0.0  # none is handed out before
         self.resumed_s: float | None = None  # since when a resumed run waits for learners
         self.ending_s: float | None = None  # since when the end waits for the last checkpoint
-        # has any done all that it was to do, and not stopped early?
-        self.is_plan_done = bool(run.finished_learners)
         self.alone_s: float | None = None  # since when all learners but one are done
         self.decided: tuple[str, str] | None = None  # (status, reason) of the end
         self.over = False
@@ -239,7 +237,7 @@ class RunEnding:
         """The last learner still training gets `timeouts.finish`; a met budget ends everyone."""
         run = self.run
         busy = [m for m in run.live if m.state != FINISHING]
-        alone = len(busy) == 1 and self.is_plan_done and not run.expects_rejoin(now)
+        alone = len(busy) == 1 and run.is_plan_done and not run.expects_rejoin(now)
         if not alone:
             self.alone_s = None
         elif self.alone_s is None:
@@ -422,8 +420,8 @@ class RunEnding:
         return False
 
     def last_write_s(self, least_s: float) -> float:
-        """How long the last checkpoint may take: large ones are known to take longer."""
-        return max(least_s, 3 * self.write_s)
+        """How long the last checkpoint may take: by those before it, or else by its size."""
+        return max(least_s, 3 * self.write_s or self.run.whole_state_s)
 
     def _nobody_came_back(self, now: float) -> tuple[str, str] | None:
         """How a resumed run ends that no learner joins; None: it may still come. Nothing is lost by

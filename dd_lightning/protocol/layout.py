@@ -27,6 +27,12 @@ from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
 
 LEAST_RATE = 50e6 / 8  # bytes a second, that a link is expected to have for the first values
+DISK_RATE = 200e6  # bytes a second, that a disk is expected to have
+
+
+def whole_state_s(elements: int) -> float:
+    """How long it may take to write, read or copy so many weights with their optimizer's state."""
+    return 12 * elements / DISK_RATE
 
 
 def first_transfer_s(elements: int) -> float:

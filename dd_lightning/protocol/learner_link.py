@@ -17,7 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.layout import first_transfer_s
+from dd_lightning.protocol.layout import first_transfer_s, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD, JoinState
 from dd_lightning.protocol.messages import (
     Applied,
@@ -164,8 +164,10 @@ class LearnerLink:
         self._plugins = plugins
         self._number = 0
         self.address, self._via = address, via
-        self._connect_timeout_s = connect_timeout_s
         elements = sum(math.prod(tensor.shape) for tensor in join.tensors)
+        if join.run_id:  # it goes on with a run, whose syncer may be reading its checkpoint too
+            connect_timeout_s = max(connect_timeout_s, whole_state_s(elements))
+        self._connect_timeout_s = connect_timeout_s
         self._first_values_s = connect_timeout_s + first_transfer_s(elements)
         self._connect_by_s: float | None = now + connect_timeout_s  # None: all has come
         self._missing: set[int] | None = None  # fragments that have not come once; None: unknown

@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass, field
 from statistics import median
 from typing import Any
 
+from msgspec import structs
+
 from dd_lightning.algorithm import GraceEstimator, Lateness, StepTime
 from dd_lightning.protocol.accounts import (
     Account,
@@ -22,7 +24,7 @@ from dd_lightning.protocol.accounts import (
 )
 from dd_lightning.protocol.actions import Action, Record, Send, Warn
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.layout import Layout
+from dd_lightning.protocol.layout import Layout, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.messages import (
     ApplyDone,
@@ -230,10 +232,10 @@ class FragmentOffers:
         if fragment in self.sent_again and entry is None and version == self.arrived.get(fragment):
             self.sent_again.discard(fragment)
             self.patience *= 2
+        self.arrived[fragment] = max(version, self.arrived.get(fragment, version))
         if entry is None or version < entry[0]:
             return False
         del self.under_way[fragment]
-        self.arrived[fragment] = version
         return True
 
     def expire(self, now: float, after_s: float) -> None:
@@ -533,6 +535,7 @@ class RunState:
         self.ever_joined = False
         self.lost_at: dict[str, float] = {}  # learner id to when its generation ended unplanned
         self.finished_learners: set[str] = set()
+        self.is_plan_done = False  # by some learner: it has finished, and not stopped early
         self.rests_since_s: float | None = None  # all have left, and more may come
         self.begins_anew: set[str] = set()  # had finished before that, and may train once more
         # tokens
@@ -748,6 +751,22 @@ class RunState:
             elements=list(self.elements),
             fingerprint=layout.fingerprint,
         )
+        self._lengthen_timeouts()
+
+    @property
+    def whole_state_s(self) -> float:
+        """How long a checkpoint of the whole model may take; all syncers have equal parts."""
+        return whole_state_s(sum(self.elements) * self.config.part[1])
+
+    def _lengthen_timeouts(self) -> None:
+        """Those within which somebody writes, reads or copies a whole state."""
+        timeouts, least_s = self.config.timeouts, self.whole_state_s
+        short = [name for name in ("donor", "flush", "resume") if getattr(timeouts, name) < least_s]
+        if short:
+            timeouts = structs.replace(timeouts, **dict.fromkeys(short, least_s))
+            self.config = structs.replace(self.config, timeouts=timeouts)
+            names = ", ".join(f"timeouts.{name}" for name in short)
+            self.note(f"raised to {least_s:.0f} s for a model of this size: {names}")
 
     def state(self) -> dict[str, Any]:
         """Plain values; with Θ and the outer optimizer they are the whole syncer."""
@@ -774,6 +793,7 @@ class RunState:
             "accounts": [account.state() for account in self.accounts.values()],
             "past": {learner: asdict(past) for learner, past in self.past.items()},
             "finished": sorted(self.finished_learners | self.handed_in),
+            "plan_done": self.is_plan_done,
             "reanchor": sorted(self.reanchor),
             "lineage_epoch": self.lineage_epoch,
             "tokens_merged": self.tokens_merged,
@@ -806,6 +826,7 @@ class RunState:
         past = state.get("past", {})  # absent in older ones
         self.past = {learner: PastLives(**row) for learner, row in past.items()}
         self.finished_learners = set(state["finished"])
+        self.is_plan_done = bool(self.finished_learners) and state.get("plan_done", True)
         self.reanchor = set(range(layout.num_fragments))
         self.restored_training = max(1, state["training"])
         self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones

@@ -16,7 +16,7 @@ from dd_lightning.protocol.actions import Action, Merge, MergeResult, SendFragme
 from dd_lightning.protocol.admission import Admission
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
-from dd_lightning.protocol.layout import restored_layout
+from dd_lightning.protocol.layout import first_transfer_s, restored_layout
 from dd_lightning.protocol.messages import (
     STOPPED_EARLY,
     Applied,
@@ -236,12 +236,14 @@ class SyncerCore:
     def tick(self, now: float) -> None:
         """Time has passed."""
         timeouts = self.config.timeouts
+        whole_s = first_transfer_s(max(self.run.elements, default=0))  # of one fragment
         for member in self.run.live:
             if now >= member.reported_s + timeouts.lease:
                 self._lose(member, f"no word for {timeouts.lease} s", now)
             elif self._paused_from(member) <= now:
                 self._move(member, PAUSED, now)
-            member.outbox.expire(now, timeouts.round)
+            queued_s = len(member.outbox.under_way) * whole_s
+            member.outbox.expire(now, max(timeouts.round, queued_s))
         self.admission.repeat_initial(now)
         self.admission.refused.tick(now)
         self.rounds.tick(now)
@@ -321,7 +323,7 @@ class SyncerCore:
         member.account.saw(message.odometer)
         member.step = max(member.step, message.step)
         self._move(member, FINISHING, now)
-        self.ending.is_plan_done |= message.reason != STOPPED_EARLY
+        self.run.is_plan_done |= message.reason != STOPPED_EARLY
         self.ending.finish(member, now)
 
     def _progress(self, member: Member, message: Progress, _: Any, now: float) -> None:

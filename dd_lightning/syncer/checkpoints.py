@@ -187,6 +187,12 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
 
         self._disk.write_beside(write)
 
+    def load_checkpoint(self, path: Any, *_: Any, **__: Any) -> dict[str, Any]:
+        """Θ stays in the file until it is copied into place, so that it is in memory once."""
+        found = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+        states = apply_to_collection(found["optimizer_states"], Tensor, Tensor.clone)
+        return found | {"optimizer_states": states}
+
     def _write(self, checkpoint: dict[str, Any], path: Path, unwritten: Unwritten) -> None:
         """In one rename; what fails leaves nothing behind. Raises OSError."""
 

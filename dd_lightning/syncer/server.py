@@ -333,7 +333,9 @@ class SyncerServer:
             self._core.checkpointed(state, now)
 
     def _checkpoint_if_due(self, now: float) -> None:
-        if now >= self._checkpoint_due_s and self._core.run.merges > self._saved_merges:
+        """Counted from the end of the last write, so that the disk rests between large ones."""
+        is_due = now >= self._checkpoint_due_s and self._core.run.merges > self._saved_merges
+        if is_due and not self._core.ending.checkpoint_out:
             self._checkpoint_due_s = now + self._core.config.checkpoint_every_s
             self._core.request_checkpoint(now)
 

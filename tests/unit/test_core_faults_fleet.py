@@ -462,3 +462,10 @@ def test_a_finished_learner_hands_in_all_of_a_large_model_if_no_round_comes_soon
     )
     finished(played)
     assert "unsent" not in causes(played, "0")
+
+
+def test_a_learner_alone_in_a_second_fit_is_not_told_that_the_others_have_finished() -> None:
+    played = Fleet([Spec(steps=100)], algorithm={"fragments": 2}, timeouts={"stay": 50.0})
+    played.at(130.0, lambda now: played.start("0", now))
+    finished(played)
+    assert [life.steps for life in played.lives] == [100, 100]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dd_lightning.protocol import HELD, Progress, Pull, Rejoin
+from dd_lightning.protocol import Progress, Pull, Rejoin
 from tests.scripted_core import TOKENS, ScriptedCore
 
 pytestmark = pytest.mark.unit
@@ -30,7 +30,7 @@ def test_the_pull_of_an_open_round_comes_with_the_welcome(core) -> None:
     assert [pull.generation for pull in core.sent("0", Pull)] == [1]
     reattach(core)
     (pull,) = core.sent("new", Pull)  # at the same instant: no pull timeout has passed
-    assert (pull.round, pull.generation, pull.base) == (1, 2, HELD)
+    assert (pull.round, pull.generation, pull.base) == (1, 2, (1, 0))
     core.receive("new", core.contribution("0", 1, generation=2), payload="x")
     core.receive("1", core.contribution("1", 1), payload="x")
     (merge,) = core.merges

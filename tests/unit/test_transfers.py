@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -174,6 +175,13 @@ def test_loss_and_tokens_of_a_device_are_taken_up_a_step_later(device):
         taken.append(counter.take(wait=step == 3))
         assert counter.is_behind == (step < 3)
     assert taken == [(0, None), (1, 0.0), (2, 1.0), (3 + 4, 3.0)]
+
+
+def test_the_gradient_scaler_of_a_device_is_not_asked_for_its_scale():
+    optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1, device="meta"))], fused=True)
+    scaler = SimpleNamespace(is_enabled=lambda: True, get_scale=pytest.fail)
+    counter = StepCounter(TokenCounter(nn.Module(), len), [optimizer], scaler, automatic=True)
+    assert not counter.has_stepped()
 
 
 class OnDevice(torch.Tensor):
