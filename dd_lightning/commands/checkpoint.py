@@ -7,7 +7,7 @@ import json
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.commands.status import UNREACHABLE, Asker, add_arguments
 
-TIMEOUT_S = 60.0
+TIMEOUT_S = 3600.0  # the syncer gives up before, after a time that follows the size of the model
 
 
 def main(argv: list[str]) -> int:

@@ -37,6 +37,7 @@ from dd_lightning.transport import (
 UNREACHABLE = 1
 KEYS_FOLDER = "keys"  # of a run that the launcher started with launcher.keys=true
 TIMEOUT_S = 5.0
+CONNECT_S = 60.0  # at most, however long the answer may take
 EVERY_S = 1.0  # between two looks of --watch
 NARROWEST = 150  # columns where stdout is no terminal: a file wraps nothing
 
@@ -75,15 +76,15 @@ class _Line:
         self.address, self._keys = address, keys
         self._channel: OperatorChannel | None = None
 
-    def ask(self, what: str, timeout_s: float) -> dict[str, Any] | OSError:
+    def ask(self, what: str, timeout_s: float, cut: int) -> dict[str, Any] | OSError:
         """The answer's body, connecting included; or why there is none."""
         deadline = time.monotonic() + timeout_s
         try:
             if self._channel is None:
-                found = lookup(self.address, timeout_s)
-                left_s = max(0.01, deadline - time.monotonic())
+                found = lookup(self.address, min(timeout_s, CONNECT_S))
+                left_s = min(max(0.01, deadline - time.monotonic()), CONNECT_S)
                 self._channel = OperatorChannel(found, connect_timeout_s=left_s, keys=self._keys)
-            return self._channel.ask(what, max(0.01, deadline - time.monotonic()))
+            return self._channel.ask(what, max(0.01, deadline - time.monotonic()), cut)
         except OSError as error:
             if not isinstance(error, Declined):  # after that the connection still works
                 self.close()
@@ -128,16 +129,28 @@ class Asker:
             Declined: the syncer says why it does not.
             OSError: it cannot be reached, or did not answer.
         """
+        if len(self._lines) == 1 or what == "stop":
+            return self._of_all(what)[0]
+        if what == "checkpoint":
+            cut = 1 + max(one["number"] for one in self._of_all("last_cut"))
+            return _one_cut(self._of_all(what, cut))
+        bodies, errors = self._of_each(what)
+        if not bodies:
+            raise errors[0]
+        return _one_status(bodies, errors)
+
+    def _of_all(self, what: str, cut: int = 0) -> list[dict[str, Any]]:
+        bodies, errors = self._of_each(what, cut)
+        if errors:  # where one refuses a cut, the others only see that nobody records
+            raise type(errors[0])("; ".join(map(_one_line, errors)))
+        return bodies
+
+    def _of_each(self, what: str, cut: int = 0) -> tuple[list[dict[str, Any]], list[OSError]]:
         with ThreadPoolExecutor(len(self._lines)) as threads:
             each = map if len(self._lines) == 1 else threads.map  # Ctrl-C ends a plain call at once
-            answers = list(each(lambda line: line.ask(what, self.timeout_s), self._lines))
+            answers = list(each(lambda line: line.ask(what, self.timeout_s, cut), self._lines))
         bodies = [answer for answer in answers if isinstance(answer, dict)]
-        errors = [answer for answer in answers if isinstance(answer, OSError)]
-        if errors and (what != "status" or not bodies):
-            raise errors[0]
-        if len(answers) == 1 or what != "status":
-            return bodies[0]
-        return _one_status(bodies, errors)
+        return bodies, [answer for answer in answers if isinstance(answer, OSError)]
 
     def ask_or_tell(self, what: str) -> dict[str, Any] | None:
         """As `ask`; None where there is no answer, once stderr says why in one line."""
@@ -165,7 +178,7 @@ def _one_line(error: OSError) -> str:
     return " ".join(str(error).split())
 
 
-# --- What several syncers of one run say of it, put together as one status ------------------------
+# --- What several syncers of one run say of it, put together as one answer ------------------------
 
 
 # of the run, and of each learner; the rest is the first syncer's
@@ -174,6 +187,12 @@ RUN_SUMS = ("open_rounds", "max_in_flight", "merges", "merges_per_min", "malform
 LEARNER_SUMS = ("version_gap", "bytes_up", "bytes_down", "bytes_up_per_s", "bytes_down_per_s")
 LEARNER_MEANS = ("rounds_share", "tokens_merged", "tokens_lost", "tokens_pending")
 LISTS = ("rounds", "versions", "averaged", "warnings", "notes")
+
+
+def _one_cut(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """The first syncer's manifest, with the files of all; and each one's own."""
+    files = dict.fromkeys(file for part in parts for file in part["files"])
+    return {**parts[0], "files": list(files), "syncers": parts}
 
 
 def _one_status(parts: Sequence[Mapping[str, Any]], away: Sequence[OSError]) -> dict[str, Any]:

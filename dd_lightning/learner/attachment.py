@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -21,6 +21,9 @@ from dd_lightning.protocol import (
     Applied,
     Closed,
     Contribution,
+    CutOver,
+    CutRecorded,
+    CutTaken,
     FinishNow,
     Fragment,
     Initial,
@@ -31,8 +34,10 @@ from dd_lightning.protocol import (
     Released,
     StateLink,
     SyncerConfig,
+    TakeCut,
     Verdict,
     Welcome,
+    record_cut,
     restore_cut,
 )
 
@@ -60,6 +65,7 @@ class Attachment:
         self.start_step = 0  # of a newcomer's schedule
         self.finish_reason = ""  # told to finish, and why
         self.is_released = False
+        self.cuts = CutOrders(self.say)
         self._core: LearnerCore | None = None  # once admitted
         self._own: dict[int, Mapping[str, Tensor]] | None = None  # while Θ is in their place
         self._part = part
@@ -121,7 +127,7 @@ class Attachment:
             self._core.reload()
 
     def take(self, delivery: Delivery) -> bool:
-        """A message about fragments, or about the end; False: of another kind."""
+        """A message about fragments, a cut or the end; False: of another kind."""
         message, core = delivery.message, self.core
         if isinstance(message, Fragment):
             core.on_fragment(message, delivery.payload)
@@ -131,6 +137,8 @@ class Attachment:
             core.on_closed(message.fragment, message.round)
         elif isinstance(message, Verdict):
             self._refused(message)
+        elif isinstance(message, TakeCut | CutOver):
+            self.cuts.heard(message)
         elif isinstance(message, FinishNow):
             self.finish_reason = message.reason or "told to finish"
         elif isinstance(message, Released):
@@ -171,6 +179,19 @@ class Attachment:
                 reach("learner.applied")
             self.say(item)
 
+    @property
+    def due_cut(self) -> str:
+        """The cut that this syncer wants recorded now, or ""."""
+        order = self.cuts.order
+        return order.cut if order is not None and self.core.clock >= (order.at_clock or 0) else ""
+
+    def record_cut(self) -> dict[str, Any]:
+        """What a later process is given as its `part`."""
+        cut = self.due_cut
+        record = record_cut(self.core, cut)
+        self.cuts.recorded(cut, self.core.step, self.core.odometer)
+        return {"id": cut, "ledger": record, "start_step": self.start_step}
+
     def swap_theta(self) -> None:
         """The newest Θ into the module; the next call puts the learner's own values back, bit for
         bit. Meanwhile host memory holds one more copy of the travelling tensors."""
@@ -189,3 +210,48 @@ class Attachment:
             came = self.core.came_last.get(fragment)  # if none did, the module has what came before
             found |= came or self.values.read_whole(fragment)
         return found
+
+
+class CutOrders:
+    """What this learner was asked to record for a consistent cut (a snapshot of the whole run).
+
+    The syncer may repeat an order. If it is done already, the reply is sent again.
+
+    Args:
+        say: sends a message; from any thread.
+    """
+
+    def __init__(self, say: Callable[[Message], None]) -> None:
+        self.order: TakeCut | None = None  # not recorded yet
+        self._say = say
+        self._recorded: CutRecorded | None = None
+        self._taken: CutTaken | None = None
+
+    def heard(self, message: TakeCut | CutOver) -> None:
+        """An order, or word that the cut is over."""
+        if isinstance(message, CutOver):
+            if self.order is not None and self.order.cut == message.cut:
+                self.order = None
+        elif self._recorded is None or self._recorded.cut != message.cut:
+            self.order = message
+        else:
+            self._say(self._recorded)
+            if self._taken is not None and self._taken.cut == message.cut:
+                self._say(self._taken)
+
+    def recorded(self, cut: str, step: int, odometer: int) -> None:
+        """The record is made."""
+        self.order, self._taken = None, None
+        self._recorded = CutRecorded(generation=0, cut=cut, step=step, odometer=odometer)
+        self._say(self._recorded)
+
+    def refuse(self, why: str) -> None:
+        """This learner cannot record its part: the cut fails at once, in these words."""
+        order, self.order = self.order, None
+        if order is not None:
+            self.say_taken(CutTaken(generation=0, cut=order.cut, error=why))
+
+    def say_taken(self, taken: CutTaken) -> None:
+        """Its part is on disk, or is not; called in the writing thread."""
+        self._taken = taken
+        self._say(taken)

@@ -205,8 +205,8 @@ class CutRecorder(Callback):
         if not session.cut_is_ordered:
             return
         if self._shards is not None and self._shards.in_place is None:
-            if isinstance(session, LearnerSession) and session.cuts.order is not None:
-                session.cuts.refuse(
+            for syncer in session.syncers:
+                syncer.cuts.refuse(
                     "its parameters are sharded otherwise than by FSDP2, of which no cut is taken "
                     "yet"
                 )
@@ -252,8 +252,8 @@ class CutRecorder(Callback):
         except Exception as error:  # told to who asked: the cut fails, training goes on
             log.warning("cut %s could not be written: %r", cut, error)
             taken = CutTaken(generation=0, cut=cut, error=f"{type(error).__name__}: {error}"[:1000])
-        if isinstance(self._session, LearnerSession):  # rank 0 speaks
-            self._session.cuts.say_taken(taken)
+        for syncer in self._session.syncers:
+            syncer.cuts.say_taken(taken)
 
     def close(self, timeout_s: float) -> None:
         """Wait for a file that is being written."""

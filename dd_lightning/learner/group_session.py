@@ -110,7 +110,7 @@ class LeadingSession(LearnerSession):
     @property
     def _something_is_due(self) -> bool:
         gives = self._inner is not None and self._inner.has_work
-        asked = gives or self.cuts.order is not None
+        asked = gives or super().cut_is_ordered
         return asked or any(s.comm.has_news or s.core.has_something_due for s in self.syncers)
 
     def _welcomed(self, syncer: Attachment, welcome: Welcome, config: SyncerConfig) -> None:
@@ -142,6 +142,7 @@ class FollowingSession:
     def __init__(
         self, values: GroupValues, group: Group, now: Callable[[], float], data_position: int
     ) -> None:
+        self.syncers: list[Attachment] = []
         self.traffic: dict[str, int] = {}  # rank 0 has it
         self.clock, self.copies = StepClock(), StateCopies()
         self.config = SyncerConfig()

@@ -8,6 +8,7 @@ what it has sent. `on_train_end` hands in the work that is not merged yet, and l
 
 from __future__ import annotations
 
+import itertools
 import os
 import socket
 from collections.abc import Callable, Mapping
@@ -316,6 +317,8 @@ class LearnerHooks(Strategy):
         _, count = first.config.part
         where, welcome = self.identity.syncer, first.welcome
         addresses = each_syncer(where, count)
+        if len(addresses) == 1:
+            addresses += first.config.other_shards
         if len(addresses) != count:
             raise CannotTakePart(
                 f"the run has {count} syncers, this learner was given the addresses of "
@@ -330,10 +333,13 @@ class LearnerHooks(Strategy):
             data_slot=welcome.data_slot,
             wants_state=False,
         )
-        return [
-            self._attach(address, join, self._make_values(is_first=False))
-            for address in addresses[1:]
-        ]
+        parts = self._restored["cut"].get("others", ()) if join.cut else ()
+        attached = []
+        for address, part in itertools.zip_longest(addresses[1:], parts):
+            held = join_of_cut(part["ledger"]) if part else {}
+            own, values = msgspec.structs.replace(join, **held), self._make_values(is_first=False)
+            attached.append(self._attach(address, own, values, part))
+        return attached
 
     def _join_message(self, values: ModelValues) -> Join:
         trainer, restored = self._trainer, self._restored

@@ -24,21 +24,16 @@ from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import (
     Checkpointed,
-    CutOver,
-    CutRecorded,
-    CutTaken,
     LearnerCore,
-    Message,
     SendInitial,
     SyncerConfig,
-    TakeCut,
     Welcome,
-    record_cut,
 )
 
 log = logging.getLogger(__name__)
 
 SLICE_S = 0.2  # between two looks whether the process was told to stop
+OTHERS_S = 0.02  # between two looks at the other syncers, while one is waited for
 SAID_AFTER_S, SAID_EVERY_S = 1.0, 30.0  # that this learner waits for the syncer
 DIVIDING = ("fragments", "fragmentation", "buffers")  # settings by which syncers divide a model
 
@@ -65,7 +60,6 @@ class LearnerSession:
     ) -> None:
         self.now = first.comm.now
         self.syncers = [first]  # those that were dialled
-        self.cuts = CutOrders(self._say_to_all)
         self.clock = StepClock()
         self.copies = StateCopies()  # of parameters and optimizer state: settled before a change
         self.boundary_s: float | None = None  # what the last boundary took, waits not counted
@@ -76,7 +70,7 @@ class LearnerSession:
         self._others: Callable[[Attachment], list[Attachment]] | None = others
         self._inner: InnerExchange | None = None
         self._told_to_stop = told_to_stop
-        self._closed = False
+        self._closed = self._is_out_of_step = False
 
     # What the first syncer said, and the core for it: there from `open` on.
 
@@ -233,16 +227,31 @@ class LearnerSession:
         self.clock.leave_out(self.now())
         while (overdue := self._overdue(self.now())) and not self._may_go:
             deadline = overdue[0].core.wait_deadline or 0.0
+            self._keep_nobody_waiting(overdue[0])
             self._wait_and_answer(overdue[0], deadline)
             self._give_state()  # the round may wait for the very learner that asks for it
+        for one in self.syncers:
+            one.core.answers_early = False
         self.clock.resume(self.now())
         self._report("training")
 
+    def _keep_nobody_waiting(self, awaited: Attachment) -> None:
+        """Learners that joined several syncers at different moments may meet their rounds in
+        different orders, and each wait for the other. Once it has looked like that, this learner
+        answers the other syncers while it waits for one."""
+        others = [one.core for one in self.syncers if one is not awaited]
+        long_ago_s = self.now() - self.config.timeouts.pull_least
+        self._is_out_of_step |= any(core.was_asked_before(long_ago_s) for core in others)
+        for core in others:
+            core.answers_early = self._is_out_of_step
+
     def _wait_and_answer(self, syncer: Attachment, deadline: float) -> None:
         """Wait for a message of that syncer, and do what can be done for all."""
-        delivery = self._next(syncer, min(SLICE_S, max(0.0, deadline - self.now())))
+        slice_s = SLICE_S if len(self.syncers) == 1 else OTHERS_S
+        delivery = self._next(syncer, min(slice_s, max(0.0, deadline - self.now())))
         if delivery is not None:
             self._take(syncer, delivery)
+        if delivery is not None or len(self.syncers) > 1:
             self._take_deliveries()
         self._boundary()
 
@@ -345,28 +354,25 @@ class LearnerSession:
 
     def checkpointed(self) -> None:
         """Lightning has written a checkpoint."""
-        self._say_to_all(Checkpointed(0, step=self.core.step, data_position=self.data_position))
+        for one in self.syncers:
+            one.say(Checkpointed(0, step=self.core.step, data_position=self.data_position))
 
     @property
     def cut_is_ordered(self) -> bool:
         """Whether this learner is to record its part of a consistent cut, now or later."""
-        return self.cuts.order is not None
+        return any(one.cuts.order is not None for one in self.syncers)
 
     @property
     def cut_is_due(self) -> bool:
-        """Whether it is to record it now."""
-        order = self.cuts.order
-        if order is None or not self._first.is_admitted:
-            return False
-        return order.at_clock is None or self.core.clock >= order.at_clock
+        """Whether it is to record it now: all syncers have asked for the same, and for now."""
+        cuts = {one.due_cut for one in self.syncers}
+        return len(cuts) == 1 and "" not in cuts
 
     def record_cut(self) -> dict[str, Any]:
-        """This learner's part of the cut that it was asked for: plain values and tensors."""
-        order = self.cuts.order
-        assert order is not None  # `cut_is_due` was asked before
-        record = record_cut(self.core, order.cut)
-        self.cuts.recorded(order.cut, self.core.step, self.core.odometer)
-        return {"id": order.cut, "ledger": record, "start_step": self._first.start_step}
+        """This learner's part of the cut that is due: plain values and tensors. It is that for the
+        first syncer, with those for the `others`."""
+        first, *others = (one.record_cut() for one in self.syncers)
+        return first | {"others": others}
 
     # ------------------------------------------------------------------ deliveries
 
@@ -395,8 +401,6 @@ class LearnerSession:
             return
         elif isinstance(message, SendInitial):
             self._send_initial(syncer, message.fragments)
-        elif isinstance(message, TakeCut | CutOver):
-            self.cuts.heard(message)
         elif self._inner is not None:
             self._inner.take(message, delivery.payload, self.now())
 
@@ -433,10 +437,6 @@ class LearnerSession:
             self.reset_inner |= was_reloading and not one.core.reloading
         return sent > 0
 
-    def _say_to_all(self, message: Message) -> None:
-        for one in self.syncers:
-            one.say(message)
-
     def _report(
         self, state: str = "training", seconds: float | None = None, loss: float | None = None
     ) -> None:
@@ -451,48 +451,3 @@ class LearnerSession:
                 loss=loss,
                 boundary_s=self.boundary_s,
             )
-
-
-class CutOrders:
-    """What this learner was asked to record for a consistent cut (a snapshot of the whole run).
-
-    The syncer may repeat an order. If it is done already, the reply is sent again.
-
-    Args:
-        say: sends a message; from any thread.
-    """
-
-    def __init__(self, say: Callable[[Message], None]) -> None:
-        self.order: TakeCut | None = None  # not recorded yet
-        self._say = say
-        self._recorded: CutRecorded | None = None
-        self._taken: CutTaken | None = None
-
-    def heard(self, message: TakeCut | CutOver) -> None:
-        """An order, or word that the cut is over."""
-        if isinstance(message, CutOver):
-            if self.order is not None and self.order.cut == message.cut:
-                self.order = None
-        elif self._recorded is None or self._recorded.cut != message.cut:
-            self.order = message
-        else:
-            self._say(self._recorded)
-            if self._taken is not None and self._taken.cut == message.cut:
-                self._say(self._taken)
-
-    def recorded(self, cut: str, step: int, odometer: int) -> None:
-        """The record is made."""
-        self.order, self._taken = None, None
-        self._recorded = CutRecorded(generation=0, cut=cut, step=step, odometer=odometer)
-        self._say(self._recorded)
-
-    def refuse(self, why: str) -> None:
-        """This learner cannot record its part: the cut fails at once, in these words."""
-        order, self.order = self.order, None
-        assert order is not None  # there is one to refuse
-        self.say_taken(CutTaken(generation=0, cut=order.cut, error=why))
-
-    def say_taken(self, taken: CutTaken) -> None:
-        """Its part is on disk, or is not; called in the writing thread."""
-        self._taken = taken
-        self._say(taken)

@@ -216,6 +216,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     run_id: str = ""
     proxied: bool = False  # learners must come through the launcher's proxy
     shard: str | None = None  # "1/3": of three syncers the second; None: there is one
+    other_shards: tuple[str, ...] = ()  # their addresses, for learners that know only the first
     undecided: tuple[str, ...] = ()  # `auto` in `algorithm`: chosen when the first learner joins
 
     def __post_init__(self) -> None:
@@ -235,6 +236,11 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         index, count = self.part
         if index >= count:
             _fail("shard", self.shard, "K/N with K from 0 to N - 1, as 0/3, 1/3 and 2/3")
+        others = self.other_shards
+        if others and (len(others) != count - 1 or not all("://" in one for one in others)):
+            _fail(
+                "other_shards", others, f"tcp://HOST:PORT of each of the {count - 1} after number 0"
+            )
         if algorithm.fragments < count:
             _fail(
                 "algorithm.fragments",

@@ -9,6 +9,9 @@ to a version that the syncer's lacks. What was on its way is in the learners' re
 Under `wait: overlap` a learner inside a boundary may wait for rounds that are kept open. There, all
 record at one common schedule clock, which nobody has passed yet.
 
+Several syncers are each asked for a cut of the same number, and each takes it as if it were alone.
+A learner records once for all of them, when all have told it to.
+
 A cut is without a learner that is gone by then or joins meanwhile; the manifest says who, and why.
 """
 
@@ -237,20 +240,23 @@ class Cuts(SyncerPlugin):
 
     # ------------------------------------------------------------------ asked for
 
-    def request(self, now: float) -> str:
+    def request(self, now: float, number: int = 0) -> str:
         """Begin a cut; its id. `CutDone` or `CutFailed` follows.
+
+        Args:
+            number: that all syncers of the run are given; 0: this one alone is asked.
 
         Raises:
             ValueError: none can be taken now, and why.
         """
         run = self.run
-        objection = self._objection()
+        objection = self._objection(number)
         at_clock = self._common_clock() if run.config.algorithm.wait == "overlap" else None
         if not objection and at_clock is not None:
             objection = self._ends_before(at_clock)
         if objection:
             raise ValueError(f"no cut can be taken now: {objection}")
-        self.number += 1
+        self.number = number or self.number + 1
         cut = f"c{self.number}"
         steps_to_go = 0
         if at_clock is not None:
@@ -269,15 +275,14 @@ class Cuts(SyncerPlugin):
         """Learners record after the step that they are in, or the next."""
         return max(self.run.config.timeouts.cut, 3 * (median_step(self.run.training) or 0.0))
 
-    def _objection(self) -> str:
+    def _objection(self, number: int) -> str:
         run = self.run
-        if run.config.part[1] > 1:
-            return (
-                "the run has several syncers, and a cut is of one; each writes its checkpoints "
-                "(checkpoint_every_s), from which --resume goes on"
-            )
+        if run.config.part[1] > 1 and not number:
+            return f"the run has {run.config.part[1]} syncers; give all addresses, or its folder"
         if self.in_progress is not None:
             return f"{self.in_progress.cut} is under way"
+        if 0 < number <= self.number:
+            return f"somebody else has asked for c{self.number} meanwhile; ask again"
         if self._core.ending.decided is not None or run.in_state(FINISHING):
             return "the run is ending, and its last checkpoint holds everything"
         if not run.initialized or not run.started:

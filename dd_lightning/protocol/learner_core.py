@@ -235,6 +235,7 @@ class LearnerCore:
     epoch: int = 0
     finishing: bool = False
     is_late: bool = False  # apply=auto: more than H/5 steps would have been lost once
+    answers_early: bool = False  # wait=overlap: pulls before its own step of their round too
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
     fragments: list[FragmentState] = field(init=False)
@@ -391,6 +392,10 @@ class LearnerCore:
         for state in overdue:
             state.awaited = None
         return False
+
+    def was_asked_before(self, time_s: float) -> bool:
+        """Whether a pull that came before then is still unanswered."""
+        return any(one.pull is not None and one.pull.arrived_s < time_s for one in self.fragments)
 
     @property
     def wait_deadline(self) -> float | None:
@@ -599,7 +604,7 @@ class LearnerCore:
         base_applied = pull.base in (HELD, state.version) or handed_in
         comes_unasked = (
             self.algorithm.wait == "overlap"
-            and not self.finishing
+            and not (self.finishing or self.answers_early)
             and self.schedule.is_to_come(pull.round)
         )
         return base_applied and state.has_work and not comes_unasked

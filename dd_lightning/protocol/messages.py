@@ -547,11 +547,12 @@ class StateOver(OfGeneration):
 class Query(Message):
     """Operator to syncer, over a control connection that never joined. Answered by `Answer`.
 
-    `what`: "status" | "checkpoint" | "stop"; any other is answered with an error in words.
+    `what`: "status" | "last_cut" | "checkpoint" | "stop"; any other is answered with an error.
     """
 
     number: Count
     what: Annotated[str, msgspec.Meta(max_length=40)]
+    cut: Count = 0  # of "checkpoint": the number that several syncers are to give it; 0: the next
 
 
 class Answer(Message):

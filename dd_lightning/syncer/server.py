@@ -157,7 +157,7 @@ class SyncerServer:
             clock(),
         )
         self._operators = Operators(
-            channel, self._board.status, self._request_cut, self.request_stop
+            channel, self._board.status, self._request_cut, self.request_stop, lambda: cuts.number
         )
         self._cuts = cuts
         self._results: SimpleQueue[Merged | Saved] = SimpleQueue()
@@ -423,13 +423,13 @@ class SyncerServer:
                 reach("end.done")
                 self.outcome = action
 
-    def _request_cut(self, now: float) -> str:
+    def _request_cut(self, now: float, number: int) -> str:
         """Raises ValueError where none can be taken now, and why."""
         try:
-            note_last_cut(self._folder, self._cuts.number + 1)
+            note_last_cut(self._folder, max(number, self._cuts.number + 1))
         except OSError as error:
             raise ValueError(f"no cut can be taken now: {error}") from error
-        return self._cuts.request(now)
+        return self._cuts.request(now, number)
 
     def _cut_done(self, action: CutDone) -> None:
         try:

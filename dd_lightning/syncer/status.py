@@ -23,7 +23,7 @@ from dd_lightning.transport import SyncerChannel
 MOST_A_SECOND = 5
 FRESH_S = 0.2  # a status so old is given again
 MOST_SESSIONS = 64  # operators at a time
-WHAT = ("status", "checkpoint", "stop")
+WHAT = ("status", "last_cut", "checkpoint", "stop")
 log = logging.getLogger(__name__)
 RATE_S = 1.0  # bytes a second are measured over at least so long
 STATUS_S = 1.0  # between two writes of status.json
@@ -49,19 +49,21 @@ class Operators:
 
     Args:
         status: makes the status at a time.
-        request_cut: starts a consistent cut and returns its id; raises ValueError, saying why not.
+        request_cut: as `Cuts.request`.
         request_stop: ends the run, for this reason.
+        last_cut: its number.
     """
 
     def __init__(
         self,
         channel: SyncerChannel,
         status: Callable[[float], dict[str, Any]],
-        request_cut: Callable[[float], str],
+        request_cut: Callable[[float, int], str],
         request_stop: Callable[[str], None],
+        last_cut: Callable[[], int],
     ) -> None:
         self.refused = 0  # queries that got no proper answer
-        self._channel, self._make_status = channel, status
+        self._channel, self._make_status, self._last_cut = channel, status, last_cut
         self._request_cut, self._request_stop = request_cut, request_stop
         self._status: dict[str, Any] = {}
         self._status_s = float("-inf")
@@ -80,6 +82,8 @@ class Operators:
             if now - self._status_s >= FRESH_S:
                 self._status, self._status_s = self._make_status(now), now
             self._answer(session, query.number, self._status)
+        elif query.what == "last_cut":
+            self._answer(session, query.number, {"number": self._last_cut()})
         elif query.what == "stop":
             self._answer(session, query.number, {"stopping": True})
             self._request_stop("an operator's stop")
@@ -92,7 +96,7 @@ class Operators:
             self._answer(session, query.number, error=error)
         else:
             try:
-                self._waiting[session] = (self._request_cut(now), query.number)
+                self._waiting[session] = (self._request_cut(now, query.cut), query.number)
             except ValueError as error:
                 self._answer(session, query.number, error=str(error))
 

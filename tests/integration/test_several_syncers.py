@@ -8,19 +8,24 @@ import threading
 
 import pytest
 import torch
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import LambdaCallback
 
 from dd_lightning.commands import checkpoint, export, status, stop
 from dd_lightning.learner import CannotTakePart, DecoupledDiLoCoStrategy
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.records import read_tape
-from dd_lightning.syncer import newest_checkpoint, parse
+from dd_lightning.syncer import newest_checkpoint, note_last_cut, parse
 from dd_lightning.theta import read_checkpoint
 from tests.conformance.jobs import JOB, SYNCHRONOUS, learner
 from tests.crash_checks import check_run, processed
 from tests.crash_roles import STEPS, TOKENS, Learner, Syncer
+from tests.cut_runs import Batches, Model
 from tests.memory_syncer import MemorySyncer
 from tests.syncer_process import until
 from tests.trainers import (
+    QUIET,
+    WAIT_S,
     Regression,
     StartTogether,
     assert_equal,
@@ -89,6 +94,25 @@ def test_two_syncers_train_one_model(syncers):
         has_exact_account(one.events("ledger"), "01")
         offset = one.config.part[0] * 2  # of four steps: the second syncer begins half-way later
         assert {event["offset"] for event in one.events("join")} == {offset}
+
+
+def test_learners_that_wait_do_not_wait_for_each_other_at_different_syncers(syncers):
+    """Learner 1 joins the first syncer at its step 0, and the second at its step 5."""
+    settings = {"sync_every": 8, "wait": "overlap", "overlap": 1, "quorum": 2}
+    first, second = syncers(first=config("0/2", 2, **settings), second=config("1/2", 2, **settings))
+
+    def learner(index, may_begin):
+        until(lambda: len(first.core.run.members) == index)
+        held = LambdaCallback(on_train_start=lambda *_: until(may_begin))
+        fit_plain(Regression(), loader(), 40, DecoupledDiLoCoStrategy(BOTH, learner=index), [held])
+
+    run_threads(
+        lambda: learner(0, lambda: len(first.core.run.members) == 2),
+        lambda: learner(1, lambda: second.core.run.clock.value == 5),
+    )
+    for one in (first, second):
+        assert [len(merge["contributors"]) for merge in one.events("merge")[:6]] == [2] * 6
+        has_exact_account(one.events("ledger"), "01")
 
 
 def test_after_the_fit_a_module_gets_all_parts(syncers):
@@ -218,14 +242,72 @@ def test_commands_treat_them_as_one(tmp_path, capsys):
         assert status.main([str(roles.run), "--json"]) == 0
         found = json.loads(capsys.readouterr().out)
         assert len(found["versions"]) == 4 and found["learners"].keys() == {"0", "1"}
-        assert checkpoint.main([str(roles.run)]) == 1
-        assert "the run has several syncers, and a cut is of one" in capsys.readouterr().err
+        assert checkpoint.main([syncers[0].said()["listening"]]) == 1
+        assert "the run has 2 syncers; give all addresses" in capsys.readouterr().err
         assert stop.main([str(roles.run)]) == 0
         assert not any(role.died() for role in (*learners, *syncers))
         assert [role.process.exitcode for role in learners] == [0, 0]
         assert [role.process.exitcode for role in syncers] == [130, 130]
     with pytest.raises(ValueError, match="That run has 2 syncers, this is one of 3"):
         parse(["--run-dir", str(roles.run), "--shard", "0/3"])
+
+
+@pytest.mark.parametrize("wait", ["overlap", "never"])
+def test_a_cut_is_of_all_syncers_and_the_run_goes_on_from_it(tmp_path, capsys, wait):
+    """The run goes to its end, and once more from the cut. Learners know one address."""
+    steps, cut_is_wanted, cut_is_over = 150, threading.Event(), threading.Event()
+    settings = [f"algorithm.wait={wait}", "algorithm.overlap=1", "algorithm.sync_every=8"]
+    settings += [f"max_steps={steps}", "checkpoint_every_s=100", "algorithm.apply=overwrite"]
+    settings += ["timeouts.pull_least=20"]  # a busy machine is no reason to answer early
+    barrier = threading.Barrier(2)
+
+    def leave_time_for_the_cut(trainer, *_):
+        if trainer.global_step == 0:
+            barrier.wait(WAIT_S)  # both have joined both syncers
+        if trainer.global_step > 20:
+            cut_is_wanted.set()
+            cut_is_over.wait(0.2)
+
+    def take_cut():
+        assert cut_is_wanted.wait(WAIT_S)
+        assert checkpoint.main([str(tmp_path / "run"), "--json"]) == 0
+        cut_is_over.set()
+
+    def run(number, files, beside, *more):
+        modules = [Model(number + index) for index in (0, 1)]
+
+        def train(index):
+            slow = LambdaCallback(on_train_batch_start=leave_time_for_the_cut)
+            strategy = DecoupledDiLoCoStrategy(
+                first.said()["listening"], learner=index, data="none"
+            )
+            options = {"default_root_dir": tmp_path, "callbacks": [slow]}
+            trainer = Trainer(**QUIET, **options, strategy=strategy, max_steps=steps)
+            trainer.fit(modules[index], Batches(index), ckpt_path=files[index])
+
+        with Roles(tmp_path) as roles:
+            second = roles.syncer(1, number, "", *settings, *more)
+            others = f"other_shards=[{second.said()['listening']}]"
+            first = roles.syncer(0, number, "", *settings, others, *more)
+            run_threads(lambda: train(0), lambda: train(1), *beside)
+            end_well(first, second)
+        return modules
+
+    (tmp_path / PARTS[1] / "syncer").mkdir(parents=True)
+    note_last_cut(tmp_path / PARTS[1] / "syncer", 4)  # of which the first syncer never heard
+    undisturbed = run(1, [None, None], [take_cut])
+    cut = json.loads(capsys.readouterr().out)
+    assert cut["cut"] == "c5" and len(cut["files"]) == 4
+    restored = run(2, [cut["learners"][name]["file"] for name in "01"], [], "--cut", "c5")
+    for part in PARTS:
+        tape = list(read_tape(tmp_path / part / "tape.jsonl"))
+        assert len([row for row in tape if row["event"] == "join" and row["former"]]) == 2
+        has_exact_account([row for row in tape if row["event"] == "ledger"][-2:], "01")
+        for row in [row for row in tape if row["event"] == "ledger"]:
+            assert {one["processed"] for one in row["fragments"]} == {4 * steps}
+    if wait == "overlap":
+        for mine, theirs in zip(restored, undisturbed, strict=True):
+            assert_equal(values(mine), values(theirs))
 
 
 @pytest.mark.parametrize("inner", ["fsdp2", pytest.param("ddp", marks=pytest.mark.slow)])

@@ -29,13 +29,15 @@ class Desk:
     def __init__(self) -> None:
         self.line, self.made, self.cuts, self.stops = Line(), [], [], []
         self.objection = ""
-        self.operators = Operators(self.line, self._status, self._cut, self.stops.append)
+        self.operators = Operators(
+            self.line, self._status, self._cut, self.stops.append, lambda: len(self.cuts)
+        )
 
     def _status(self, now):
         self.made.append(now)
         return {"t_s": now}
 
-    def _cut(self, now):
+    def _cut(self, now, number):
         if self.objection:
             raise ValueError(self.objection)
         self.cuts.append(now)
@@ -85,7 +87,10 @@ def test_not_too_many_at_a_time(desk):
 
 
 def test_a_wrong_question_is_told_what_is_allowed(desk):
-    assert desk.ask("statuz").error == "what is 'statuz'; allowed: status | checkpoint | stop"
+    assert (
+        desk.ask("statuz").error
+        == "what is 'statuz'; allowed: status | last_cut | checkpoint | stop"
+    )
     assert desk.operators.refused == 1
 
 
