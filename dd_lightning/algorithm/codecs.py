@@ -254,7 +254,8 @@ class _Rows(Opened):
 
     def put(self, index: int, out: Tensor) -> None:
         narrow = out.float()  # `out` itself, if that is float32
-        self.add(index, torch.from_numpy(_ZEROS), narrow)
+        for rounding, (grids, codes, rows) in self._rows(index, narrow.numpy()):
+            rounding.add_rows(self._bits, grids, codes, _matrix(_ZEROS, 1, rows.shape[1]), rows)
         if narrow is not out:
             out.copy_(narrow)
 

@@ -77,7 +77,10 @@ def round_rows(
 
 @np.errstate(all="ignore")
 def add_rows(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: ndarray) -> None:
-    """Write `base` plus the numbers that the codes stand for into `out`."""
+    """Write `base` plus the numbers that the codes stand for into `out`.
+
+    `base` may be one row for all.
+    """
     if bits == 4:
         pairs = codes.astype(uint16)
         codes = ((pairs | pairs << 4) & 0x0F0F).view(uint8)[:, : out.shape[1]]
@@ -99,7 +102,7 @@ def for_full_rows(is_large: bool) -> Rounding:
 def _compiled() -> Rounding:
     """The loops below as machine code. Other threads go on while they run.
 
-    They check no bounds: all matrices must have a full row for each grid.
+    They check no bounds: rows must be full, and as many as the functions above expect.
     """
     import numba
 
@@ -162,5 +165,6 @@ def _add_loop(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: nda
             for i in range(ROW // 2):
                 pairs[i] = (codes[row, i] | codes[row, i] << 4) & 0x0F0F
         scale, zero = uint32(grids[row] & SCALE_BITS).view(float32), float32(grids[row] & ZERO_BITS)
+        base_row = min(row, len(base) - 1)
         for i in range(ROW):
-            out[row, i] = base[row, i] + (float32(whole[i]) - zero) * scale
+            out[row, i] = base[base_row, i] + (float32(whole[i]) - zero) * scale
