@@ -18,7 +18,9 @@ from torch import nn
 
 from dd_lightning.learner import DecoupledDiLoCoStrategy, ModelValues
 from dd_lightning.protocol import SyncerConfig
+from dd_lightning.records import TAPE, read_tape
 from tests.memory_syncer import memory_syncers
+from tests.syncer_process import Syncer
 from tests.trainers import QUIET, Regression, loader
 
 HAS_DEVICE = torch.accelerator.is_available()
@@ -117,3 +119,44 @@ def test_a_boundary_of_a_large_fragment_takes_less_than_a_hundredth_of_a_step():
         taken.append(time.perf_counter() - began)
         assert copies["weight"][0, 0] == 1.0
     assert statistics.median(taken) < 0.01 * STEP_S
+
+
+class Busy(pl.LightningModule):
+    """Four fragments of `FRAGMENT` elements; `rows` of a batch set the time of a step."""
+
+    def __init__(self, rows):
+        super().__init__()
+        width = round(FRAGMENT**0.5)
+        self.net = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(4)))
+        self.register_buffer("batch", torch.randn(rows, width), persistent=False)
+        self.times = []
+
+    def training_step(self, *_):
+        if self.global_step in (self.trainer.max_steps // 4, self.trainer.max_steps - 1):
+            self.batch.sum().item()  # the device has done all that it was given
+            self.times.append((self.global_step, time.perf_counter()))
+        return self.net(self.batch).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1e-3)
+
+
+def seconds_a_step(rows, steps, strategy="auto"):
+    options = {**QUIET, "accelerator": "gpu", "strategy": strategy, "max_steps": steps}
+    module = Busy(rows)
+    pl.Trainer(**options).fit(module, torch.utils.data.DataLoader(range(steps)))
+    (first, began), (last, ended) = module.times
+    return (ended - began) / (last - first)
+
+
+@pytest.mark.timeout(900)
+def test_a_learner_of_large_fragments_steps_as_fast_as_plain_lightning(tmp_path):
+    rows = round(1024 * STEP_S / seconds_a_step(1024, 12))
+    plain_s = seconds_a_step(rows, 200)
+    running = Syncer(tmp_path, "learners=1", "algorithm=paper", "algorithm.fragments=4")
+    try:
+        own_s = seconds_a_step(rows, 200, DecoupledDiLoCoStrategy(running.address))
+    finally:
+        running.kill()
+    assert sum(row["event"] == "merge" for row in read_tape(tmp_path / TAPE)) > 12
+    assert plain_s / own_s >= 0.99
