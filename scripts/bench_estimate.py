@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import math
 import statistics
 import subprocess
 import sys
@@ -23,12 +24,13 @@ import psutil
 
 from dd_lightning.records import SUMMARY, TAPE, read_tape
 
+FRAGMENTS = 24
 OVERRIDES = [
     "experiment=smoke",
     "network=us_eu",
     "network.bandwidth_scale=0.1",
     "trainer.max_steps=48",
-    "algorithm.fragments=24",
+    f"algorithm.fragments={FRAGMENTS}",
     "task.data.batch_size=1",
     "task.data.sequence_length=16",
     "task.data.validation_samples=16",
@@ -117,10 +119,25 @@ def latency_steps(tape: list[dict], learner: str) -> float:
     )
 
 
+def upload_s(tape: list[dict], learner: str) -> float:
+    """How much longer a contribution travels than a small message that leaves with it; median."""
+    own = [row for row in tape if row.get("learner") == learner]
+    heard_s = {row["step"]: row["t_s"] for row in own if row["event"] == "apply"}
+    return statistics.median(
+        row["t_s"] - heard_s[row["step"]]
+        for row in own
+        if row["event"] == "contribution" and not row["final"] and row["step"] in heard_s
+    )
+
+
 def compared(resident: Resident, estimated: dict) -> dict[str, tuple[float, float]]:
     """(measured, estimated) of everything that is compared."""
     summary = json.loads((resident.folder / SUMMARY).read_text())
-    tape = list(read_tape(resident.folder / TAPE))
+    # Times are those of a run under way: in the first rounds memory is new, and learners catch up.
+    tape = [
+        row for row in read_tape(resident.folder / TAPE) if row.get("round", math.inf) > FRAGMENTS
+    ]
+    rtt_s = summary["per_learner"][str(FAR)]["rtt_ms_p50"] / 1e3
     learners, found = estimated["learners"], {}
     for way, sent in summary["bytes"].items():
         expected = estimated["steps"] * sum(one[f"bytes_{way}_per_step"] for one in learners)
@@ -131,7 +148,7 @@ def compared(resident: Resident, estimated: dict) -> dict[str, tuple[float, floa
     of_all = [row["merge_s"] for row in merges if len(row["contributors"]) == len(learners)]
     return found | {
         "effective H": (summary["effective_h"], estimated["effective_h"]),
-        "rho, s": (summary["per_learner"][str(FAR)]["rho"], learners[FAR]["rho_s"]),
+        "rho, s": (rtt_s + upload_s(tape, str(FAR)), learners[FAR]["rho_s"]),
         "latency, steps": (latency_steps(tape, str(FAR)), learners[FAR]["latency_steps"]),
         "a merge, s": (statistics.median(of_all), estimated["merge_s"]),
     }

@@ -26,6 +26,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "HEARTBEAT_S",
             "MAX_HEADER_BYTES",
             "PIECES",
+            "PIECE_BYTES",
             "Malformed",
             "Monitor",
             "OTHER_MECHANISM",

@@ -7,6 +7,7 @@ measured runs.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -25,11 +26,12 @@ from dd_lightning.lab.network import (
     transfer_s,
 )
 from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
+from dd_lightning.transport import PIECE_BYTES, PIECES
 
 # Messages.
 THETA_BYTES = 4  # an element of Θ on its way to the learners, where it is sent whole
-# An element of a contribution of a float32 learner; below 16 bits each 256 share two numbers.
-CODEC_BYTES = {"none": 4, "bf16": 2, "int8": 1 + 8 / 256, "int4": 0.5 + 4 / 256}
+# An element of a contribution of a float32 learner; below 16 bits each 256 share a grid.
+CODEC_BYTES = {"none": 4, "bf16": 2, "int8": 1 + 4 / 256, "int4": 0.5 + 4 / 256}
 BOTH_WAYS = ("int8", "int4")  # codecs by which changes of Θ travel too
 REPORT_BYTES = 450  # a learner's report after each step
 HEADER_BYTES_UP, HEADER_BYTES_DOWN = 510, 320  # of one fragment, with its pull and answers
@@ -37,20 +39,26 @@ HEADER_BYTES_UP, HEADER_BYTES_DOWN = 510, 320  # of one fragment, with its pull 
 LEAST_FREE = 0.1  # of an uplink that a learner's reports leave to its contributions
 HALF_STEP = 0.5  # what a message waits for the next boundary, on average
 JOIN_ROUND_TRIPS = 17  # from dialling to joined, measured on a simulated link
-LATENCY_STEPS = 0.9  # from snapshot to apply, beside the round trip and two transfers
-MERGE_BYTES_S = 1.7e9  # contributions through checks, merge and outer step, one thread
+LATENCY_STEPS = 0.9  # from snapshot to apply, beside round trip, transfers and merge
+# Processor seconds for a GB of float32, from scripts/bench_merge.py and bench_estimate.py.
+ENCODE_S, DECODE_S = 0.25, 0.25  # at a learner
+CONTRIBUTION_S = {"none": 0.55, "bf16": 0.45, "int8": 0.35, "int4": 0.3}  # of each one in a merge
+OUTER_STEP_S = 0.9  # once in a merge, with the new version's bytes
+TENSORS_S, TENSORS_BYTES = 0.02, 2e6  # on top, for the many tensors of a fragment so large
 # Snapshot or apply at a boundary. On an accelerator it is a copy on the device: 100M elements take
 # about 0.3 ms; what goes to the host leaves beside the next steps.
 COPY_BYTES_S = {"cpu": 2.0e9, "gpu": 1.0e12}
 # Memory of the syncer.
-SYNCER_BASE_BYTES = 418e6  # its process without a model: torch and Lightning, measured
-SYNCER_FIRST_BYTES = 92e6  # what the first merges and checkpoints load, whatever the model
+SYNCER_BASE_BYTES = 523e6  # its process without a model: torch and Lightning, measured
+SYNCER_FIRST_BYTES = 190e6  # what the first merges and checkpoints load, Numba too
 RESTING_BYTES = 12  # of each parameter: Θ, its momentum, and what learners hold
 WORKING_FRAGMENTS = 3  # merged gradient; Θ and momentum, if a checkpoint still reads them
 OLDER_VERSIONS = 3  # that are kept at most for learners that hold them: whole, or as changes
 # Memory of a learner.
-LEARNER_BASE_BYTES = 650e6  # its process without a model
+LEARNER_BASE_BYTES = 760e6  # its process without a model
 TRAINING_BYTES = 16  # of each parameter: weight, gradient and AdamW's state
+GRADIENT_BYTES = 2  # what the allocator keeps of freed gradients and of AdamW's temporaries
+LEFT_OUT_BYTES = 2  # what rounding has left out
 DEFAULT_MEMORY_BYTES = 64e9
 
 
@@ -126,7 +134,12 @@ def estimate_run(
     up, whole = size * CODEC_BYTES[codec], size * THETA_BYTES
     down = up if codec in BOTH_WAYS else whole
     ways = _ways(config.learners or 1, network, up, down, step_s)
+    gigabytes = whole / 1e9
+    side_by_side_s = gigabytes * len(ways) * CONTRIBUTION_S[codec]  # threads share this
+    alone_s = gigabytes * OUTER_STEP_S + TENSORS_S * min(1.0, whole / TENSORS_BYTES)
+    merge_s = alone_s + side_by_side_s / config.merge_threads
     interval_s, in_flight = _interval(ways, config, step_s)
+    interval_s = max(interval_s, merge_s / syncers)
     steady_h = interval_s * fragments / step_s
 
     def rebases(latency: float) -> bool:
@@ -135,7 +148,8 @@ def estimate_run(
 
     rows = []
     for index, way in enumerate(ways):
-        latency = LATENCY_STEPS + (way.rtt_s + way.up_s + way.down_s) / step_s
+        travels_s = way.rtt_s + way.up_s + way.down_s
+        latency = LATENCY_STEPS + (travels_s + merge_s + gigabytes * (ENCODE_S + DECODE_S)) / step_s
         # a link that is too slow carries what it can: older fragments give way to newer ones
         answered = min(1.0, interval_s / max(way.up_s, 1e-9))
         received = min(1.0, interval_s / max(way.down_s, 1e-9))
@@ -152,7 +166,7 @@ def estimate_run(
                 rtt_ms=1e3 * way.rtt_s,
                 transfer_up_s=way.up_s,
                 transfer_down_s=way.down_s,
-                rho_s=way.rtt_s + way.alone_s,
+                rho_s=way.rtt_s + way.alone_s + gigabytes * ENCODE_S,
                 latency_steps=latency,
                 staleness=int(latency / steady_h),
                 overwrite_cost=0.0 if rebases(latency) else min(1.0, latency / steady_h),
@@ -167,18 +181,19 @@ def estimate_run(
     behind = max(row.latency_steps for row in rows) / steady_h
     older = (CODEC_BYTES[codec] if codec in BOTH_WAYS else THETA_BYTES) if codec != "none" else 0
     shared = parameters * (RESTING_BYTES + min(behind, OLDER_VERSIONS) * older)
-    shared += in_flight * (len(rows) * up + down)  # all learners are sent the same bytes
+    shared += in_flight * len(rows) * up  # what goes down is a version or a change that is kept
     needed = SYNCER_BASE_BYTES + SYNCER_FIRST_BYTES + shared / syncers + WORKING_FRAGMENTS * whole
     shares = {
         "link": max(row.link_share for row in rows),
-        # decoded, in any codec
-        "syncer CPU": len(rows) * whole / MERGE_BYTES_S / interval_s / syncers,
+        "syncer CPU": merge_s / interval_s / syncers,
         "boundary": 2 * THETA_BYTES * parameters / steady_h / COPY_BYTES_S[device] / step_s,
         "syncer memory": needed / memory,
     }
-    # Θ at the end of the run; what differences are taken from; what rounding has left out
-    copies = 1 + (codec != "none") + (codec in BOTH_WAYS)
-    learner_bytes = copies * THETA_BYTES + (TRAINING_BYTES if device == "cpu" else 0)
+    learner_bytes = THETA_BYTES + LEFT_OUT_BYTES * (codec in BOTH_WAYS)  # Θ as it came
+    if device == "cpu":
+        learner_bytes += TRAINING_BYTES + GRADIENT_BYTES
+    elif algorithm.apply in ("rebase", AUTO):
+        learner_bytes += THETA_BYTES  # once more, in pinned memory
     return Estimate(
         learners=tuple(rows),
         effective_h=_effective_h(steady_h, steps, ways, fragments * whole / down, step_s),
@@ -191,12 +206,12 @@ def estimate_run(
         syncer_memory=needed,
         syncer_memory_empty=SYNCER_BASE_BYTES,
         syncer_memory_share=shares["syncer memory"],
-        merge_s=len(rows) * whole / MERGE_BYTES_S,
-        syncer_cpu_share=shares["syncer CPU"],
-        learner_memory=LEARNER_BASE_BYTES + parameters * learner_bytes,
+        merge_s=merge_s,
+        syncer_cpu_share=(alone_s + side_by_side_s) / interval_s / syncers,
+        learner_memory=LEARNER_BASE_BYTES + parameters * learner_bytes + WORKING_FRAGMENTS * whole,
         boundary_share=shares["boundary"],
         binding=max(shares, key=lambda name: shares[name]),
-        advice=tuple(_advice(rows, steady_h, config, needed, memory)),
+        advice=tuple(_advice(rows, steady_h, config, needed, memory, shares["syncer CPU"])),
     )
 
 
@@ -273,15 +288,17 @@ def slow_start_s(link: Link, num_bytes: float) -> float:
     """What a connection needs on top that was idle for longer than its retransmission timeout.
 
     Its window begins small and doubles in each round trip, until it holds all or fills the path.
+    The pieces of a large payload begin so on several connections at once.
     """
     rtt_s = link.rtt_ms / 1e3
     path_bytes = rtt_s * flow_rate_bit_s(link, "up") / BITS_PER_BYTE
-    window, waits = INITIAL_WINDOW_BYTES, 0
+    connections = min(len(PIECES), math.ceil(num_bytes / PIECE_BYTES))
+    window, waits = connections * INITIAL_WINDOW_BYTES, 0
     sent = window
     while sent < num_bytes and window < path_bytes:
         window, waits = 2 * window, waits + 1
         sent += window
-    return waits * rtt_s
+    return waits * rtt_s - transfer_s(link, sent - window)  # which have left meanwhile
 
 
 def _interval(ways: Sequence[Way], config: SyncerConfig, step_s: float) -> tuple[float, int]:
@@ -344,9 +361,12 @@ def _advice(
     config: SyncerConfig,
     needed: float,
     memory: float,
+    merging: float,
 ) -> list[str]:
     algorithm, codec, said = config.algorithm, str(config.algorithm.codec), []
-    if steady_h > 1.25 * algorithm.sync_every:
+    if merging > 0.99:
+        said.append("the syncer merges all the time: raise its merge_threads, or take --shards")
+    elif steady_h > 1.25 * algorithm.sync_every:
         said.append(
             f"rounds come every {steady_h:.0f} steps instead of algorithm.sync_every="
             f"{algorithm.sync_every}: the links or the round trips do not allow more; raise it to "
