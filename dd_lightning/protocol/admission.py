@@ -214,6 +214,8 @@ class Admission:
         previous = run.members.get(learner)
         if previous is not None and same_process:
             self._carry_over(previous, member)
+        else:
+            self.forget_initial(learner)
         for done in message.unheard:
             if done[1] < len(run.versions):
                 run.record_apply(member, message.generation, done, incarnation=message.incarnation)
@@ -361,6 +363,7 @@ class Admission:
     def _welcome(self, member: Member) -> None:
         run = self.run
         assert run.layout is not None
+        hands_in = self._hands_in_initial(member.learner)
         fields = dict(
             learner=member.learner,
             number=member.join.number,
@@ -372,7 +375,7 @@ class Admission:
             averaged=tuple(sorted(run.layout.averaged)),
             frozen=run.layout.frozen,
             fingerprint=run.layout.fingerprint,
-            send_initial=not run.initialized and run.initial_from == member.learner,
+            send_initial=hands_in and not self._has_some_initial,
             clock=run.clock.value,
             offset=run.book.offset,
             next_round=run.book.next_round,
@@ -385,6 +388,8 @@ class Admission:
             reload=member.reload,
         )
         run.say(member.session, Welcome(**fields | member.welcome))
+        if hands_in and self._has_some_initial:
+            self._ask_for_initial(member, member.reported_s)
 
     # ------------------------------------------------------------------ ended
 
@@ -410,17 +415,32 @@ class Admission:
             if cause not in ("re-attached", "taken over"):
                 run.lost_at[member.learner] = now
             run.write_row("dead", **fields)
-        if run.initial_from == member.learner and not run.initialized:
-            self._ask_another_for_initial(now)
+        if self._hands_in_initial(member.learner):
+            if state == LOST and self._has_some_initial:
+                run.initial_heard_s = now  # it may come back with the rest
+            else:
+                self._ask_another_for_initial(now)
 
     # ------------------------------------------------------------------ version 0
+
+    def _hands_in_initial(self, learner: str | None) -> bool:
+        return not self.run.initialized and self.run.initial_from == learner
+
+    @property
+    def _has_some_initial(self) -> bool:
+        return len(self.run.initial_missing) < len(self.run.versions)
+
+    def forget_initial(self, learner: str | None) -> None:
+        """Drop what that learner has handed in so far: all of version 0 is of one process."""
+        if self._hands_in_initial(learner):
+            self.run.initial_missing = set(range(len(self.run.versions)))
 
     def _ask_another_for_initial(self, now: float) -> None:
         """The learner that was to hand in version 0 is gone."""
         run = self.run
+        self.forget_initial(run.initial_from)
         heir = next(iter(run.live), None)
         run.initial_from = None if heir is None else heir.learner
-        run.initial_missing = set(range(len(run.versions)))  # all of it is one learner's
         if heir is not None:
             self._ask_for_initial(heir, now)
 
@@ -437,11 +457,18 @@ class Admission:
         run = self.run
         if run.initialized or run.initial_from is None or run.layout is None:
             return None
-        patience_s = run.config.timeouts.connect / 2 + first_transfer_s(run.layout.most_elements)
-        return run.initial_heard_s + patience_s
+        connect_s = run.config.timeouts.connect
+        fragment_s = first_transfer_s(run.layout.most_elements)
+        if run.members[run.initial_from].live:
+            return run.initial_heard_s + connect_s / 2 + fragment_s
+        return run.initial_heard_s + min(connect_s, fragment_s)
 
     def repeat_initial(self, now: float) -> None:
-        """Version 0 may have been lost on its way."""
+        """Version 0 may have been lost on its way, or its learner has not come back."""
         run, deadline = self.run, self.initial_deadline
-        if deadline is not None and now >= deadline and run.initial_from is not None:
-            self._ask_for_initial(run.members[run.initial_from], now)
+        if deadline is None or now < deadline or run.initial_from is None:
+            return
+        if (holder := run.members[run.initial_from]).live:
+            self._ask_for_initial(holder, now)
+        else:
+            self._ask_another_for_initial(now)

@@ -174,6 +174,7 @@ class SyncerCore:
                 f"initial {member.learner}",
                 f"version 0 from learner {member.learner} is unusable: {reason}",
             )
+            self.admission.forget_initial(member.learner)
             self.admission.end(member, LOST, f"initial values: {reason}", now)
         self.settle(now)
         return in_full

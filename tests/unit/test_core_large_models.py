@@ -9,7 +9,15 @@ from collections import Counter
 
 import pytest
 
-from dd_lightning.protocol import Contributed, Fragment, Layout, Timeouts, Welcome
+from dd_lightning.protocol import (
+    Contributed,
+    Fragment,
+    Initial,
+    Layout,
+    SendInitial,
+    Timeouts,
+    Welcome,
+)
 from tests.fleet import Fleet
 from tests.fleet_learner import Spec
 from tests.scripted_core import ScriptedCore
@@ -86,3 +94,50 @@ def test_waits_for_the_whole_state_grow_with_the_model_and_learners_are_told():
     assert (timeouts["donor"], timeouts["resume"]) == (60.0, 5000.0)  # a billion parameters
     assert timeouts["flush"] == Timeouts().flush
     assert any("timeouts.donor" in row["text"] for row in core.events("note"))
+
+
+# ------------------------------------------------------------------ the first weights
+
+
+def test_an_outage_does_not_make_the_first_upload_begin_again():
+    fleet = LargeFleet(2, 2)
+    fleet.at(20 * WHOLE_S, lambda _: fleet.cut(fleet.core.run.initial_from, 20.0))
+    fleet.run().finish()
+    first_round_s = fleet.events("round_open")[0]["t_s"]
+    assert len(fleet.events("join")) == 3 and first_round_s < TRAINS_S + 4 * WHOLE_S
+
+
+@pytest.fixture
+def half_uploaded() -> ScriptedCore:
+    core = ScriptedCore(learners=2)
+    core.join("0")
+    core.join("1")
+    core.receive("0", Initial(generation=1, fragment=0, payload=core.payload), payload="v0")
+    return core
+
+
+def test_the_same_process_is_asked_for_the_rest(half_uploaded):
+    half_uploaded.join("0", "again", number=2)
+    assert not half_uploaded.sent("again", Welcome)[0].send_initial
+    assert half_uploaded.sent("again", SendInitial) == [SendInitial(generation=2, fragments=(1,))]
+
+
+def test_another_process_with_its_id_is_asked_for_all(half_uploaded):
+    half_uploaded.join("0", "new", incarnation="0-b", takeover=True)
+    assert half_uploaded.sent("new", Welcome)[0].send_initial
+    assert half_uploaded.core.run.initial_missing == {0, 1}
+
+
+def test_another_learner_is_asked_for_all_when_the_first_stays_away(half_uploaded):
+    half_uploaded.core.disconnected("0", 0.0)
+    half_uploaded.advance(Timeouts().connect - 1, beats=("1",))
+    assert not half_uploaded.sent("1", SendInitial)
+    half_uploaded.advance(1, beats=("1",))
+    assert half_uploaded.sent("1", SendInitial) == [SendInitial(generation=1, fragments=(0, 1))]
+
+
+def test_one_whose_weights_are_unusable_is_not_waited_for(half_uploaded):
+    second = Initial(generation=1, fragment=1, payload=half_uploaded.payload)
+    half_uploaded.core.refuse_payload("0", second, "not finite", 0.0)
+    half_uploaded.carry_out()
+    assert half_uploaded.sent("1", SendInitial) == [SendInitial(generation=1, fragments=(0, 1))]
