@@ -23,7 +23,8 @@ lint: $(STAMP)
 
 # Two at a time where the clock has no say, then the rest, each with the processors for itself.
 TOGETHER := unit or property or virtual or patient
-PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest
+# Without stored bytecode each of some hundred processes would compile the package anew.
+PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 
 test: ONLY := not slow and
 test: PYTEST += --hypothesis-profile=quick

@@ -3,6 +3,7 @@ and the scripts' parts are tested by name, as `bench_overhead`."""
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 from pathlib import Path
@@ -13,3 +14,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job
     signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.path.append(str(Path(__file__).parents[1] / "scripts"))
 settings.register_profile("quick", max_examples=20)  # of `make test`, for what is expensive
+
+
+def pytest_collection_finish() -> None:
+    """The garbage collector need not look through all that was imported, again and again."""
+    gc.freeze()
