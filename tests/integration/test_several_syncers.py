@@ -76,6 +76,12 @@ def has_exact_account(rows, learners):
             assert one["processed"] == one["merged"] + one["lost"] + one["pending"] > 0
 
 
+@pytest.mark.parametrize("others", [[FIRST], [FIRST, "b:29400"]])
+def test_the_first_syncer_is_told_the_addresses_of_all_others(others):
+    with pytest.raises(ValueError, match=r"other_shards.*tcp://HOST:PORT of each of the 2 after"):
+        SyncerConfig.load({"shard": "0/3", "other_shards": others})
+
+
 def test_two_syncers_train_one_model(syncers):
     first, second = syncers(first=config("0/2", 2), second=config("1/2", 2))
     barrier, strategies = threading.Barrier(2), {}

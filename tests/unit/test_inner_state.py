@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,9 +11,11 @@ import torch
 from torch import nn
 
 from dd_lightning import MuonWithAdamW
-from dd_lightning.learner import InnerState, raw_bytes
+from dd_lightning.learner import GroupInnerState, InnerExchange, InnerState, StateCopies, raw_bytes
 from dd_lightning.protocol import (
     Assembly,
+    DonateState,
+    Entry,
     StateChunk,
     StatePart,
     StatePayload,
@@ -231,3 +234,17 @@ def test_chunks_are_bounded_and_a_donor_stops_at_what_is_allowed():
     source.allow(1)
     source.take(), source.take()
     assert not source.ready and not source.over
+
+
+def test_a_donor_in_shards_puts_a_64th_of_a_large_state_together_at_a_boundary():
+    """Else the 96 GB of twelve billion parameters would take thousands of steps."""
+    shards = Mock(GroupInnerState, in_shards=True)
+    entries = [Entry(0, f"w{i}", "exp_avg", "float32", (1 << 24,)) for i in range(256)]
+    shards.copy_slices.return_value = entries
+    shards.whole.side_effect = lambda entry: Mock(nbytes=entry.num_bytes)
+    donor = InnerExchange(shards, StateCopies(), Mock())
+    donor.take(Mock(DonateState, transfer=1), None, 0.0)
+    donor.boundary(1)
+    assert shards.whole.call_count == 4
+    donor.boundary(2)  # nothing has left yet
+    assert shards.whole.call_count == 4

@@ -115,6 +115,15 @@ def test_a_write_in_the_background_takes_no_copy_of_the_tensors(tmp_path) -> Non
                        state["w1"])  # fmt: skip
 
 
+def test_a_resume_leaves_theta_in_the_file_until_it_is_used(tmp_path) -> None:
+    theta = torch.ones(12 * MIB)
+    torch.save({"state_dict": {"w": theta}, "optimizer_states": []}, tmp_path / "a.ckpt")
+    before = resident("RssAnon")
+    found = BackgroundCheckpointIO().load_checkpoint(tmp_path / "a.ckpt")
+    assert torch.equal(found["state_dict"]["w"], theta)
+    assert resident("RssAnon") - before < 0.3 * theta.nbytes
+
+
 class Slow(io.BytesIO):
     """Calls `after` when a tensor has been written."""
 

@@ -8,6 +8,7 @@ import torch
 
 from dd_lightning.algorithm import BFloat16Codec
 from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
+from dd_lightning.syncer import Merger
 from tests.syncer_jobs import (
     config_of,
     contribution,
@@ -336,3 +337,12 @@ def test_a_merge_of_large_tensors_equals_numpy_with_any_number_of_threads() -> N
         )
         assert merged.result.outer_norm == pytest.approx(np.linalg.norm(delta), rel=1e-6)
     assert found[0] == found[1]
+
+
+def test_the_first_weights_that_learners_get_are_taken_over_without_a_copy():
+    config = config_of()
+    first = module_of(config).merger
+    merger = Merger(
+        first.theta, config.algorithm, [(1, 0)] * 2, lambda: False, published=first.published
+    )
+    assert all(merger.published[index] is first.published[index] for index in range(2))
