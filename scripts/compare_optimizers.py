@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import shutil
 import statistics
 import sys
 import time
@@ -90,8 +91,10 @@ class Row:
         torch.set_num_threads(1)
         data = check_task(settings.values, settings.syncer.num_data_slots)
         kind = DataParallelRun if is_data_parallel(values) else SimulatedRun
+        shutil.rmtree(folder, ignore_errors=True)  # of a run that did not end
         began = time.process_time()
-        kind(settings, folder, data, Quiet()).execute()
+        if kind(settings, folder, data, Quiet()).execute().status == "interrupted":
+            raise SystemExit(f"{folder} was interrupted; the same command goes on with it")
         used = time.process_time() - began
         summary = json.loads((folder / "summary.json").read_text())
         steps = values["learners"] * values["trainer"]["max_steps"]
