@@ -236,11 +236,10 @@ class Rounds:
         held = self.run.early.get(number, {}).get(member.learner)
         return held is not None and held.header.generation == member.generation
 
-    def _send_pull(
-        self, round_: Round, member: Member, values: bool = False, lost: int = 0
-    ) -> None:
-        """`values`: a difference came whose base is not kept. `lost`: as in `Pull`."""
+    def _send_pull(self, round_: Round, member: Member, lost: int = 0) -> None:
+        """`lost`: as in `Pull`."""
         fragment = round_.fragment
+        values = (member.learner, member.generation) in round_.needs_values
         held = fragment in member.held_pull and not values
         pull = Pull(
             generation=member.generation,
@@ -367,7 +366,8 @@ class Rounds:
         header = held.header
         assert isinstance(header, ContributionHeader)
         if self._needs_values(header):
-            self._send_pull(round_, member, values=True)
+            round_.needs_values.add((member.learner, member.generation))
+            self._send_pull(round_, member)
             return
         asked = round_.unanswered.pop(member.learner, None)
         if asked is not None and not header.unasked:

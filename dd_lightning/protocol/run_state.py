@@ -71,6 +71,8 @@ class Round:
     roster: tuple[str, ...] = ()  # the learners asked when it opened
     awaiting: set[str] = field(default_factory=set)  # learners that are to come back first
     unanswered: dict[str, SentPull] = field(default_factory=dict)  # asked, still to contribute
+    # (learner, generation) of those who sent a difference whose base is not kept
+    needs_values: set[tuple[str, int]] = field(default_factory=set)
     contributions: dict[str, Contribution] = field(default_factory=dict)  # by learner
     finals: dict[str, Contribution] = field(default_factory=dict)  # handed in; count for no quorum
     quorum_s: float | None = None

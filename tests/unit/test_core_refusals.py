@@ -430,3 +430,12 @@ def test_no_round_opens_after_a_stop_though_a_merge_was_under_way() -> None:
     core.carry_out()
     assert [event["round"] for event in core.events("round_open")] == [1]
     assert core.done == act.Done("interrupted", "SIGINT")
+
+
+def test_a_pull_for_values_is_repeated_as_one_for_values() -> None:
+    """Else the learner would send the difference again that was of no use the first time."""
+    core = ScriptedCore(learners=2, quorum=2).started("0", "1").opened(1)
+    delta = replace(core.payload, kind="delta")
+    core.receive("0", replace(core.contribution("0", 1), base=(0, 0), payload=delta), payload="x")
+    core.receive("0", msg.Contributed(generation=1, epoch=1, round=1, fragment=0, times=1))
+    assert [pull.values for pull in core.sent("0", msg.Pull)] == [False, True, True]
