@@ -139,6 +139,11 @@ def identity_of(role: bytes, session: str) -> bytes:
     return role + bytes.fromhex(session)
 
 
+def is_hello(frames: list[zmq.Frame]) -> bool:
+    """Whether this is `HELLO`. The syncer sends one to find out whether a connection is there."""
+    return len(frames) == 1 and len(frames[0]) == len(HELLO)
+
+
 def payload_of(message: Message) -> Payload | None:
     """The description of the bytes that travel beside this message; None if none do."""
     return getattr(message, "payload", None)

@@ -263,6 +263,8 @@ class LearnerChannel:
             if not readable(socket):
                 return True
             parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
+            if frames.is_hello(parts):
+                continue
             size = frames.wire_size(*map(len, parts), overhead=self._overhead)
             try:
                 events += self._payloads.receive(role, parts, size, self.DECODE)

@@ -11,7 +11,7 @@ import functools
 import socket
 import time
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import zmq
@@ -89,6 +89,7 @@ class Connections:
     def __init__(self) -> None:
         self._open: dict[int, Connection] = {}
         self._unnamed: list[Connection] = []  # closed before their first frame was read
+        self._gone: set[tuple[bytes, int]] = set()  # named and closed; frames may still be read
         self._fault: int | None = None  # of the connection that closes next
         self._denied = 0  # handshakes that the allow-list ended and whose close is still to come
 
@@ -122,23 +123,36 @@ class Connections:
                 self._open[value] = Connection(value, peer)
         if self._denied and all(c.identity for c in self._open.values()):
             self._denied = 0  # those have closed
+        self._gone.update((connection.identity, connection.fd) for connection in closed)
         return closed
 
-    def bind(self, identity: bytes, fd: int) -> Connection | None:
-        """Names the connection whose first frame came over `fd`; None if it is unknown."""
-        found = next((c for c in self._unnamed if c.fd == fd and c.fault is None), None)
-        if found is not None:
-            self._unnamed.remove(found)
-        else:
-            found = self._open.get(fd)
-            if found is None or found.identity:
-                return None
+    def bind(self, identity: bytes, fd: int, is_there: Callable[[], bool]) -> Connection | None:
+        """Names the connection whose first frame came over `fd`; None if it is unknown.
+
+        Args:
+            is_there: whether the sender is still connected. Asked where the descriptor has had
+                another connection just before: the frames of the two are read in any order.
+        """
+        if (identity, fd) in self._gone:
+            return None
+        earlier = next((c for c in self._unnamed if c.fd == fd and c.fault is None), None)
+        found = self._open.get(fd)
+        if earlier is not None and (found is None or not is_there()):
+            found = earlier
+            self._unnamed.remove(earlier)
+            self._gone.add((identity, fd))
+        elif found is None or found.identity == identity:
+            return None
+        elif found.identity:
+            found.verdict = "it was taken for a connection that had just closed"  # it dials again
+            return None
         found.identity = identity
         return found
 
     def take_unnamed(self) -> list[Connection]:
         """Those that closed without a frame; call once all frames have been read."""
         unnamed, self._unnamed = self._unnamed, []
+        self._gone.clear()
         return unnamed
 
 
@@ -400,7 +414,7 @@ class SyncerChannel:
         session.up += size
         connection = session.connections[role]
         connection.taken, connection.read = connection.taken + size, True
-        if len(body) == 1 and len(body[0]) == len(frames.HELLO):
+        if frames.is_hello(body):
             session.peer = session.peer or str(body[0].get("Peer-Address"))
             return []
         try:
@@ -417,17 +431,23 @@ class SyncerChannel:
         return arrivals
 
     def _stranger(self, identity: bytes, parts: list[zmq.Frame]) -> Malformed:
-        self._watch()
-        connection = self._connections.bind(identity, _descriptor(parts))
+        connection = self._connection_of(identity, _descriptor(parts))
         if connection is not None:
             shut_down(connection)
         peer = connection.peer if connection is not None else "a stranger"
         return Malformed(peer, f"an identity of {len(identity)} bytes: no learner of this version")
 
+    def _connection_of(self, identity: bytes, fd: int) -> Connection | None:
+        def is_there() -> bool:
+            frames.readable(self._router)  # so that it takes notice of what has closed
+            return self._send_to(identity, [frames.HELLO])
+
+        self._watch()  # first, or a descriptor used again would name the connection before
+        return self._connections.bind(identity, fd, is_there)
+
     def _bind(self, identity: bytes, fd: int) -> Session | None:
         """Binds a connection to its session; None if the session has ended."""
-        self._watch()  # first, or a descriptor used again would name the connection before
-        connection = self._connections.bind(identity, fd)
+        connection = self._connection_of(identity, fd)
         role, name = identity[:1], identity[1:].hex()
         if connection is None or name in self._ended:
             if connection is not None:
@@ -485,15 +505,19 @@ class SyncerChannel:
     def _send_over(
         self, session: str, connection: bytes, parts: Sequence[bytes | zmq.Frame]
     ) -> bool:
-        identity = frames.identity_of(connection, session)
+        is_sent = self._send_to(frames.identity_of(connection, session), parts)
+        if is_sent:
+            size = frames.wire_size(*map(len, parts), overhead=self._overhead)
+            self._sessions[session].down += size
+        return is_sent
+
+    def _send_to(self, identity: bytes, parts: Sequence[bytes | zmq.Frame]) -> bool:
         try:
             self._router.send_multipart([identity, *parts], zmq.NOBLOCK, copy=False)
         except zmq.ZMQError as error:
             if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
                 raise
             return False
-        size = frames.wire_size(*map(len, parts), overhead=self._overhead)
-        self._sessions[session].down += size
         return True
 
     # --------------------------------------------------------------------------- the rest

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import closing
 
 import pytest
 
@@ -232,33 +233,22 @@ def sessions_gone(events):
     return {event.session for event in events if isinstance(event, Disconnected)}
 
 
-def test_reconnects_use_descriptors_again_and_are_told_apart():
-    small = 1 << 20  # with more connections a new learner may lose its first session here
-    with connected(small) as (syncer, stays):
+@pytest.mark.parametrize("most_bytes", [0, 1 << 20, 64 << 20])  # 1, 2 and 10 connections
+def test_reconnects_use_descriptors_again_and_are_told_apart(most_bytes):
+    with connected() as (syncer, stays):
         descriptors = []
-        for i in range(10):
-            learner = dial(syncer, small)
-            learner.send(goodbye(str(i)))
-            learner.close()  # at once: its frames may be read after the descriptors are reused
-            following = dial(syncer, small)
-            following.send(goodbye("next"))
-            events = until(
-                syncer,
-                lambda e, one=learner.session, other=following.session: (
-                    one in sessions_gone(e) and any(x.session == other for x in e)
-                ),
-            )
-            gone = sessions_gone(events)
-            assert gone <= {learner.session, following.session}
-            if following.session in gone:  # rarely, and only its first: a learner dials again
-                following.close()
-                continue
-            until(syncer, lambda _, f=following: all_bound(syncer, f))
-            bound = syncer._sessions[following.session].connections.values()
-            descriptors += [connection.fd for connection in bound]
-            following.close()
-            (event,) = until(syncer, count(Disconnected, 1))
-            assert event.session == following.session
+        for _ in range(20):
+            with closing(dial(syncer, most_bytes)) as learner:
+                learner.send(goodbye())  # read only when its descriptors are the next one's
+            with closing(dial(syncer, most_bytes)) as following:
+                events = until(syncer, count(Disconnected, 1))
+                assert sessions_gone(events) == {learner.session}
+                until(syncer, lambda _: all_bound(syncer, following))
+                bound = syncer._sessions[following.session].connections.values()
+                descriptors += [connection.fd for connection in bound]
+                assert syncer.send(following.session, from_syncer(b"")[1][0])
+                assert [type(event) for event in until(following, bool)] == [Arrival]
+            assert sessions_gone(until(syncer, count(Disconnected, 1))) == {following.session}
         assert len(set(descriptors)) < len(descriptors)
         assert stays.send(goodbye("still here"))
         assert until(syncer, count(Arrival, 1))[0].session == stays.session
@@ -333,15 +323,17 @@ def test_a_taken_port_and_an_open_host():
 
 
 def test_nothing_is_left_after_close():
-    with connected():
-        pass  # what the library makes once per process exists now
-    before, threads = open_descriptors(), threading.active_count()
-    for _ in range(3):
+    def use_and_close():
         with connected() as (syncer, learner):
             learner.send(contribution(b"12"), b"12")
             until(syncer, count(Arrival, 1))
+
+    use_and_close()  # what pyzmq makes once per process exists now
+    before, threads = open_descriptors(), threading.active_count()
+    for _ in range(3):
+        use_and_close()
     assert open_descriptors() == before
-    assert threading.active_count() <= threads + 1  # pyzmq's own, one per process
+    assert threading.active_count() <= threads
 
 
 def test_an_upload_that_was_cut_goes_on_where_it_was():

@@ -16,6 +16,7 @@ from dd_lightning.transport.frames import DATA, PIECES
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
 from tests.transport_samples import contribution
 
+pytestmark = pytest.mark.unit
 SIZE = 1000  # of a piece, here
 
 
