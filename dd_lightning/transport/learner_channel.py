@@ -31,7 +31,7 @@ from dd_lightning.transport.frames import (
 from dd_lightning.transport.keys import OVERHEAD_BYTES, DialKeys, about_keys, secure_dialer
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, connections_for
 from dd_lightning.transport.rendezvous import Rendezvous
-from dd_lightning.transport.tcp import Pace, tcp_info
+from dd_lightning.transport.tcp import Pace, prefer_bbr, tcp_info
 
 MAX_BATCH = 64
 GOODBYE_S = 0.5  # at most, for a goodbye to leave when the channel is closed
@@ -176,6 +176,8 @@ class LearnerChannel:
                     if event == zmq.Event.CONNECTED:
                         connected.add(role)
                         self._descriptors[role] = value
+                        if role != CONTROL:
+                            prefer_bbr(value)
                     elif event == zmq.Event.HANDSHAKE_SUCCEEDED:
                         poller.unregister(monitored)
                         del waiting[monitored]
@@ -217,6 +219,8 @@ class LearnerChannel:
                 remaining = min(remaining, LOOK_S)
             if self._payloads.sender.has_pieces:
                 remaining = min(remaining, SEND_S)
+            elif self._pace.is_busy:
+                remaining = min(remaining, max(SEND_S, self._pace.due_s - time.monotonic()))
             self._poller.poll(1000 * remaining)
 
     def _collect(self) -> list[Arrival | Disconnected]:
@@ -230,7 +234,7 @@ class LearnerChannel:
                 self._ended = self._ended or reason
         self._look()
         self._payloads.sender.go_on(self._pieces)
-        if self._pieces and not self._payloads.sender.is_free:
+        if self._ended is None and (self._pace.is_busy or not self._payloads.sender.is_free):
             self._pace.look(time.monotonic(), [self._descriptors[role] for role in self._pieces])
         drained = all([self._receive(role, events) for role in self._sockets])
         if self._ended is not None and drained:

@@ -36,7 +36,7 @@ from dd_lightning.transport.frames import (
 )
 from dd_lightning.transport.keys import OVERHEAD_BYTES, KeyChecker, SyncerKeys, secure_listener
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
-from dd_lightning.transport.tcp import connection_of, tcp_info
+from dd_lightning.transport.tcp import connection_of, prefer_bbr, tcp_info
 
 SWEEP_S = 0.1  # between two looks
 SILENT_S = 30.0  # a connection whose session has said nothing of ours for so long is closed
@@ -460,6 +460,8 @@ class SyncerChannel:
         session.connections[role] = connection
         if connection.closed:
             self._dying.setdefault(name, f"connection closed by {connection.peer}")
+        elif role != CONTROL:
+            prefer_bbr(connection.fd)
         return session
 
     def _end(self, name: str) -> None:

@@ -6,6 +6,8 @@ Elsewhere nothing is told, and nothing is held back.
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 import os
 import socket
 import struct
@@ -13,17 +15,24 @@ import sys
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from statistics import median
 
+log = logging.getLogger(__name__)
 # struct tcp_info: eight bytes of flags, then 32-bit numbers, and 64-bit ones from `pacing_rate` on
-_AT = {"unacked": 24, "heard": 52, "answered": 56, "rtt": 68, "sent": 120, "least_rtt": 148}
+_AT = {"unacked": 24, "heard": 52, "answered": 56, "rtt": 68, "waiting": 144, "least_rtt": 148}
+_SENT_AT = 120
 _INFO_BYTES = 152
 _PACING_RATE = 47  # SO_MAX_PACING_RATE, which Python does not name
 NO_LIMIT = 2**64 - 1
+BBR = b"bbr"
+LONG_S = 0.005  # a round trip that leaves the data centre
 
-QUEUE_SHARE, QUEUE_S = 0.2, 0.005  # a delay above the path's own that is taken for a queue
+QUEUE_SHARE, QUEUE_S = 0.1, 0.005  # a delay above the path's own that is taken for a queue
 LOOK_S = 0.05  # at least, between two looks; one round trip where that is longer
 DRAIN = 0.97  # of what has come through, where there is a queue
-PROBE = 0.005  # more at each look that finds none, twice that at the next, and so on
+PROBE, CALM_LOOKS = 0.005, 12  # more at each look that finds none; after so many, ever more
+UNUSED = 1.5  # times what comes through: a higher limit holds nothing back, and grows no further
+LEAST_RATE = 10_000  # bytes/s of a connection
 FEW_LOOKS, LOOKS = 3, 10  # over which the rate is taken: it grows at first, and wavers with losses
 NOT_OURS = 6  # times that a queue stayed though we sent less
 LEAVE_S = 10.0  # then the path is shared as TCP shares it, for so long
@@ -38,6 +47,7 @@ class TcpInfo:
     least_rtt_s: float
     sent: int  # bytes, acknowledged
     received: int  # bytes
+    waiting: int  # bytes that the kernel has not sent yet
 
 
 def connection_of(fd: int) -> socket.socket:
@@ -67,13 +77,34 @@ def tcp_info(fd: int) -> TcpInfo | None:
         return None  # the descriptor is somebody else's by now
     if len(info) < _INFO_BYTES:
         return None
-    unacked, heard, answered, rtt, least = (
-        struct.unpack_from("=I", info, _AT[name])[0]
-        for name in ("unacked", "heard", "answered", "rtt", "least_rtt")
+    unacked, heard, answered, rtt, waiting, least = (
+        struct.unpack_from("=I", info, at)[0] for at in _AT.values()
     )
-    sent, received = struct.unpack_from("=QQ", info, _AT["sent"])
+    sent, received = struct.unpack_from("=QQ", info, _SENT_AT)
     heard_s = min(heard, answered if unacked else heard) / 1e3
-    return TcpInfo(heard_s, rtt / 1e6, least / 1e6, sent, received)
+    return TcpInfo(heard_s, rtt / 1e6, least / 1e6, sent, received, waiting)
+
+
+def prefer_bbr(fd: int) -> None:
+    """Let a connection over a long path send by BBR, or warn that the kernel does not allow it.
+
+    Most systems take each lost packet for a full link, and so use a fraction of a long one.
+    """
+    if (info := tcp_info(fd)) is None or info.least_rtt_s < LONG_S:
+        return
+    with contextlib.suppress(OSError), connection_of(fd) as connection:  # it may have closed
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, BBR)
+        except (FileNotFoundError, PermissionError):
+            _warn_without_bbr()
+
+
+@functools.cache  # once
+def _warn_without_bbr() -> None:
+    log.warning(
+        "This machine does not allow TCP's BBR, so a long link that loses packets will be slow: "
+        "run `modprobe tcp_bbr` there as root."
+    )
 
 
 class Pace:
@@ -82,17 +113,21 @@ class Pace:
     TCP alone sends until a queue stands somewhere on the path, and small messages wait in it for as
     long as the path itself takes. So where there is a queue, we send less than has come through.
     One that stays is somebody else's, and then we hold nothing back for a while.
+
+    Only time in which bytes wait to be sent says what the path carries. Over a pause between two
+    uploads the limit stays.
     """
 
     def __init__(self) -> None:
         self.due_s = 0.0  # the next look
+        self.is_busy = False  # at the last look, bytes waited in the kernel
         self._looks: deque[tuple[float, int]] = deque(maxlen=LOOKS + 1)  # when, bytes sent
         self._limit = 0.0  # bytes/s of all together; 0: none
         self._reduced = 0  # times in a row
         self._free = 0  # looks in a row that found no queue
 
     def look(self, now: float, descriptors: Collection[int]) -> None:
-        """To be called often while uploads are under way."""
+        """To be called often from the beginning of an upload, until it `is_busy` no more."""
         if now >= self.due_s:
             infos = [info for fd in descriptors if (info := tcp_info(fd)) is not None]
             if infos:
@@ -105,22 +140,34 @@ class Pace:
     def limit(self, now: float, infos: Sequence[TcpInfo]) -> int:
         """What each may send now, bytes/s."""
         least_s = min(info.least_rtt_s for info in infos)
-        queue_s = min(info.rtt_s for info in infos) - least_s
-        self._looks.append((now, sum(info.sent for info in infos)))
-        self.due_s = now + max(LOOK_S, least_s)
+        busy = [info for info in infos if info.waiting]
+        self.is_busy, self.due_s = bool(busy), now + max(LOOK_S, least_s)
+        if busy:
+            self._looks.append((now, sum(info.sent for info in infos)))
+        else:
+            self._looks.clear()
         if len(self._looks) > FEW_LOOKS:
-            if queue_s > max(QUEUE_SHARE * least_s, QUEUE_S):
-                self._reduced, self._free = self._reduced + 1, 0
-                came_through = max(self._rate(1 + LOOKS), self._rate(1 + FEW_LOOKS))
-                self._limit = DRAIN**self._reduced * came_through
-                self.due_s += 2 * least_s  # until it shows
-            elif self._limit:
-                self._reduced, self._free = 0, self._free + 1
-                self._limit *= 1 + PROBE * self._free
+            self._adjust(median(info.rtt_s for info in busy), least_s)
         if self._reduced > NOT_OURS:
             self._reduced, self._limit, self.due_s = 0, 0.0, now + LEAVE_S
             self._looks.clear()
-        return round(self._limit / len(infos)) if self._limit else NO_LIMIT
+        if not self._limit:
+            return NO_LIMIT
+        return max(LEAST_RATE, round(self._limit / len(busy or infos)))
+
+    def _adjust(self, rtt_s: float, least_s: float) -> None:
+        came_through = max(self._rate(1 + LOOKS), self._rate(1 + FEW_LOOKS))
+        if not self._limit:  # TCP has only just found the rate
+            came_through = max(came_through, self._rate(2))
+        if rtt_s - least_s > max(QUEUE_SHARE * least_s, QUEUE_S):
+            self._reduced, self._free = self._reduced + 1, 0
+            self._limit = DRAIN**self._reduced * came_through
+            self.due_s += 2 * least_s  # until it shows
+            return
+        self._reduced = 0
+        self._free = self._free + 1 if 0 < self._limit < UNUSED * came_through else 0
+        if self._free:
+            self._limit *= 1 + PROBE * max(1, self._free - CALM_LOOKS)
 
     def _rate(self, looks: int) -> float:
         """Bytes/s that came through between the last so many."""

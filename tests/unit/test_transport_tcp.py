@@ -31,7 +31,7 @@ def on_a_path(seconds: float, rates: list[float], others_s: float = 0.0) -> list
         queue = max(queue, 0.0)
         queue_s = others_s + queue / rate
         if now >= due_s:
-            info = TcpInfo(0.0, ROUND_TRIP_S + queue_s, ROUND_TRIP_S, int(sent / CONNECTIONS), 0)
+            info = TcpInfo(0.0, ROUND_TRIP_S + queue_s, ROUND_TRIP_S, int(sent / CONNECTIONS), 0, 1)
             limit, due_s = pace.limit(now, [info] * CONNECTIONS), pace.due_s
         seen.append((queue_s, limit))
     return seen
