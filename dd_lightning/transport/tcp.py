@@ -27,11 +27,11 @@ NO_LIMIT = 2**64 - 1
 BBR = b"bbr"
 LONG_S = 0.005  # a round trip that leaves the data centre
 
-QUEUE_SHARE, QUEUE_S = 0.1, 0.005  # a delay above the path's own that is taken for a queue
+QUEUE_SHARE, QUEUE_S = 0.2, 0.005  # a delay above the path's own that is taken for a queue
 LOOK_S = 0.05  # at least, between two looks; one round trip where that is longer
 DRAIN = 0.97  # of what has come through, where there is a queue
-PROBE, CALM_LOOKS = 0.005, 12  # more at each look that finds none; after so many, ever more
-UNUSED = 1.5  # times what comes through: a higher limit holds nothing back, and grows no further
+PROBE = 0.005  # more at each look that finds none, twice that at the next, and so on
+UNUSED = 1.5  # the limit stops growing at so many times the rate that comes through
 LEAST_RATE = 10_000  # bytes/s of a connection
 FEW_LOOKS, LOOKS = 3, 10  # over which the rate is taken: it grows at first, and wavers with losses
 NOT_OURS = 6  # times that a queue stayed though we sent less
@@ -166,8 +166,7 @@ class Pace:
             return
         self._reduced = 0
         self._free = self._free + 1 if 0 < self._limit < UNUSED * came_through else 0
-        if self._free:
-            self._limit *= 1 + PROBE * max(1, self._free - CALM_LOOKS)
+        self._limit *= 1 + PROBE * self._free
 
     def _rate(self, looks: int) -> float:
         """Bytes/s that came through between the last so many."""
