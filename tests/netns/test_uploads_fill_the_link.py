@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 from statistics import median
 
 import pytest
@@ -83,6 +84,8 @@ def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> Non
         close.callback(setattr, syncer, "stops", True)
         rendezvous = Rendezvous(ADDRESSES[1], channel.port, "")
         with inside(link.names[0]):
+            # as on most machines, BBR is not the default: the channel has to ask for it
+            Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text("reno")
             learner = LearnerChannel(rendezvous, most_bytes=PAYLOAD_BYTES)
         close.callback(learner.close)
         filled, took_s = upload(syncer, learner)

@@ -55,3 +55,21 @@ def test_a_queue_of_others_stops_nobody_for_long() -> None:
     free = [limit > 1 << 60 for limit in limits]
     assert sum(free) > 0.7 * len(free)
     assert sum(now != then for then, now in pairwise(free)) > 2  # it is tried again
+
+
+def test_a_limit_that_holds_nothing_back_does_not_grow_for_ever() -> None:
+    pace, rate = Pace(), 1e7
+    for look in range(1000):
+        now = pace.due_s
+        rtt_s = 2 * ROUND_TRIP_S if look < 5 else ROUND_TRIP_S  # a queue, then never again
+        limit = pace.limit(now, [TcpInfo(0.0, rtt_s, ROUND_TRIP_S, int(now * rate), 0, 1)])
+    assert rate < limit < 2 * rate
+
+
+def test_a_pause_between_uploads_is_not_taken_for_a_slow_path() -> None:
+    pace, rate, paused_s = Pace(), 1e7, 0.0
+    for waiting, pause_s in [(1, 0), (1, 0), (1, 0), (1, 0), (0, 0), (1, 10), (1, 0)]:
+        now, paused_s = pace.due_s + pause_s, paused_s + pause_s
+        sent = int((now - paused_s) * rate)
+        limit = pace.limit(now, [TcpInfo(0.0, 2 * ROUND_TRIP_S, ROUND_TRIP_S, sent, 0, waiting)])
+    assert 0.8 * rate < limit < rate
