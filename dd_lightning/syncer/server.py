@@ -251,24 +251,40 @@ class SyncerServer:
         if isinstance(event, Arrival):
             self._receive(event, now)
         elif isinstance(event, Disconnected):
-            self._attached.discard(event.session)
-            self._outgoing.forget(event.session)
-            self._operators.forget(event.session)
-            self._core.disconnected(event.session, now)
+            self._session_ended(event.session, now)
         else:
             self._odd.saw(event.peer, event.reason, now)
         self._carry_out(now)
+
+    def _session_ended(self, session: str, now: float) -> None:
+        self._attached.discard(session)
+        self._outgoing.forget(session)
+        self._operators.forget(session)
+        self._core.disconnected(session, now)
+
+    def _join(self, session: str, join: Join, now: float) -> None:
+        """A process that joins over a new session has given up its last one, which on a dead path
+        looks open here. It is closed, so that an upload goes on with what had come over it."""
+        self.keep_versions |= is_16_bit(join.dtype)
+        members = self._core.run.members
+        before = members.get(join.learner)
+        self._core.receive(session, join, now, None, self._channel.peer_address(session))
+        if before is None or before.join.incarnation != join.incarnation:
+            return
+        if before.session != members[join.learner].session and before.session in self._attached:
+            self._channel.close_session(before.session)
+            self._session_ended(before.session, now)
 
     def _receive(self, arrival: Arrival, now: float) -> None:
         session, message = arrival.session, arrival.message
         if isinstance(message, Query):
             self._operators.asked(session, message, now)
             return
-        peer, payload = "", None
         if isinstance(message, Join):
-            peer = self._channel.peer_address(session)
-            self.keep_versions |= is_16_bit(message.dtype)
-        elif session not in self._core.run.sessions:
+            self._join(session, message, now)
+            return
+        payload = None
+        if session not in self._core.run.sessions:
             reason = f"{type(message).__name__} without having joined"
             self._odd.saw(self._channel.peer_address(session), reason, now)
             self._channel.odd(session)
@@ -281,7 +297,7 @@ class SyncerServer:
                 if self._core.refuse_payload(session, message, error.reason, now):
                     log.warning("payload refused: %s", error)
                 return
-        self._core.receive(session, message, now, payload, peer)
+        self._core.receive(session, message, now, payload)
 
     def _tensors(
         self, header: ContributionHeader | Initial, data: Any

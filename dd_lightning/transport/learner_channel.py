@@ -99,8 +99,8 @@ class LearnerChannel:
         self.address = Address(rendezvous.host, rendezvous.channel_port)
         self.session = secrets.token_bytes(frames.TOKEN_BYTES).hex()
         self._pieces = connections_for(most_bytes)
-        kept = kept if kept is not None else KeptPayloads()
-        self._payloads = Payloads(self.session, self._send_over, kept, most_bytes)
+        self._kept = kept if kept is not None else KeptPayloads()
+        self._payloads = Payloads(self.session, self._send_over, self._kept, most_bytes)
         self._keys = keys
         self._about_keys = about_keys(keys, rendezvous.key_fingerprint, self.OWN_KEY)
         self._overhead = OVERHEAD_BYTES if keys is not None else 0
@@ -233,6 +233,7 @@ class LearnerChannel:
                 reason = f"{name} connection to {self.address}: {event.name.lower()}"
                 self._ended = self._ended or reason
         self._look()
+        self._kept.forget_old()
         self._payloads.sender.go_on(self._pieces)
         if self._ended is None and (self._pace.is_busy or not self._payloads.sender.is_free):
             self._pace.look(time.monotonic(), [self._descriptors[role] for role in self._pieces])
@@ -321,6 +322,7 @@ class LearnerChannel:
         self._closed = True
         linger_s = 0.0 if self._ended is not None else self._linger_s
         self._ended = self._ended or "closed"
+        self._payloads.end()
         for monitor in self._monitors.values():
             monitor.close()
         for dealer in self._sockets.values():

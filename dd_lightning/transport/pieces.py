@@ -124,8 +124,12 @@ class Sender:
     def leave_out(self, answer: Buffer) -> None:
         """The other end has some pieces already; `answer`: as made by `Payloads.receive`."""
         body = messages.unseal(answer)
-        if _NUMBER.unpack_from(body) == (self._number,):
+        if len(body) <= _NUMBER.size:
+            raise WrongPieces(f"a list of pieces of {len(body)} bytes")
+        if self._left and _NUMBER.unpack_from(body) == (self._number,):
             present = body[_NUMBER.size :]
+            if len(present) != -(-self._data.nbytes // PIECE_BYTES):
+                raise WrongPieces(f"{len(present)} pieces of {self._data.nbytes} bytes")
             self._left = deque(o for o in self._left if not present[o // PIECE_BYTES])
 
 

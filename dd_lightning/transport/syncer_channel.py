@@ -382,6 +382,7 @@ class SyncerChannel:
         if now < self._sweep_due_s:
             return
         self._sweep_due_s = now + SWEEP_S
+        self._kept.forget_old()
         find_costly(self._connections.open, drained)
         for connection in self._connections.open:
             if not connection.verdict:

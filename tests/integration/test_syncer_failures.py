@@ -6,14 +6,17 @@ import contextlib
 import os
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from dd_lightning.protocol import Join
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import SyncerRun, parse
-from dd_lightning.transport import LearnerChannel, lookup
-from tests.syncer_learner import ScriptedLearner
+from dd_lightning.transport import Arrival, Disconnected, LearnerChannel, lookup
+from tests.syncer_learner import TENSORS, ScriptedLearner
+from tests.transport_samples import count, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 LOOKUP_S, RUN_S, STEPS = 60.0, 90.0, 1_000_000
@@ -53,6 +56,25 @@ def last_event(tmp_path: Path) -> dict:
 def test_a_signal_at_the_announcement_ends_the_run_in_order(tmp_path, run) -> None:
     outcome = run.execute(lambda: os.kill(os.getpid(), signal.SIGINT))
     assert outcome.status == last_event(tmp_path)["status"] == "interrupted"
+
+
+def test_a_process_that_joins_again_has_its_last_session_closed(run) -> None:
+    def join_twice() -> None:
+        with contextlib.ExitStack() as close:
+            close.callback(lambda: run.server.request_stop("the test is over"))
+            found = lookup(run.address, LOOKUP_S)
+            channels = [LearnerChannel(found, most_bytes=1 << 20) for _ in range(2)]
+            for number, channel in enumerate(channels, start=1):
+                close.callback(channel.close)
+                channel.send(Join(learner="0", incarnation="a", number=number, tensors=TENSORS))
+                until(channel, count(Arrival, 1))
+            until(channels[0], count(Disconnected, 1))
+            assert channels[1].can_upload()
+
+    with ThreadPoolExecutor() as pool:
+        joined = pool.submit(join_twice)
+        run.execute()
+        joined.result()
 
 
 def test_an_error_in_training_ends_the_syncer_and_no_learner(

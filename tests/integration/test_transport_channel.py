@@ -359,3 +359,18 @@ def test_an_upload_that_was_cut_goes_on_where_it_was():
         ready.join(BOUND_S)
         assert event.payload == data
         again.close()
+
+
+def test_a_download_is_kept_when_the_learner_closes_and_freed_when_nobody_sends_it_again():
+    data, now = memoryview(bytes(60 << 20)), [0.0]
+    kept = KeptPayloads(lambda: now[0])
+    with connected() as (syncer, _):
+        with closing(dial(syncer, kept=kept)) as learner:
+            until(syncer, lambda _: all_bound(syncer, learner))
+            assert syncer.send(learner.session, fragment(data), data)
+            until(learner, lambda _: learner._payloads._queue)
+        assert kept._kept
+        now[0] += 3600
+        with closing(dial(syncer, kept=kept)) as again:
+            again.poll(0.0)
+            assert not kept._kept

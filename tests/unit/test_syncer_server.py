@@ -27,7 +27,7 @@ class SlowCore:
         self._clock = clock
         self._done = False
 
-    def receive(self, session, message, now, payload, peer) -> None:
+    def receive(self, session, message, now, payload) -> None:
         self.told.append(("message", now))
         self._clock[0] += SLOW_S
 

@@ -143,3 +143,11 @@ def test_small_models_open_no_connections_for_pieces(monkeypatch):
     assert pieces.connections_for(1 << 20) == ()
     assert len(pieces.connections_for(2 << 20)) == 1
     assert len(pieces.connections_for(1 << 40)) == len(PIECES)
+
+
+@pytest.mark.parametrize("answer", [b"", b"\1\0", b"\1\0\0\0\1", b"\1\0\0\0" + bytes(9)])
+def test_a_list_of_pieces_of_a_wrong_length_is_refused(answer):
+    ends = Ends()
+    ends.send(bytes(3 * SIZE))
+    with pytest.raises(WrongPieces):
+        ends.sender.sender.leave_out(messages.seal(answer))
