@@ -28,7 +28,7 @@ import yaml
 
 from dd_lightning.files import write_atomically
 from dd_lightning.records.points import Context, Point, Points, describe, hparams_of, tags_of
-from dd_lightning.records.tape import Event, read_evaluations
+from dd_lightning.records.tape import EVALUATIONS, Event, read_evaluations
 
 log = logging.getLogger(__name__)
 
@@ -145,6 +145,7 @@ class RunLog:
         self._points = Points()
         self._tokens: dict[str, Any] = {}  # tokens merged, by checkpoint file
         self._looked_s = 0.0  # at the evaluator's file
+        self._seen = (0, 0)  # then: its bytes, and the number of checkpoints
         self._queue: deque[Event] = deque(maxlen=MOST_QUEUED)
         self._wake = threading.Condition()
         self._closing = False
@@ -240,6 +241,11 @@ class RunLog:
         if time.monotonic() - self._looked_s < EVALUATIONS_EVERY_S:
             return
         self._looked_s = time.monotonic()
+        file = self._info.folder / EVALUATIONS
+        seen = (file.stat().st_size if file.exists() else 0, len(self._tokens))
+        if seen == self._seen:
+            return
+        self._seen = seen
         for row in read_evaluations(self._info.folder):
             if row["file"] in self._tokens:  # others are taken from the tape at the end
                 known = {"t_s": self._points.now_s, "tokens_merged": self._tokens[row["file"]]}
