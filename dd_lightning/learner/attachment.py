@@ -62,7 +62,7 @@ class Attachment:
         self.config = SyncerConfig()  # the run's, once admitted
         self.welcome: Welcome | None = None
         self.is_donated = False  # another learner's optimizer state is to come
-        self.start_step = 0  # of a newcomer's schedule
+        self.start_step = self.join.start_step  # of a newcomer's schedule
         self.finish_reason = ""  # told to finish, and why
         self.is_released = False
         self.cuts = CutOrders(self.say)

@@ -272,7 +272,6 @@ class LearnerHooks(Strategy):
         part = restored["cut"] if join.cut else None
         address = self.identity.syncer.partition(",")[0]
         first = self._attach(address, join, values, part)
-        first.start_step = int(restored.get("start_step", 0))  # absent in older ones
         if group is not None:
             return LeadingSession(first, self._attach_others, group)
         trainer = self._trainer
@@ -358,6 +357,7 @@ class LearnerHooks(Strategy):
             dtype=values.main_dtype,
             frozen=values.frozen_digests(),
             **held,
+            start_step=int(restored.get("start_step", 0)),
             state_from="checkpoint" if restored else "cold",
             state_step=step,
             wants_state=not self._loaded_checkpoint,

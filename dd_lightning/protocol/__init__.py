@@ -131,7 +131,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "seal",
         ],
         "read_settings": ["check_keys", "did_you_mean", "read_struct"],
-        "rounds": ["KEPT_VERSIONS", "MOST_ROWS"],
+        "rounds": ["KEPT_CHANGES", "KEPT_VERSIONS", "MOST_ROWS"],
         "run_state": [
             "FragmentOffers",
             "MINUTE_S",

@@ -224,6 +224,8 @@ class Admission:
         run.lost_at.pop(learner, None)
         run.ever_joined = True
         if run.rests_since_s is not None:
+            if run.is_plan_done:
+                run.clock.furthest = 0  # of the next fit
             run.rests_since_s, run.is_plan_done = None, False
             run.begins_anew, run.finished_learners = run.finished_learners, set()
         if resume is not None:
@@ -358,7 +360,7 @@ class Admission:
         learners = self.run.config.learners
         planned = learners is not None and member.data_slot < learners
         is_first = member.generation == 1 and not member.join.continues
-        return 0 if is_first and (planned or not self.run.started) else self.run.clock.value
+        return 0 if is_first and (planned or not self.run.started) else self.run.clock.start_step
 
     def _welcome(self, member: Member) -> None:
         run = self.run

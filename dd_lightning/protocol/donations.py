@@ -3,7 +3,7 @@
 A learner that starts at the run's clock (its process was killed and left no checkpoint, or it is
 new) would begin with an empty inner optimizer. Instead it gets the state of one that trains with
 the same optimizer. The state travels in pieces over the syncer, which keeps none of it: the
-receiver acknowledges them, and the donor is at most `WINDOW` pieces ahead. When donor, receiver or
+receiver acknowledges them, and the donor is at most a window of them ahead. When donor, receiver or
 a link dies, that transfer is lost, and another donor begins anew.
 
 Here are the pieces, the learner's part (`StateLink`) and the syncer's (`Donations`). How a state is
@@ -53,6 +53,7 @@ from dd_lightning.protocol.run_state import (
 CHUNK_BYTES = 1 << 20  # a contribution waits for one chunk at most, so it is small
 CHUNK_PARTS = 256  # of one chunk; bounds the header
 WINDOW = 8  # chunks that a donor may be ahead of the acknowledgements
+LARGEST_WINDOW = 64  # of a large model: 2 Gbit/s over two round trips of 130 ms
 MOST_DONORS = 3  # tried for one receiver
 MOST_ENTRIES = 32  # of one parameter
 SIZES = {
@@ -387,7 +388,7 @@ class Donations(SyncerPlugin):
             self._say_over(donor, message.transfer, "nobody waits for it")
             return
         waiting, transfer = found
-        beyond = message.chunk >= transfer.acknowledged + WINDOW
+        beyond = message.chunk >= transfer.acknowledged + self.window
         if message.chunk != transfer.relayed or beyond:
             return
         transfer.relayed += 1
@@ -444,6 +445,11 @@ class Donations(SyncerPlugin):
         return [waiting.since_s + self._patience_s for waiting in self.receivers.values()]
 
     @property
+    def window(self) -> int:
+        """Chunks that a donor may be ahead: those of a float32 fragment, within bounds."""
+        return min(max(4 * max(self.run.elements) // CHUNK_BYTES, WINDOW), LARGEST_WINDOW)
+
+    @property
     def _patience_s(self) -> float:
         """A donor begins its copy after the step that it is in, and has it a step later."""
         return max(self.run.config.timeouts.donor, 3 * (median_step(self.run.training) or 0.0))
@@ -486,7 +492,7 @@ class Donations(SyncerPlugin):
         return may_fit and (member.state == PAUSED or begins)
 
     def _ask(self, transfer: Transfer) -> None:
-        donor, upto = transfer.donor, transfer.acknowledged + WINDOW
+        donor, upto = transfer.donor, transfer.acknowledged + self.window
         message = DonateState(generation=donor.generation, transfer=transfer.number, upto=upto)
         self.run.say(donor.session, message)
 

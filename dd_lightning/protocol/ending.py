@@ -319,7 +319,7 @@ class RunEnding:
         learners that have finished stay, at most `timeouts.flush`, until one is written."""
         self.checkpoint_out = False
         self.want_checkpoint = True
-        pause_s = min(RETRY_S[0] * 2.0**self.failures, RETRY_S[1])
+        pause_s = min(RETRY_S[0] * 2.0 ** min(self.failures, 16), RETRY_S[1])
         self.failures += 1
         self.retry_s = now + pause_s
         self.run.warn_once(

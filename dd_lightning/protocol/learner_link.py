@@ -242,6 +242,8 @@ class LearnerLink:
                 f"{welcome.peer_address!r}, DD_VIA says {self._via!r}. Give it the proxy's address."
             )
             return
+        if not self.generation and not self.first_join.step:
+            self.first_join = replace(self.first_join, start_step=welcome.start_step)
         self.phase, self.generation, self.epoch = ATTACHED, welcome.generation, welcome.epoch
         self._retry = JoinRetry()
         self.run_id, self.fingerprint = welcome.run_id, welcome.fingerprint

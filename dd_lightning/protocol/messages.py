@@ -19,7 +19,7 @@ import xxhash
 if TYPE_CHECKING:
     from torch import Tensor
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 
 HELD = "held"
 """`Pull.base` of a first pull after a re-attach: answer with whatever the learner holds."""
@@ -147,6 +147,7 @@ class Join(Message):
     dtype: str = "float32"  # of the learner's own parameters
     frozen: tuple[str, str] = ("", "")  # digests of names and values of those that never travel
     step: Count = 0  # inner steps done, over all incarnations that state was carried through
+    start_step: Count = 0  # of its schedule, before those; as its very first `Welcome` said
     odometer: Count = 0  # tokens of this incarnation
     versions: tuple[Version, ...] = ()  # held per fragment
     received: tuple[Version, ...] = ()  # newest that has arrived per fragment: changes may follow

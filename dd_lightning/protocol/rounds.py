@@ -29,6 +29,7 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.run_state import (
     JOINING,
+    LOST,
     Member,
     RefusalRows,
     Round,
@@ -39,6 +40,7 @@ from dd_lightning.protocol.run_state import (
 )
 
 KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
+KEPT_CHANGES = 7  # for a learner that catches up: of 4 bits each, they are smaller than the whole
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
@@ -636,7 +638,7 @@ class Rounds:
         run = self.run
         if run.config.algorithm.wait == "overlap":
             return
-        held = [member.versions[fragment] for member in run.live]
+        held = [one for member in run.members.values() for one in self._needed(member, fragment)]
         held += [one.header.base for one in run.final_inbox.get(fragment, {}).values()]
         for round_ in run.book.of(fragment):
             held += [one.header.base for one in round_.ordered()]
@@ -644,6 +646,17 @@ class Rounds:
         if oldest is not None and oldest[1] > run.kept_from[fragment]:
             run.kept_from[fragment] = oldest[1]
             run.actions.append(Forget(fragment, oldest))
+
+    def _needed(self, member: Member, fragment: int) -> list[Version]:
+        """Where the learner's next contribution begins, and the next changes that it gets."""
+        epoch, newest = self.run.versions[fragment]
+        applied, oldest_base = member.versions[fragment], (epoch, newest - KEPT_VERSIONS + 1)
+        if not member.live:
+            return [applied] if member.state == LOST and applied >= oldest_base else []
+        needed = [
+            one for one in member.outbox.versions(fragment) if newest - one[1] <= KEPT_CHANGES
+        ]
+        return [*needed, max(applied, oldest_base)] if applied[0] == epoch else needed
 
     def holds(
         self, member: Member, fragment: int, odometer: int, tokens: int, cut: str = ""

@@ -240,6 +240,11 @@ class FragmentOffers:
         del self.under_way[fragment]
         return True
 
+    def versions(self, fragment: int) -> list[Version]:
+        """The newest that has arrived, and the one under way."""
+        under_way, _ = self.under_way.get(fragment, (None, 0.0))
+        return [one for one in (self.arrived.get(fragment), under_way) if one is not None]
+
     def expire(self, now: float, after_s: float) -> None:
         """What was sent so long ago and never acknowledged waits again."""
         before = now - self.patience * after_s
@@ -337,6 +342,12 @@ class Member:
         return None if self.clock_base is None else self.clock_base + self.step
 
     @property
+    def own_steps(self) -> int:
+        """Steps of its schedule that the learner itself counts as done."""
+        has_begun = self.join.step or self.join.generation
+        return self.step + (self.join.start_step if has_begun else self.start_step)
+
+    @property
     def rho_s(self) -> float | None:
         """Lowest recent time from a pull to its contribution, without the wait for a boundary."""
         return min(self.rho, default=None)
@@ -352,10 +363,17 @@ class Member:
 @dataclass(slots=True)
 class RunClock:
     """The run's clock in inner steps: that of the slowest among as many of the fastest training
-    learners as make a quorum. It never falls."""
+    learners as make a quorum. It never falls. Where learners pause in turns, it gets ahead of
+    all of them."""
 
     quorum: int
     value: int = 0
+    furthest: int = 0  # the most steps that a learner has really done
+
+    @property
+    def start_step(self) -> int:
+        """Where the schedule of a newcomer begins."""
+        return min(self.value, self.furthest)
 
     def update(self, training: Iterable[Member]) -> int:
         """Look at the learners. Those far behind are raised, so that they do not hold it back once
@@ -674,9 +692,14 @@ class RunState:
 
     @property
     def rejoin_s(self) -> float:
-        """How long lost learners are expected back."""
+        """How long lost learners are expected back. Where the run would end unfinished without
+        them, at least as long as they need to read a checkpoint."""
         timeouts = self.config.timeouts
-        return max(timeouts.rejoin, timeouts.resume if self.is_cut_off else 0.0)
+        if self.is_cut_off:
+            return max(timeouts.rejoin, timeouts.resume)
+        if self.live or self.is_plan_done:
+            return timeouts.rejoin
+        return max(timeouts.rejoin, self.whole_state_s)
 
     def quiet(self, now: float) -> bool:
         """Nobody trains, is paused or joining, and nobody is expected back."""
@@ -787,6 +810,7 @@ class RunState:
             "next_round": self.book.next_round,
             "offset": self.book.offset,
             "clock": self.clock.value,
+            "furthest": self.clock.furthest,
             "merges": self.merges,
             "training": len(self.live) - len(self.handed_in),  # who is to come back
             "generations": dict(self.generations),
@@ -819,6 +843,7 @@ class RunState:
         self.book.next_round = state["next_round"]
         self.book.offset = state["offset"]
         self.clock.value = state["clock"]
+        self.clock.furthest = state.get("furthest", state["clock"])  # absent in older ones
         self.merges = state["merges"]
         self.generations = dict(state["generations"])
         self.slots = dict(state["slots"])

@@ -353,6 +353,7 @@ class SyncerCore:
             if member.clock_base is None:
                 member.clock_base = run.clock.value - member.join.step
             member.step = message.step
+            run.clock.furthest = max(run.clock.furthest, member.own_steps)
             member.stepped_s = now
             if member.first_step_s is None:
                 member.first_step_s = max(0.0, now - sum(message.step_seconds))

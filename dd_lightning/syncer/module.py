@@ -33,6 +33,7 @@ from dd_lightning.algorithm import (
 )
 from dd_lightning.crash_points import reach
 from dd_lightning.protocol import (
+    KEPT_CHANGES,
     KEPT_VERSIONS,
     NON_FINITE,
     AlgorithmConfig,
@@ -165,6 +166,7 @@ class Merger:
         self._keep_versions = keep_versions
         self._rule = resolve("merge", algorithm.merge, MERGE_RULES)
         self._max_norm_ratio = algorithm.max_norm_ratio
+        self._never_waits = algorithm.wait == "never"
         self._threads = threads
         layout = theta.layout
         self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
@@ -215,11 +217,10 @@ class Merger:
             self.theta.put_buffers(_merged_buffers(weighty, parameters))
         published = before
         if candidates:  # a merge that refused everyone makes no version
-            keeps = self._codec.sends_deltas or self._keep_versions()
             published = self.published[job.fragment] = before.next(
                 job.version,
                 self.theta.fragment(job.fragment),
-                KEPT_VERSIONS - 1 if keeps else 0,
+                self._most_older(),
                 None if room is None else room.flat,  # which the merged gradient had
             )
         result = MergeResult(
@@ -237,6 +238,12 @@ class Merger:
             cosine=cosine,
         )
         return Merged(job, result, published)
+
+    def _most_older(self) -> int:
+        """How many versions before the newest may be kept."""
+        if self._codec.makes_up and self._never_waits:
+            return KEPT_CHANGES
+        return KEPT_VERSIONS - 1 if self._codec.sends_deltas or self._keep_versions() else 0
 
     def _candidates(
         self, job: Merge, held: Mapping[str, Tensor]

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from dd_lightning.algorithm import Source, as_source, pieces
-from dd_lightning.protocol import Fragment, Payload, SendFragment, Version
+from dd_lightning.protocol import KEPT_VERSIONS, Fragment, Payload, SendFragment, Version
 from dd_lightning.transport.payload import (
     CHANGE,
     CHECKSUM,
@@ -70,11 +70,13 @@ class Published:
         """The version that `theta` makes.
 
         Args:
-            keep: how many older ones are kept.
+            keep: how many older ones are kept at most.
             flat: memory for its values, as of `encode_values`.
         """
         if self.codec.makes_up:
             follows, whole = self.codec.change(self.whole, theta, flat)
+            worthwhile = whole.data.nbytes // max(1, follows.data.nbytes)
+            keep = min(keep, max(worthwhile, KEPT_VERSIONS - 1))
         else:
             whole, follows = encode_values(theta, flat), self.whole
         older = (*self.older, (self.version, follows))
@@ -86,7 +88,7 @@ class Published:
         self.older = tuple(one for one in self.older if one[0] >= before)
 
     def at(self, version: Version) -> Mapping[str, Tensor | Source] | None:
-        """The parameters of a version; None where it is not kept.
+        """The parameters of a version; None where it is not kept, or too old to build on.
 
         Changes are taken back piece by piece where a value is needed, the newest first: the last
         bit may differ from what the version had.
@@ -94,7 +96,7 @@ class Published:
         if version == self.version:
             return self.values
         kept = self._since(version)
-        if not kept:
+        if not 0 < len(kept) < KEPT_VERSIONS:
             return None
         if not self.codec.makes_up:
             return self.codec.tensors(kept[0])

@@ -134,6 +134,15 @@ def test_a_rejoining_process_states_what_it_holds():
     assert (join.versions, join.pending) == (HELD.versions, HELD.pending)
 
 
+def test_every_later_join_says_where_the_first_welcome_began_the_schedule():
+    link = new_link()
+    for number, said in enumerate([0, 100, 100], start=1):
+        link.connected(number)
+        assert sent(link)[-1].start_step == said
+        link.receive(replace(WELCOME, number=number, start_step=100 * number), None, number)
+        link.disconnected()
+
+
 def test_rejoin_counts_only_for_the_current_generation_and_outside_a_join():
     link = attached()
     link.receive(Rejoin(generation=4), None, 3.0)
