@@ -7,9 +7,10 @@ delivered. All calls but `wake` come from one thread.
 
 from __future__ import annotations
 
+import math
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 import zmq
@@ -210,34 +211,43 @@ class LearnerChannel:
         """What has come, after at most `timeout_s`; empty at the timeout or when woken."""
         deadline = time.monotonic() + timeout_s
         while True:
-            woken = self._waker.clear()
-            events = self._collect()
-            remaining = deadline - time.monotonic()
-            if events or woken or remaining <= 0:
+            self._go_on()
+            ready = dict(self._poller.poll(math.ceil(1000 * self._wait_s(deadline))))
+            woken = self._waker.reader.fileno() in ready and self._waker.clear()
+            events = self._collect(ready)
+            if events or woken or time.monotonic() >= deadline:
                 return events
-            if self._silence_s is not None:
-                remaining = min(remaining, LOOK_S)
-            if self._payloads.sender.has_pieces:
-                remaining = min(remaining, SEND_S)
-            elif self._pace.is_busy:
-                remaining = min(remaining, max(SEND_S, self._pace.due_s - time.monotonic()))
-            self._poller.poll(1000 * remaining)
 
-    def _collect(self) -> list[Arrival | Disconnected]:
+    def _go_on(self) -> None:
+        """With the payload that is on its way."""
+        self._payloads.sender.go_on(self._pieces)
+        if self._ended is None and (self._pace.is_busy or not self._payloads.sender.is_free):
+            self._pace.look(time.monotonic(), [self._descriptors[role] for role in self._pieces])
+
+    def _wait_s(self, deadline: float) -> float:
+        now = time.monotonic()
+        wait_s = max(0.0, deadline - now)
+        if self._ended is not None:
+            return wait_s if self._reported else 0.0
+        if self._silence_s is not None:
+            wait_s = min(wait_s, LOOK_S)
+        if self._payloads.sender.has_pieces:
+            return min(wait_s, SEND_S)
+        return min(wait_s, max(SEND_S, self._pace.due_s - now)) if self._pace.is_busy else wait_s
+
+    def _collect(self, ready: Container[zmq.Socket]) -> list[Arrival | Disconnected]:
         events: list[Arrival | Disconnected] = []
         if self._reported:
             return events
         for role, monitor in self._monitors.items():
-            for event, _value in monitor.drain():
+            for event, _value in monitor.drain() if monitor.socket in ready else ():
                 name = "control" if role == CONTROL else "data"
                 reason = f"{name} connection to {self.address}: {event.name.lower()}"
                 self._ended = self._ended or reason
         self._look()
         self._kept.forget_old()
-        self._payloads.sender.go_on(self._pieces)
-        if self._ended is None and (self._pace.is_busy or not self._payloads.sender.is_free):
-            self._pace.look(time.monotonic(), [self._descriptors[role] for role in self._pieces])
-        drained = all([self._receive(role, events) for role in self._sockets])
+        roles = [role for role, socket in self._sockets.items() if self._ended or socket in ready]
+        drained = all([self._receive(role, events) for role in roles])
         if self._ended is not None and drained:
             self._reported = True
             self._payloads.end()
@@ -255,11 +265,14 @@ class LearnerChannel:
         self._looked_s = now
         if since_s > STALL_S:
             self._watched_s = now
-        heard = [tcp_info(fd) for fd in self._descriptors.values()]
-        silent_s = min([now - self._watched_s, *(one.heard_s if one else 0.0 for one in heard)])
-        if silent_s >= self._silence_s():
-            self.was_silent = True
-            self._ended = f"nothing has come from {self.address} for {silent_s:.1f} s: a dead path"
+        silent_s = now - self._watched_s
+        for fd in self._descriptors.values():
+            info = tcp_info(fd)
+            silent_s = min(silent_s, info.heard_s if info else 0.0)
+            if silent_s < self._silence_s():
+                return
+        self.was_silent = True
+        self._ended = f"nothing has come from {self.address} for {silent_s:.1f} s: a dead path"
 
     def _receive(self, role: bytes, events: list[Arrival | Disconnected]) -> bool:
         """Takes what has come over one connection; False if there may be more."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import socket
 import time
 from collections import OrderedDict, deque
@@ -325,7 +326,7 @@ class SyncerChannel:
                 remaining = min(RETRY_S, remaining)
             if self._closing:
                 remaining = min(CLOSE_S, remaining)
-            self._poller.poll(1000 * remaining)
+            self._poller.poll(math.ceil(1000 * remaining))
 
     def _collect(self) -> list[Event]:
         events: list[Event] = []
