@@ -18,7 +18,15 @@ from torch import Tensor
 
 from dd_lightning.algorithm.checks import refuse
 from dd_lightning.algorithm.rounding import PLAIN, ROW, Rounding, are_finite, for_full_rows
-from dd_lightning.algorithm.sums import PIECE, Difference, Source, Whole, large_empty, pieces
+from dd_lightning.algorithm.sums import (
+    PIECE,
+    Difference,
+    Rounded,
+    Source,
+    Whole,
+    large_empty,
+    pieces,
+)
 
 _DTYPES = {
     "float32": torch.float32,
@@ -240,6 +248,12 @@ class _Rows(Opened):
         super().__init__(shape, dtype)
         raw, end = data.numpy(), 4 * math.ceil(self.shape.numel() / ROW)
         self._bits, self._grids, self._codes = bits, raw[:end].view(np.uint32), raw[end:]
+
+    @property
+    def rounded(self) -> Rounded:
+        """See `Source`."""
+        full, width = self.shape.numel() // ROW, ROW * self._bits // 8
+        return Rounded(self._bits, self._grids[:full], _matrix(self._codes, full, width))
 
     def write(self, source: Source, left_out: Tensor | None) -> None:
         """Round `source` into these bytes."""

@@ -78,11 +78,13 @@ class Move:
     ) -> None:
         _check_shapes(current.shape, sent.shape)
         self.shape, self.dtype = current.shape, compute_dtype(current, sent)
-        self._current = pieces(current)
         self._has_base = base is not None
         self._older = None if base is None or base is current else as_source(base)
         self._delta = as_source(sent) if is_delta else None
         self._values = pieces(sent) if isinstance(sent, Tensor) and not is_delta else ()
+        is_as_sent = is_delta and self._older is None
+        self._current = () if is_as_sent else pieces(current)
+        self.rounded = getattr(sent, "rounded", None) if is_as_sent else None
 
     def put(self, index: int, out: Tensor) -> None:
         if self._delta is not None and self._older is None:

@@ -9,8 +9,9 @@ A grid takes 32 bits: `scale` as a float32, with `zero` in place of its lowest b
 has 16 significant bits and the product is exact: every processor decodes the same bits. Two codes
 of 4 bits share a byte, the first in its lower half.
 
-Both functions are here twice, with the same results. `PLAIN` is NumPy, and needs no preparation.
-The compiled ones pass over memory once and are several times as fast, but take a second to load.
+Rounding and decoding are here twice, with the same results. `PLAIN` is NumPy, and needs no
+preparation. The compiled ones pass over memory once and are several times as fast, but take a
+second to load. Two more compiled loops merge large tensors without decoding them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
-from numpy import float32, int32, ndarray, uint8, uint16, uint32
+from numpy import float32, int16, int32, ndarray, uint8, uint16, uint32
 
 ROW = 256
 LEAST_SCALE = float32(2.0**-100)  # its reciprocal is finite
@@ -100,22 +101,26 @@ def for_full_rows(is_large: bool) -> Rounding:
 
 @functools.cache
 def _compiled() -> Rounding:
-    """The loops below as machine code. Other threads go on while they run.
+    rows, wide, half = "uint32[::1], uint8[:, ::1]", "float32[:, ::1]", "uint16[:, ::1]"
+    return Rounding(
+        _compile(_round_loop, rows, wide, wide, half, half), _compile(_add_loop, rows, wide, wide)
+    )
 
-    They check no bounds: rows must be full, and as many as the functions above expect.
+
+@functools.cache
+def _compile(loop: Callable[..., None], *arrays: str) -> Callable[..., None]:
+    """One of the loops below as machine code. Other threads go on while it runs.
+
+    They check no bounds: rows must be full, and as many in every array.
     """
     import numba
 
-    def compile_(loop: Callable[..., None], *matrices: numba.types.Type) -> Callable[..., None]:
-        types = numba.void(numba.int64, numba.uint32[::1], numba.uint8[:, ::1], *matrices)
-        jit = functools.partial(numba.njit, types, nogil=True, error_model="numpy")
-        try:
-            return jit(cache=True)(loop)
-        except (RuntimeError, OSError):  # no folder takes the cache: each process compiles
-            return jit()(loop)
-
-    wide, half = numba.float32[:, ::1], numba.uint16[:, ::1]
-    return Rounding(compile_(_round_loop, wide, wide, half, half), compile_(_add_loop, wide, wide))
+    types = f"void(int64, {', '.join(arrays)})"
+    jit = functools.partial(numba.njit, types, nogil=True, error_model="numpy")
+    try:
+        return jit(cache=True)(loop)
+    except (RuntimeError, OSError):  # no folder takes the cache: each process compiles
+        return jit()(loop)
 
 
 def _round_loop(
@@ -168,3 +173,60 @@ def _add_loop(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: nda
         base_row = min(row, len(base) - 1)
         for i in range(ROW):
             out[row, i] = base[base_row, i] + (float32(whole[i]) - zero) * scale
+
+
+# --------------------------------------------------------------------- several tensors at once
+
+_STACKED = "uint32[:, ::1], uint8[:, :, ::1]"  # grids and codes of full rows, by tensor
+
+
+def multiply_rows(bits: int, grids: ndarray, codes: ndarray) -> ndarray:
+    """The inner products of all pairs of tensors, in float64. Within a row they are exact."""
+    found = np.zeros((len(grids), len(grids)))
+    _compile(_multiply_loop, _STACKED, "float64[:, ::1]")(bits, grids, codes, found)
+    return found
+
+
+def sum_rows(bits: int, grids: ndarray, codes: ndarray, factors: ndarray, out: ndarray) -> None:
+    """Write sum(factor · tensor) into `out`."""
+    _compile(_sum_loop, _STACKED, "float64[::1], float32[:, ::1]")(bits, grids, codes, factors, out)
+
+
+def _multiply_loop(bits: int, grids: ndarray, codes: ndarray, out: ndarray) -> None:
+    steps, scales = np.empty((len(grids), ROW), int16), np.empty(len(grids))
+    for row in range(grids.shape[1]):
+        for one in range(len(grids)):
+            scales[one] = uint32(grids[one, row] & SCALE_BITS).view(float32)
+            zero = int16(grids[one, row] & ZERO_BITS)
+            if bits == 8:
+                for i in range(ROW):
+                    steps[one, i] = codes[one, row, i] - zero
+            else:
+                for i in range(ROW // 2):  # in another order, which is the same for all
+                    steps[one, i] = (codes[one, row, i] & 0x0F) - zero
+                    steps[one, i + ROW // 2] = (codes[one, row, i] >> 4) - zero
+            for other in range(one + 1):
+                total = int32(0)
+                for i in range(ROW):
+                    total = int32(total + steps[one, i] * steps[other, i])
+                out[one, other] += total * scales[one] * scales[other]
+                out[other, one] = out[one, other]
+
+
+def _sum_loop(bits: int, grids: ndarray, codes: ndarray, factors: ndarray, out: ndarray) -> None:
+    whole = np.empty(ROW, uint8)
+    pairs = whole.view(uint16)
+    for row in range(len(out)):
+        for i in range(ROW):
+            out[row, i] = 0
+        for one in range(len(grids)):
+            if bits == 8:
+                for i in range(ROW):
+                    whole[i] = codes[one, row, i]
+            else:
+                for i in range(ROW // 2):
+                    pairs[i] = (codes[one, row, i] | codes[one, row, i] << 4) & 0x0F0F
+            scale = float32(factors[one] * uint32(grids[one, row] & SCALE_BITS).view(float32))
+            zero = float32(grids[one, row] & ZERO_BITS)
+            for i in range(ROW):
+                out[row, i] += (float32(whole[i]) - zero) * scale

@@ -11,11 +11,13 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from dd_lightning.algorithm.rounding import ROW, multiply_rows, sum_rows
 
 PIECE = 1 << 18  # elements: of eight learners they take 8 MiB in float32
 BLOCK = 1 << 10  # elements that are summed in float32
@@ -60,8 +62,19 @@ def _take_spare(num_bytes: int) -> np.ndarray | None:
     return None
 
 
+class Rounded(NamedTuple):
+    """The full rows of a tensor, as `rounding.py` makes them."""
+
+    bits: int
+    grids: np.ndarray
+    codes: np.ndarray
+
+
 class Source(Protocol):
-    """A tensor that is computed piece by piece."""
+    """A tensor that is computed piece by piece.
+
+    It may have an attribute `rounded`, a `Rounded`. Large tensors that all do are not decoded.
+    """
 
     shape: torch.Size
     dtype: torch.dtype  # float32, or float64 where an input is
@@ -122,6 +135,8 @@ def products(sources: Sequence[Source], threads: int = 1, *, exact: bool = False
     dtype = _work_dtype(sources, exact)
 
     def multiply(first: int, last: int) -> Tensor:
+        if stacked := _stacked(sources, first, last):
+            return torch.from_numpy(multiply_rows(*stacked))
         rows = torch.empty(len(sources), min(PIECE, numel), dtype=dtype)
         total = torch.zeros(len(sources), len(sources), dtype=torch.float64)
         for index in range(first, last):
@@ -142,19 +157,36 @@ def weighted_sum(
 ) -> None:
     """Write sum(factor * tensor) into `out`, which is contiguous and of the tensors' shape."""
     numel = sources[0].shape.numel()
-    targets = out.view(-1).split(PIECE)
+    flat = out.view(-1)
     dtype = _work_dtype(sources)
     weights = torch.tensor(factors, dtype=dtype)
 
     def add(first: int, last: int) -> None:
+        if out.dtype == torch.float32 and (stacked := _stacked(sources, first, last)):
+            span = flat.numpy()[first * PIECE : last * PIECE].reshape(-1, ROW)
+            sum_rows(*stacked, np.array(factors, np.float64), span)
+            return
         rows = torch.empty(len(sources), min(PIECE, numel), dtype=dtype)
         for index in range(first, last):
             piece = _fill(rows, sources, index, numel)
             # one source: exactly that, were it infinite
             total = piece[0] if factors == [1.0] else torch.mv(piece.t(), weights)
-            targets[index].copy_(total)
+            flat[index * PIECE : (index + 1) * PIECE].copy_(total)
 
     _in_spans(numel, add, threads)
+
+
+def _stacked(sources: Sequence[Source], first: int, last: int) -> Rounded | None:
+    """These pieces of all sources, if they are full rows of large tensors, rounded alike."""
+    numel = sources[0].shape.numel()
+    if numel < PIECE or min(numel, last * PIECE) % ROW:
+        return None
+    each = [getattr(source, "rounded", None) for source in sources]
+    if not all(each) or len({one.bits for one in each}) > 1:
+        return None
+    rows = slice(first * PIECE // ROW, last * PIECE // ROW)
+    grids = np.stack([one.grids[rows] for one in each])
+    return Rounded(each[0].bits, grids, np.stack([one.codes[rows] for one in each]))
 
 
 def _work_dtype(sources: Sequence[Source], exact: bool = False) -> torch.dtype:

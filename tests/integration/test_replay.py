@@ -70,6 +70,13 @@ def test_every_apply_mode_and_waiting(capsys, simulate, settings):
     assert code == 0, found
 
 
+def test_tensors_so_large_that_they_are_merged_without_decoding(capsys, simulate):
+    large = ["task.module.gpt.width=256", "algorithm.fragments=2", "algorithm.sync_every=4"]
+    folder, _ = simulate(*large, "algorithm.codec=int4", "trainer.max_steps=8")
+    code, found = replayed(capsys, folder)
+    assert code == 0, found
+
+
 def doctored(folder, to, change):
     """A copy of the run whose tape `change` has gone over, event by event."""
     copy = to / "doctored"

@@ -7,6 +7,8 @@ import torch
 
 from dd_lightning.algorithm import (
     Average,
+    Int4Codec,
+    Int8Codec,
     Move,
     RadialDirectional,
     merge_fragment,
@@ -106,3 +108,34 @@ def test_a_fragment_s_agreement_is_that_of_its_gradients(gradients):
     merged, agreed, *_ = merge_fragment(contributions, WEIGHTS, RadialDirectional())
     assert agreed == agreement(gradients, WEIGHTS)
     assert torch.equal(merged["weight"], radial_directional_average(gradients, WEIGHTS))
+
+
+@pytest.mark.parametrize("codec", [Int4Codec(), Int8Codec()], ids=["int4", "int8"])
+@pytest.mark.parametrize("beyond", [0, 3 * 256, 17], ids=["spans", "rows", "short row"])
+def test_rounded_tensors_are_merged_without_decoding_and_as_if_decoded(gradients, codec, beyond):
+    size = sums.SPAN * sums.PIECE + beyond
+    tensors = [gradients[0][:size], 1e-3 * gradients[2][:size] + 1, -gradients[0][:size].abs()]
+    opened = [codec.open(codec.encode(one), [size], torch.float32) for one in tensors]
+    wide = torch.stack([one.decoded() for one in opened]).double()
+    if beyond != 17:
+        for one in opened:
+            one.put = None
+    theta, out, again = torch.empty(3, size)
+    moves = [Move(theta, one, theta, is_delta=True) for one in opened]
+
+    found = sums.products(moves)
+    torch.testing.assert_close(found, wide @ wide.t(), rtol=1e-10, atol=0)
+    assert torch.equal(found, sums.products(moves, threads=2))
+    sums.weighted_sum(moves, WEIGHTS, out)
+    expected = torch.tensor(WEIGHTS, dtype=torch.float64) @ wide
+    torch.testing.assert_close(out.double(), expected, rtol=0, atol=3e-6)
+    sums.weighted_sum(moves, WEIGHTS, again, threads=2)
+    assert torch.equal(out, again)
+    assert torch.equal(moves[0].whole(), wide[0].float())
+
+
+def test_a_rounded_move_from_an_older_version_has_what_happened_since(gradients):
+    codec, (delta, _, theta) = Int4Codec(), (one[: sums.PIECE] for one in gradients)
+    opened = codec.open(codec.encode(delta), delta.shape, torch.float32)
+    move = Move(theta, opened, torch.zeros_like(theta), is_delta=True)
+    assert torch.equal(move.whole(), theta + opened.decoded())

@@ -218,7 +218,7 @@ class ReplaySyncer:
         header = contribution.header
         return Contribution(
             structs.replace(header, payload=encoded.payload),
-            self.codec.decode(header.fragment, encoded.payload, encoded.data),
+            self.codec.open(header.fragment, encoded.payload, encoded.data),
             learner=script.learner,
             incarnation=script.incarnation,
             weight=contribution_weight(header.tokens, header.steps, rule.sync_every, rule.weights),
