@@ -30,6 +30,9 @@ LONG_S = 0.005  # a round trip that leaves the data centre
 QUEUE_SHARE, QUEUE_S = 0.2, 0.005  # a delay above the path's own that is taken for a queue
 LOOK_S = 0.05  # at least, between two looks; one round trip where that is longer
 DRAIN = 0.97  # of what has come through, where there is a queue
+FULL_SHARE = 0.05  # a shorter delay, with which a queue begins
+HOLD = 0.99  # of what the path carries: the limit then
+HOLDS = 60  # looks after each queue; no more, since so short a delay may be the path's own jitter
 PROBE = 0.005  # more at each look that finds none, twice that at the next, and so on
 UNUSED = 1.5  # the limit stops growing at so many times the rate that comes through
 LEAST_RATE = 10_000  # bytes/s of a connection
@@ -125,6 +128,8 @@ class Pace:
         self._limit = 0.0  # bytes/s of all together; 0: none
         self._reduced = 0  # times in a row
         self._free = 0  # looks in a row that found no queue
+        self._carried = 0.0  # bytes/s that came through at the last queue
+        self._holds = 0  # left of `HOLDS`
 
     def look(self, now: float, descriptors: Collection[int]) -> None:
         """To be called often from the beginning of an upload, until it `is_busy` no more."""
@@ -162,9 +167,14 @@ class Pace:
         if rtt_s - least_s > max(QUEUE_SHARE * least_s, QUEUE_S):
             self._reduced, self._free = self._reduced + 1, 0
             self._limit = DRAIN**self._reduced * came_through
+            self._carried, self._holds = came_through, HOLDS
             self.due_s += 2 * least_s  # until it shows
             return
         self._reduced = 0
+        if self._holds and rtt_s - least_s > max(FULL_SHARE * least_s, QUEUE_S):
+            self._holds, self._free = self._holds - 1, 0
+            self._limit = min(self._limit * (1 + PROBE), HOLD * max(came_through, self._carried))
+            return
         self._free = self._free + 1 if 0 < self._limit < UNUSED * came_through else 0
         self._limit *= 1 + PROBE * self._free
 

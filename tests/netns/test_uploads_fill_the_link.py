@@ -6,7 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 
 import pytest
 
@@ -93,9 +93,11 @@ def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> Non
         syncer.stops = True
         polling.result()
     trips = median(took_s) / ROUND_TRIP_S
+    most = quantiles(took_s, n=10)[-1] / ROUND_TRIP_S  # a ping that is lost is sent again
     print(
-        f"loss {loss}: {filled:.1%} of the link; a ping {trips:.2f} round trips, at most "
-        f"{max(took_s) / ROUND_TRIP_S:.2f}; the forwarder {1e3 * late_s:.1f} ms late"
+        f"loss {loss}: {filled:.1%} of the link; a ping {trips:.2f} round trips, nine of ten "
+        f"{most:.2f}, at most {max(took_s) / ROUND_TRIP_S:.2f}; "
+        f"the forwarder {1e3 * late_s:.1f} ms late"
     )
     assert filled >= 0.9
-    assert trips < 1.3
+    assert most < 1.3

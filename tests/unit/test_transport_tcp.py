@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import socket
 from itertools import pairwise
 
 import pytest
 
-from dd_lightning.transport import Pace, TcpInfo
+from dd_lightning.transport import Pace, TcpInfo, tcp
 
 pytestmark = pytest.mark.unit
 ROUND_TRIP_S, TICK_S, CONNECTIONS = 0.1, 0.01, 4
@@ -49,6 +50,16 @@ def test_what_becomes_free_is_found_within_seconds() -> None:
     assert CONNECTIONS * seen[2000][1] > 0.9e7  # 5 s after
 
 
+def test_a_queue_is_stopped_as_it_begins() -> None:
+    assert max(queue_s for queue_s, _ in on_a_path(12.0, [1e7])[500:]) < 0.15 * ROUND_TRIP_S
+
+
+def test_a_short_delay_that_is_always_there_neither_lowers_the_limit_nor_keeps_it_low() -> None:
+    seen = on_a_path(30.0, [1e6, 1e7], others_s=0.1 * ROUND_TRIP_S)
+    assert min(CONNECTIONS * limit for _, limit in seen[700:1500]) > 0.9e6
+    assert CONNECTIONS * seen[2700][1] > 0.8e7
+
+
 def test_a_queue_of_others_stops_nobody_for_long() -> None:
     limits = [limit for _, limit in on_a_path(60.0, [1e7], others_s=0.1)]
     assert min(CONNECTIONS * limit for limit in limits) > 0.7e7
@@ -73,3 +84,12 @@ def test_a_pause_between_uploads_is_not_taken_for_a_slow_path() -> None:
         sent = int((now - paused_s) * rate)
         limit = pace.limit(now, [TcpInfo(0.0, 2 * ROUND_TRIP_S, ROUND_TRIP_S, sent, 0, waiting)])
     assert 0.8 * rate < limit < rate
+
+
+def test_a_kernel_without_bbr_is_warned_of_once(monkeypatch, caplog) -> None:
+    monkeypatch.setattr(tcp, "BBR", b"no_such_thing")
+    tcp._warn_without_bbr.cache_clear()
+    with socket.socket() as unconnected:  # whose least round trip is endless
+        for _ in range(2):
+            tcp.prefer_bbr(unconnected.fileno())
+    assert caplog.text.count("modprobe tcp_bbr") == 1
