@@ -226,7 +226,8 @@ def _sum_loop(bits: int, grids: ndarray, codes: ndarray, factors: ndarray, out: 
             else:
                 for i in range(ROW // 2):
                     pairs[i] = (codes[one, row, i] | codes[one, row, i] << 4) & 0x0F0F
-            scale = float32(factors[one] * uint32(grids[one, row] & SCALE_BITS).view(float32))
-            zero = float32(grids[one, row] & ZERO_BITS)
+            scale = uint32(grids[one, row] & SCALE_BITS).view(float32)
+            zero, factor = float32(grids[one, row] & ZERO_BITS), float32(factors[one])
             for i in range(ROW):
-                out[row, i] += (float32(whole[i]) - zero) * scale
+                # in this order: scale · factor may overflow where the row is all zeros
+                out[row, i] += (float32(whole[i]) - zero) * scale * factor

@@ -224,8 +224,6 @@ class Admission:
         run.lost_at.pop(learner, None)
         run.ever_joined = True
         if run.rests_since_s is not None:
-            if run.is_plan_done:
-                run.clock.furthest = 0  # of the next fit
             run.rests_since_s, run.is_plan_done = None, False
             run.begins_anew, run.finished_learners = run.finished_learners, set()
         if resume is not None:
@@ -353,14 +351,17 @@ class Admission:
     def _start_step(self, member: Member) -> int:
         """The step that a learner without a state of its own counts from. A planned one has its own
         steps to do, and once more if it comes back to a syncer that has stayed for it; a newcomer,
-        or one that lost everything, starts at the run's clock."""
+        or one that lost everything, starts where the others are."""
         if member.learner in self.run.begins_anew:
             self.run.begins_anew.discard(member.learner)
+            self.run.clock.furthest = 0  # that was the fit before
             return 0
         learners = self.run.config.learners
         planned = learners is not None and member.data_slot < learners
         is_first = member.generation == 1 and not member.join.continues
-        return 0 if is_first and (planned or not self.run.started) else self.run.clock.start_step
+        if is_first and (planned or not self.run.started):
+            return 0
+        return self.run.clock.start_step(self.run.training)
 
     def _welcome(self, member: Member) -> None:
         run = self.run

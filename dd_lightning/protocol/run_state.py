@@ -370,10 +370,11 @@ class RunClock:
     value: int = 0
     furthest: int = 0  # the most steps that a learner has really done
 
-    @property
-    def start_step(self) -> int:
-        """Where the schedule of a newcomer begins."""
-        return min(self.value, self.furthest)
+    def start_step(self, training: Iterable[Member]) -> int:
+        """Where the schedule of a newcomer begins: at the clock, but not ahead of everybody, nor
+        behind a quorum that has trained on through an outage."""
+        fastest = sorted((member.own_steps for member in training), reverse=True)[: self.quorum]
+        return max(min(self.value, self.furthest), min(fastest, default=0))
 
     def update(self, training: Iterable[Member]) -> int:
         """Look at the learners. Those far behind are raised, so that they do not hold it back once

@@ -129,9 +129,10 @@ class Published:
 
     def _since(self, version: Version | None) -> list[Encoded]:
         """What is kept of that version and those after it; nothing if it is not kept."""
-        versions = [kept for kept, _ in self.older]
+        older = self.older  # once: another thread may `forget`
+        versions = [kept for kept, _ in older]
         start = versions.index(version) if version in versions else len(versions)
-        return [encoded for _, encoded in self.older[start:]]
+        return [encoded for _, encoded in older[start:]]
 
     def _changes(self, version: Version | None) -> Encoded | None:
         if version == self.version:

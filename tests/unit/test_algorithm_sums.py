@@ -139,3 +139,12 @@ def test_a_rounded_move_from_an_older_version_has_what_happened_since(gradients)
     opened = codec.open(codec.encode(delta), delta.shape, torch.float32)
     move = Move(theta, opened, torch.zeros_like(theta), is_delta=True)
     assert torch.equal(move.whole(), theta + opened.decoded())
+
+
+def test_zeros_on_the_widest_grid_stay_zeros_under_a_large_factor():
+    codec, out = Int4Codec(), torch.ones(sums.PIECE)
+    opened = codec.open(codec.encode(0 * out), out.shape, torch.float32)
+    opened.rounded.grids.view("float32")[0] = 2.0**119
+    assert opened.is_finite()
+    sums.weighted_sum([opened], [1e4], out)
+    assert not out.any()

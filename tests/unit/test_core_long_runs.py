@@ -49,11 +49,20 @@ def test_a_replacement_begins_where_the_others_are_though_they_paused_in_turns()
     assert replaced(core, "0", "e") == 93
 
 
+def test_a_replacement_begins_where_the_others_have_got_during_an_outage():
+    core = ScriptedCore(2).started("0", "1")
+    core.core.disconnected("0", core.now)
+    core.join("0", "again", number=2, generation=1, step=600)
+    core.steps["0"] = 600
+    core.step("0")
+    assert replaced(core, "1", "b") == 601
+
+
 def test_a_restarted_syncer_knows_where_replacements_begin():
     before = pausing_in_turns().core.run
     after = SyncerCore(before.config, run_id="r", epoch=2).run
     after.restore(before.state(), before.layout)
-    assert after.clock.start_step == 91
+    assert after.clock.start_step([]) == 91
 
 
 def test_the_last_learners_of_a_large_model_get_the_time_to_read_their_checkpoints(billions):
