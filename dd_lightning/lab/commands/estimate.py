@@ -16,6 +16,7 @@ from dd_lightning.lab.simulate import (
     estimate_run,
     simulate_fleet,
 )
+from dd_lightning.protocol import AlgorithmConfig, TensorInfo, build_layout
 
 CONFIG_MODULE = "dd_lightning.conf"
 ENDLESS = -1  # as trainer.max_steps
@@ -41,7 +42,9 @@ def main(argv: list[str] | None = None) -> int:
             "estimate. Simulate the baseline instead (mode=simulate)."
         )
     settings = check_settings(values)
-    parameters = _trainable(settings.values) if given is None else given
+    parameters, tensors = given, None
+    if given is None:
+        parameters, tensors = _trainable(settings.values, settings.syncer.algorithm)
     step_s = _step_s(settings.values) if arguments.step_s is None else arguments.step_s
     steps = settings.values["trainer"]["max_steps"] if arguments.steps is None else arguments.steps
     found = estimate_run(
@@ -53,6 +56,7 @@ def main(argv: list[str] | None = None) -> int:
         1e9 * arguments.memory_gb,
         arguments.device or ("cpu" if given is None else "gpu"),
         arguments.shards,
+        tensors,
     )
     goodput = None
     if arguments.chips is not None:
@@ -88,12 +92,14 @@ def _compose(overrides: list[str]) -> dict[str, Any]:
     return values
 
 
-def _trainable(values: dict[str, Any]) -> int:
-    """Trainable elements of the task's module."""
+def _trainable(values: dict[str, Any], algorithm: AlgorithmConfig) -> tuple[int, int]:
+    """Trainable elements of the task's module, and its tensors once the large ones are cut."""
     from dd_lightning.lab.launch import build_module
 
-    module = build_module(values)
-    return sum(p.numel() for p in module.parameters() if p.requires_grad)
+    named = build_module(values).named_parameters()
+    trained = [TensorInfo(name, tuple(p.shape)) for name, p in named if p.requires_grad]
+    layout = build_layout(trained, algorithm)
+    return sum(layout.elements()), len(layout.tensors)
 
 
 def _step_s(values: dict[str, Any]) -> float:

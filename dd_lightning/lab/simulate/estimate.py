@@ -42,9 +42,10 @@ JOIN_ROUND_TRIPS = 17  # from dialling to joined, measured on a simulated link
 LATENCY_STEPS = 0.9  # from snapshot to apply, beside round trip, transfers and merge
 # Processor seconds for a GB of float32, from scripts/bench_merge.py and bench_estimate.py.
 ENCODE_S, DECODE_S = 0.25, 0.25  # at a learner
-CONTRIBUTION_S = {"none": 0.55, "bf16": 0.45, "int8": 0.35, "int4": 0.3}  # of each one in a merge
-OUTER_STEP_S = 0.9  # once in a merge, with the new version's bytes
-TENSORS_S, TENSORS_BYTES = 0.02, 2e6  # on top, for the many tensors of a fragment so large
+CONTRIBUTION_S = {"none": 0.55, "bf16": 0.45, "int8": 0.25, "int4": 0.2}  # of each one in a merge
+OUTER_STEP_S = 0.7  # once in a merge, with the new version's bytes
+TENSOR_S, TENSOR_BYTES = 0.0013, 1.3e5  # on top, for each tensor at least so large
+USUAL_TENSORS = 400  # of a model that is known only by its size
 # Snapshot or apply at a boundary. On an accelerator it is a copy on the device: 100M elements take
 # about 0.3 ms; what goes to the host leaves beside the next steps.
 COPY_BYTES_S = {"cpu": 2.0e9, "gpu": 1.0e12}
@@ -112,6 +113,7 @@ def estimate_run(
     memory: float = DEFAULT_MEMORY_BYTES,
     device: str = "cpu",
     syncers: int = 1,
+    tensors: int | None = None,
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -123,6 +125,7 @@ def estimate_run(
         memory: of the syncer's machine.
         device: where learners train, a key of `COPY_BYTES_S`.
         syncers: that share the model.
+        tensors: of the model, where they are known.
 
     Raises:
         ValueError: no parameter, step or learner, or a codec without a known size.
@@ -136,7 +139,8 @@ def estimate_run(
     ways = _ways(config.learners or 1, network, up, down, step_s)
     gigabytes = whole / 1e9
     side_by_side_s = gigabytes * len(ways) * CONTRIBUTION_S[codec]  # threads share this
-    alone_s = gigabytes * OUTER_STEP_S + TENSORS_S * min(1.0, whole / TENSORS_BYTES)
+    tensors_s = TENSOR_S * min((tensors or USUAL_TENSORS) / fragments, whole / TENSOR_BYTES)
+    alone_s = gigabytes * OUTER_STEP_S + tensors_s
     merge_s = alone_s + side_by_side_s / config.merge_threads
     interval_s, in_flight = _interval(ways, config, step_s)
     interval_s = max(interval_s, merge_s / syncers)
