@@ -35,6 +35,7 @@ from dd_lightning.algorithm import (
     MERGE_RULES,
     MergeRule,
     canonical_name,
+    computed,
     join_rows,
     merge_fragment,
     outer_gradient,
@@ -320,7 +321,7 @@ def merge_drawn(
     """
     chosen = [gradients[one.learner][one.steps - 1] for one in merge]
     merged, *_ = merge_fragment(chosen, [one.weight for one in merge], rule, averaged)
-    return torch.cat([merged[name].flatten() for name in sorted(merged)])
+    return torch.cat([computed(merged[name]).flatten() for name in sorted(merged)])
 
 
 # --- Comparing merges of two kinds of runs --------------------------------------------------------

@@ -55,6 +55,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
         "merge": [
             "Average",
             "MergeRule",
+            "MergedFragment",
             "Move",
             "RadialDirectional",
             "contribution_weight",
@@ -70,11 +71,13 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "PIECE",
             "Source",
             "as_source",
+            "computed",
+            "each_piece",
             "large_empty",
             "pieces",
             "products",
         ],
         "inner": ["MuonWithAdamW", "muon"],
-        "outer": ["DEFAULT_OUTER", "build_outer_optimizer", "check_outer"],
+        "outer": ["DEFAULT_OUTER", "build_outer_optimizer", "check_outer", "step_in_pieces"],
     },
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal, Protocol, runtime_checkable
 
@@ -24,8 +24,10 @@ from dd_lightning.algorithm.sums import (
     Rounded,
     Source,
     Whole,
-    large_empty,
+    computed,
+    each_piece,
     pieces,
+    scratch,
 )
 
 _DTYPES = {
@@ -69,7 +71,7 @@ class Codec(Protocol):
 
     `encodes` says what it is given: a learner's "values", or its "delta" (base minus local).
 
-    A class of deltas may have the methods of `InPieces` too. With those it may have `makes_up =
+    A class of deltas may have the method of `InPieces` too. With that it may have `makes_up =
     True`: what it leaves out of one delta is then added to the next, and Θ travels by it too, as
     its changes.
     """
@@ -92,7 +94,7 @@ class Codec(Protocol):
 
 
 class Opened:
-    """A tensor that stays in its codec's bytes and is decoded piece by piece: a `Source`."""
+    """A tensor that stays in its codec's bytes and is read or written in pieces: a `Source`."""
 
     shape: torch.Size
     dtype: torch.dtype
@@ -109,29 +111,29 @@ class Opened:
         self.put(index, out)
         out.add_(base)
 
+    def writer(self, source: Source, left_out: Tensor | None = None) -> Callable[[int], None]:
+        """What encodes the piece of `source` with a given index into these bytes. A codec that
+        `makes_up` may be given `left_out`, of bfloat16, and writes there what its rounding leaves
+        out."""
+        raise NotImplementedError
+
+    def write(self, source: Source, left_out: Tensor | None = None) -> None:
+        """As `writer`, of all pieces."""
+        for _ in each_piece(self.shape.numel(), self.writer(source, left_out)):
+            pass
+
     def is_finite(self) -> bool:
         """Whether all its values are finite numbers."""
         raise NotImplementedError
-
-    def decoded(self) -> Tensor:
-        """All of it."""
-        found = large_empty(self.shape.numel(), self.dtype)
-        for index, piece in enumerate(pieces(found)):
-            self.put(index, piece)
-        return found.view(self.shape)
 
 
 @runtime_checkable
 class InPieces(Protocol):
     """What a codec of deltas needs so that no tensor is in memory decoded, or encoded twice."""
 
-    def encode_into(self, source: Source, data: Tensor, left_out: Tensor | None = None) -> None:
-        """Write the bytes of `source` into `data`, of uint8. A codec that `makes_up` may be given
-        `left_out`, of bfloat16, and writes there what its rounding leaves out."""
-        ...
-
     def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
-        """Return what `decode` would, still encoded; `dtype` is float32 or float64."""
+        """Return what `decode` would, still encoded, and in `buffer` itself where that can be
+        written to; `dtype` is float32 or float64."""
         ...
 
 
@@ -160,12 +162,13 @@ class _Deltas(Codec, InPieces):
 
     def encode(self, tensor: Tensor) -> memoryview:
         dtype_name(tensor.dtype)
-        data = torch.empty(self.num_bytes(tensor.shape, tensor.dtype), dtype=torch.uint8)
-        self.encode_into(Whole(tensor), data)
-        return _to_bytes(data)
+        data = memoryview(np.empty(self.num_bytes(tensor.shape, tensor.dtype), np.uint8))
+        source = Whole(tensor)
+        self.open(data, source.shape, source.dtype).write(source)
+        return data
 
     def decode(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
-        return self.open(buffer, shape, dtype).decoded()
+        return computed(self.open(buffer, shape, dtype))
 
 
 class BFloat16Codec(_Deltas):
@@ -179,10 +182,6 @@ class BFloat16Codec(_Deltas):
     def num_bytes(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         return math.prod(shape) * torch.bfloat16.itemsize
 
-    def encode_into(self, source: Source, data: Tensor, left_out: Tensor | None = None) -> None:
-        for index, out in enumerate(data.view(torch.bfloat16).split(PIECE)):
-            out.copy_(_piece_of(source, index))
-
     def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
         return _OpenedHalves(_from_bytes(buffer, shape, torch.bfloat16), dtype)
 
@@ -194,6 +193,12 @@ class _OpenedHalves(Opened):
 
     def put(self, index: int, out: Tensor) -> None:
         out.copy_(self._pieces[index])
+
+    def writer(self, source: Source, left_out: Tensor | None = None) -> Callable[[int], None]:
+        def write(index: int) -> None:
+            self._pieces[index].copy_(_piece_of(source, index))
+
+        return write
 
     def is_finite(self) -> bool:
         wide = torch.empty(min(PIECE, self.shape.numel()), dtype=torch.float32)
@@ -219,12 +224,9 @@ class _WholeNumbers(_Deltas):
         numel = math.prod(shape)
         return 4 * (math.ceil(numel / ROW) + math.ceil(numel * self.BITS / 32))
 
-    def encode_into(self, source: Source, data: Tensor, left_out: Tensor | None = None) -> None:
-        _Rows(self.BITS, data, source.shape, source.dtype).write(source, left_out)
-
     def open(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Opened:
-        data = _from_bytes(buffer, (self.num_bytes(shape, dtype),), torch.uint8)
-        return _Rows(self.BITS, data, shape, dtype)
+        raw = _checked(buffer, self.num_bytes(shape, dtype), shape, dtype)
+        return _Rows(self.BITS, raw if raw.flags.writeable else raw.copy(), shape, dtype)
 
 
 class Int8Codec(_WholeNumbers):
@@ -244,9 +246,11 @@ class Int4Codec(_WholeNumbers):
 class _Rows(Opened):
     """The grids and codes of one tensor, in their bytes."""
 
-    def __init__(self, bits: int, data: Tensor, shape: Sequence[int], dtype: torch.dtype) -> None:
+    def __init__(
+        self, bits: int, raw: np.ndarray, shape: Sequence[int], dtype: torch.dtype
+    ) -> None:
         super().__init__(shape, dtype)
-        raw, end = data.numpy(), 4 * math.ceil(self.shape.numel() / ROW)
+        end = 4 * math.ceil(self.shape.numel() / ROW)
         self._bits, self._grids, self._codes = bits, raw[:end].view(np.uint32), raw[end:]
 
     @property
@@ -255,16 +259,16 @@ class _Rows(Opened):
         full, width = self.shape.numel() // ROW, ROW * self._bits // 8
         return Rounded(self._bits, self._grids[:full], _matrix(self._codes, full, width))
 
-    def write(self, source: Source, left_out: Tensor | None) -> None:
-        """Round `source` into these bytes."""
-        numel = self.shape.numel()
+    def writer(self, source: Source, left_out: Tensor | None = None) -> Callable[[int], None]:
         self._codes[-3:] = 0  # they may lie behind the last code
-        kept = None if left_out is None else _bits_of(left_out)
-        unused = np.empty(min(PIECE, numel), np.uint16)
-        for index, terms in enumerate(_terms_of(source)):
-            left = unused if kept is None else kept[index * PIECE :]
-            for rounding, rows in self._rows(index, *terms, left):
+        terms, kept = _terms_of(source), None if left_out is None else _bits_of(left_out)
+
+        def write(index: int) -> None:
+            left = _unused() if kept is None else kept[index * PIECE :]
+            for rounding, rows in self._rows(index, *terms(index), left):
                 rounding.round_rows(self._bits, *rows)
+
+        return write
 
     def put(self, index: int, out: Tensor) -> None:
         narrow = out.float()  # `out` itself, if that is float32
@@ -301,20 +305,25 @@ def _matrix(flat: np.ndarray, rows: int, width: int) -> np.ndarray:
 
 
 def _piece_of(source: Source, index: int) -> Tensor:
-    piece = torch.empty(min(PIECE, source.shape.numel() - index * PIECE), dtype=source.dtype)
+    (piece,) = scratch("piece", 1, min(PIECE, source.shape.numel() - index * PIECE), source.dtype)
     source.put(index, piece)
     return piece
 
 
-def _terms_of(source: Source) -> Iterator[tuple[np.ndarray, ...]]:
-    """Each piece as the a − b + c of `round_rows`. Where it is that already, nothing is copied."""
-    begins, nothing = range(0, source.shape.numel(), PIECE), _ZEROS.view(np.uint16)
+def _terms_of(source: Source) -> Callable[[int], tuple[np.ndarray, ...]]:
+    """A piece as the a − b + c of `round_rows`. Where it is that already, nothing is copied."""
+    nothing = _ZEROS.view(np.uint16)
     terms = source.terms if isinstance(source, Difference) else []
     if terms and all(term.dtype == dtype for term, dtype in zip(terms, _TERMS, strict=False)):
         a, b = terms[0].numpy(), terms[1].numpy()
         c = _bits_of(terms[2]) if len(terms) == 3 else None
-        return ((a[i:], b[i:], nothing if c is None else c[i:]) for i in begins)
-    return ((_piece_of(source, i // PIECE).float().numpy(), _ZEROS, nothing) for i in begins)
+        return lambda i: (a[i * PIECE :], b[i * PIECE :], nothing if c is None else c[i * PIECE :])
+    return lambda i: (_piece_of(source, i).float().numpy(), _ZEROS, nothing)
+
+
+def _unused() -> np.ndarray:
+    """Room for what is left out of a piece, where nobody keeps that."""
+    return _bits_of(scratch("left out", 1, PIECE, torch.bfloat16))
 
 
 def _bits_of(halves: Tensor) -> np.ndarray:
@@ -332,15 +341,19 @@ def _to_bytes(tensor: Tensor) -> memoryview:
     return memoryview(flat.view(torch.uint8).numpy())
 
 
-def _from_bytes(buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+def _checked(buffer: Bytes, expected: int, shape: Sequence[int], dtype: torch.dtype) -> np.ndarray:
     _require_little_endian()
-    source = np.frombuffer(buffer, dtype=np.uint8)
-    expected = math.prod(shape) * dtype.itemsize
-    if source.size != expected:
+    raw = np.frombuffer(buffer, dtype=np.uint8)
+    if raw.size != expected:
         raise ValueError(
-            f"buffer holds {source.size} bytes; shape {tuple(shape)} of {dtype} takes "
+            f"buffer holds {raw.size} bytes; shape {tuple(shape)} of {dtype} takes "
             f"exactly {expected}. The message is truncated or belongs to another layout."
         )
+    return raw
+
+
+def _from_bytes(buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+    source = _checked(buffer, math.prod(shape) * dtype.itemsize, shape, dtype)
     if source.size and source.flags.writeable:
         return torch.frombuffer(buffer, dtype=dtype).view(tuple(shape))
     tensor = torch.empty(tuple(shape), dtype=dtype)

@@ -19,12 +19,13 @@ from torch import Tensor
 from dd_lightning.algorithm.checks import check_number
 from dd_lightning.algorithm.sums import (
     Source,
+    WeightedSum,
     Whole,
     as_source,
     compute_dtype,
+    computed,
     pieces,
     products,
-    weighted_sum,
 )
 
 CANCELS = 0.1  # agreement below which products in float32 are not exact enough
@@ -106,10 +107,6 @@ class Move:
         # not 0 + own, which would lose the sign of a zero
         out.copy_(own if self._older is None else outer_gradient(current, base) + own)
 
-    def whole(self) -> Tensor:
-        """All of it."""
-        return _sum_of([self], [1.0])
-
 
 # --------------------------------------------------------------------- weights of contributions
 
@@ -167,7 +164,7 @@ def weighted_average(gradients: Sequence[Tensor], weights: Sequence[float]) -> T
         ValueError: nothing given, shapes differ, or a weight is negative, NaN or infinite.
     """
     sources, weights = _weighted(gradients, weights)
-    return _sum_of(sources, _shares(weights))
+    return computed(WeightedSum(sources, _shares(weights)))
 
 
 def radial_directional_average(
@@ -185,7 +182,7 @@ def radial_directional_average(
     """
     sources, weights = _weighted(gradients, weights)
     found = Directions.of(sources, weights, products(sources))
-    return _sum_of(sources, found.factors(cancel_below))
+    return computed(WeightedSum(sources, found.factors(cancel_below)))
 
 
 def _shares(weights: Sequence[float]) -> list[float]:
@@ -198,12 +195,6 @@ def _weighted(
 ) -> tuple[list[Source], list[float]]:
     """Those of positive weight; raises the ValueErrors of `weighted_average`."""
     return drop_weightless(_sources(map(torch.as_tensor, gradients), "gradients"), weights)
-
-
-def _sum_of(sources: Sequence[Source], factors: Sequence[float]) -> Tensor:
-    out = torch.empty(sources[0].shape, dtype=compute_dtype(*sources))
-    weighted_sum(sources, factors, out)
-    return out
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +231,7 @@ class MergedFragment(NamedTuple):
     """What the contributions of a round came to.
 
     Args:
-        gradients: the merged outer gradient by name.
+        gradients: the merged outer gradient by name, still to be `computed`.
         agreement: the mean of the tensors' `agreement`, weighted by their numbers of elements, over
             the tensors that the rule merges (over all where it merges none).
         cosine: so averaged, `Directions.cosine` between the contributions, over the tensors that
@@ -248,7 +239,7 @@ class MergedFragment(NamedTuple):
         norm: Euclidean, over all tensors.
     """
 
-    gradients: dict[str, Tensor]
+    gradients: dict[str, Source]
     agreement: float
     cosine: float | None
     norm: float
@@ -261,7 +252,6 @@ def merge_fragment(
     average_names: frozenset[str] = frozenset(),
     *,
     compared: Mapping[str, Tensor] | None = None,
-    out: Mapping[str, Tensor] | None = None,
     threads: int = 1,
 ) -> MergedFragment:
     """Merge the contributions of a round, tensor by tensor in name order.
@@ -272,7 +262,6 @@ def merge_fragment(
         rule: for every tensor but those in `average_names`, which are averaged. A rule is not
             asked where only one contribution is left: the result is that one.
         compared: `products` of the contributions by name, where they are known.
-        out: tensors that the result is written into.
 
     Raises:
         ValueError: contributions name different tensors, or as `weighted_average`.
@@ -285,7 +274,7 @@ def merge_fragment(
             odd = sorted(set(contribution) ^ set(names))
             raise ValueError(f"contributions differ in the tensors {odd}; all must name the same.")
     ruled = [name for name in names if name not in average_names] or names
-    merged: dict[str, Tensor] = {}
+    merged: dict[str, Source] = {}
     agreed, turned, compared_elements, square = 0.0, 0.0, 0, 0.0
     for name in names:
         sources = _sources([contribution[name] for contribution in contributions], name)
@@ -298,11 +287,6 @@ def merge_fragment(
             agreed += found.agreement * size
             if (own := found.cosine) is not None:
                 turned, compared_elements = turned + own * size, compared_elements + size
-        if out is None:
-            target = torch.empty(sources[0].shape, dtype=compute_dtype(*sources))
-        else:
-            target = out[name]
-        merged[name] = target
         is_small = isinstance(rule, RadialDirectional) and size < rule.min_numel
         if is_small or name in average_names or len(sources) == 1 or isinstance(rule, Average):
             factors = _shares(weights)
@@ -310,15 +294,15 @@ def merge_fragment(
             assert found is not None
             factors = found.factors(rule.cancel_below)
         else:  # the user's own, which needs whole tensors
-            whole = [_sum_of([source], [1.0]) for source in sources]
-            target.copy_(_checked(rule(whole, weights), target, name, rule))
-            square += float(products([Whole(target)]))
+            result = rule([computed(source) for source in sources], weights)
+            merged[name] = Whole(_checked(result, sources[0], name, rule))
+            square += float(products([merged[name]]))
             continue
-        weighted_sum(sources, factors, target, threads)
+        merged[name] = WeightedSum(sources, factors)
         # |sum(factor * v)|^2 from the products of all v, without another pass over the result
         row = torch.tensor(factors, dtype=torch.float64)
         square += max(0.0, float(row @ matrix @ row))
-    elements = sum(merged[name].numel() for name in ruled)
+    elements = sum(merged[name].shape.numel() for name in ruled)
     cosine = turned / compared_elements if compared_elements else None
     agreement = agreed / elements if elements else 0.0
     return MergedFragment(merged, agreement, cosine, math.sqrt(square))
@@ -332,7 +316,7 @@ def _sources(gradients: Iterable[Tensor | Move], name: str) -> list[Source]:
     return sources
 
 
-def _checked(result: Any, like: Tensor, name: str, rule: MergeRule) -> Tensor:
+def _checked(result: Any, like: Source, name: str, rule: MergeRule) -> Tensor:
     if not isinstance(result, Tensor) or result.shape != like.shape:
         given = tuple(result.shape) if isinstance(result, Tensor) else type(result).__name__
         raise ValueError(

@@ -6,7 +6,7 @@ with delta in `.grad`; with lr 1 and momentum 0 theta becomes exactly theta - de
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.algorithm.checks import build, check_number, import_class, refuse
@@ -14,6 +14,8 @@ from dd_lightning.algorithm.checks import build, check_number, import_class, ref
 if TYPE_CHECKING:  # else imported where it is used: settings are checked before torch is there
     import torch
     from torch import nn
+
+    from dd_lightning.algorithm.sums import Source
 
 DEFAULT_OUTER: dict[str, Any] = {"lr": 0.7, "momentum": 0.9}
 
@@ -53,6 +55,38 @@ def build_outer_optimizer(
         raise refuse("outer._target_", path, "a class of torch.optim.Optimizer")
     arguments = {key: value for key, value in settings.items() if key != "_target_"}
     return build("outer", cls, arguments, list(parameters))
+
+
+def step_in_pieces(
+    optimizer: torch.optim.Optimizer, parameter: nn.Parameter, gradient: Source
+) -> Callable[[int], None]:
+    """The default optimizer's step of one parameter, as a function that moves one piece of it.
+
+    With all pieces, in any order and thread, parameter and momentum are bit for bit as after
+    `optimizer.step()`. The gradient is never in memory as a whole, and whoever reads a piece right
+    after it has moved finds it in the cache.
+    """
+    import torch
+
+    from dd_lightning.algorithm.sums import pieces, scratch
+
+    (group,) = optimizer.param_groups
+    names = ("lr", "momentum", "nesterov", "dampening", "weight_decay", "maximize")
+    settings = {name: group[name] for name in names}
+    values, momentum = pieces(parameter), ()
+    if group["momentum"]:
+        state = optimizer.state[parameter]
+        if state.get("momentum_buffer") is None:
+            state["momentum_buffer"] = torch.zeros_like(parameter)
+        momentum = pieces(state["momentum_buffer"])
+
+    def step(index: int) -> None:
+        (delta,) = scratch("gradient", 1, len(values[index]))
+        gradient.put(index, delta)
+        buffers = momentum[index : index + 1]
+        torch._fused_sgd_([values[index]], [delta], buffers, is_first_step=False, **settings)
+
+    return step
 
 
 def check_outer(settings: Mapping[str, Any]) -> None:

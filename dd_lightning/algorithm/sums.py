@@ -7,9 +7,10 @@ results are the same to the last bit with any number of threads.
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -22,10 +23,10 @@ from dd_lightning.algorithm.rounding import ROW, multiply_rows, sum_rows
 PIECE = 1 << 18  # elements: of eight learners they take 8 MiB in float32
 BLOCK = 1 << 10  # elements that are summed in float32
 SMALL = 1 << 15  # elements of a tensor that is worked on in float64
-SPAN = 4  # pieces that one thread works on at a time
 SAFE = (1e-24, 1e24)  # squares of lengths that float32 has not spoilt
 LARGE_BYTES = 4 << 20  # two huge pages
 _spare: deque[np.ndarray] = deque(maxlen=3)  # large memory that nobody uses
+_of_thread = threading.local()
 _Result = TypeVar("_Result")
 
 
@@ -60,6 +61,25 @@ def _take_spare(num_bytes: int) -> np.ndarray | None:
             return block
         _spare.append(block)
     return None
+
+
+def scratch(use: str, rows: int, numel: int, dtype: torch.dtype = torch.float32) -> Tensor:
+    """A matrix to compute in. It is the same memory whenever this thread asks for that `use`."""
+    held = vars(_of_thread)
+    if (use, dtype) not in held or len(held[use, dtype]) < rows * numel:
+        with torch.inference_mode(False):
+            held[use, dtype] = torch.empty(rows * numel, dtype=dtype)
+    return held[use, dtype][: rows * numel].view(rows, numel)
+
+
+def each_piece(numel: int, work: Callable[[int], _Result], threads: int = 1) -> Iterator[_Result]:
+    """Results of `work(index)` for the pieces of a tensor, in order, as soon as they are done."""
+    indices = range(-(-numel // PIECE))
+    if threads == 1 or len(indices) < 2:
+        yield from map(work, indices)
+        return
+    with ThreadPoolExecutor(min(threads, len(indices))) as pool:
+        yield from pool.map(work, indices)
 
 
 class Rounded(NamedTuple):
@@ -131,62 +151,62 @@ def products(sources: Sequence[Source], threads: int = 1, *, exact: bool = False
         exact: multiply in float64. Otherwise large float32 tensors are multiplied in float32, with
             errors below 1e-6 of the product of the lengths.
     """
-    numel = sources[0].shape.numel()
     dtype = _work_dtype(sources, exact)
 
-    def multiply(first: int, last: int) -> Tensor:
-        if stacked := _stacked(sources, first, last):
+    def multiply(index: int) -> Tensor:
+        if stacked := _stacked(sources, index):
             return torch.from_numpy(multiply_rows(*stacked))
-        rows = torch.empty(len(sources), min(PIECE, numel), dtype=dtype)
-        total = torch.zeros(len(sources), len(sources), dtype=torch.float64)
-        for index in range(first, last):
-            piece = _fill(rows, sources, index, numel)
-            total += _products_of(piece)
-        return total
+        return _products_of(_rows_of(sources, index, dtype))
 
     found = torch.zeros(len(sources), len(sources), dtype=torch.float64)
-    for part in _in_spans(numel, multiply, threads):
+    for part in each_piece(sources[0].shape.numel(), multiply, threads):
         found += part
     if dtype == torch.float32 and not all(SAFE[0] < x < SAFE[1] for x in found.diag().tolist()):
         return products(sources, threads, exact=True)
     return found
 
 
-def weighted_sum(
-    sources: Sequence[Source], factors: Sequence[float], out: Tensor, threads: int = 1
-) -> None:
-    """Write sum(factor * tensor) into `out`, which is contiguous and of the tensors' shape."""
-    numel = sources[0].shape.numel()
-    flat = out.view(-1)
-    dtype = _work_dtype(sources)
-    weights = torch.tensor(factors, dtype=dtype)
+class WeightedSum:
+    """sum(factor · tensor), of tensors of one shape."""
 
-    def add(first: int, last: int) -> None:
-        if out.dtype == torch.float32 and (stacked := _stacked(sources, first, last)):
-            span = flat.numpy()[first * PIECE : last * PIECE].reshape(-1, ROW)
-            sum_rows(*stacked, np.array(factors, np.float64), span)
+    def __init__(self, sources: Sequence[Source], factors: Sequence[float]) -> None:
+        self.shape, self.dtype = sources[0].shape, compute_dtype(*sources)
+        self._sources, self._factors = sources, np.array(factors, np.float64)
+
+    def put(self, index: int, out: Tensor) -> None:
+        if out.dtype == torch.float32 and (stacked := _stacked(self._sources, index)):
+            sum_rows(*stacked, self._factors, out.numpy().reshape(-1, ROW))
             return
-        rows = torch.empty(len(sources), min(PIECE, numel), dtype=dtype)
-        for index in range(first, last):
-            piece = _fill(rows, sources, index, numel)
-            # one source: exactly that, were it infinite
-            total = piece[0] if factors == [1.0] else torch.mv(piece.t(), weights)
-            flat[index * PIECE : (index + 1) * PIECE].copy_(total)
+        rows = _rows_of(self._sources, index, _work_dtype(self._sources))
+        factors = torch.from_numpy(self._factors).to(rows.dtype)
+        if self._factors.tolist() == [1.0]:  # exactly that one, were it infinite
+            out.copy_(rows[0])
+        elif rows.dtype == out.dtype:
+            torch.mv(rows.t(), factors, out=out)
+        else:
+            out.copy_(torch.mv(rows.t(), factors))
 
-    _in_spans(numel, add, threads)
+
+def computed(source: Source, threads: int = 1, dtype: torch.dtype | None = None) -> Tensor:
+    """All of it, as a new tensor."""
+    found = large_empty(source.shape.numel(), dtype or source.dtype)
+    outs = pieces(found)
+    for _ in each_piece(len(found), lambda index: source.put(index, outs[index]), threads):
+        pass
+    return found.view(source.shape)
 
 
-def _stacked(sources: Sequence[Source], first: int, last: int) -> Rounded | None:
-    """These pieces of all sources, if they are full rows of large tensors, rounded alike."""
+def _stacked(sources: Sequence[Source], index: int) -> Rounded | None:
+    """This piece of all sources, if it is full rows of large tensors that are rounded alike."""
     numel = sources[0].shape.numel()
-    if numel < PIECE or min(numel, last * PIECE) % ROW:
+    if numel < PIECE or min(numel, (index + 1) * PIECE) % ROW:
         return None
     each = [getattr(source, "rounded", None) for source in sources]
     if not all(each) or len({one.bits for one in each}) > 1:
         return None
-    rows = slice(first * PIECE // ROW, last * PIECE // ROW)
-    grids = np.stack([one.grids[rows] for one in each])
-    return Rounded(each[0].bits, grids, np.stack([one.codes[rows] for one in each]))
+    rows = slice(index * PIECE // ROW, (index + 1) * PIECE // ROW)
+    grids = np.array([one.grids[rows] for one in each])
+    return Rounded(each[0].bits, grids, np.array([one.codes[rows] for one in each]))
 
 
 def _work_dtype(sources: Sequence[Source], exact: bool = False) -> torch.dtype:
@@ -203,18 +223,10 @@ def _products_of(piece: Tensor) -> Tensor:
     return torch.bmm(blocks, blocks.transpose(1, 2)).sum(0, dtype=torch.float64)
 
 
-def _fill(rows: Tensor, sources: Sequence[Source], index: int, numel: int) -> Tensor:
-    piece = rows[:, : min(PIECE, numel - index * PIECE)]
-    for row, source in zip(piece, sources, strict=True):
+def _rows_of(sources: Sequence[Source], index: int, dtype: torch.dtype) -> Tensor:
+    """This piece of all sources, until the next call in this thread."""
+    numel = min(PIECE, sources[0].shape.numel() - index * PIECE)
+    rows = scratch("rows", len(sources), numel, dtype)
+    for row, source in zip(rows, sources, strict=True):
         source.put(index, row)
-    return piece
-
-
-def _in_spans(numel: int, work: Callable[[int, int], _Result], threads: int) -> Sequence[_Result]:
-    """Results of `work(first, last)` for all pieces, a span at a time, in order."""
-    count = -(-numel // PIECE)
-    spans = [(first, min(first + SPAN, count)) for first in range(0, count, SPAN)]
-    if threads == 1 or len(spans) < 2:
-        return [work(*span) for span in spans]
-    with ThreadPoolExecutor(min(threads, len(spans))) as pool:
-        return list(pool.map(lambda span: work(*span), spans))
+    return rows

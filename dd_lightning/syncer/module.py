@@ -23,12 +23,16 @@ from torch.utils.data import IterableDataset
 
 from dd_lightning.algorithm import (
     MERGE_RULES,
+    MergedFragment,
     Move,
+    Source,
     build_outer_optimizer,
+    computed,
     merge_buffers,
     merge_fragment,
     products,
     resolve,
+    step_in_pieces,
     weighted_average,
 )
 from dd_lightning.crash_points import reach
@@ -46,7 +50,7 @@ from dd_lightning.protocol import (
     WriteCheckpoint,
 )
 from dd_lightning.theta import STATE_KEY
-from dd_lightning.transport import PayloadCodec, Published, Room, encode_values
+from dd_lightning.transport import PayloadCodec, Published, Steps, encode_values
 
 GUARD_LEAST = 3  # contributions below which a median says nothing about an outlier
 UNKNOWN_BASE = "base"
@@ -73,8 +77,9 @@ class Theta:
         in_fragments = {name for names in layout.fragments for name in names}
         for info in sorted(layout.tensors, key=lambda tensor: tensor.name):
             if info.name in in_fragments and info.name in values:
-                value = values[info.name].detach().to("cpu", torch.float32, copy=True)
-                self._place(info.name, value.view(info.shape), not info.is_trained)
+                value = torch.empty(info.shape, dtype=torch.float32)  # in row order, for `pieces`
+                value.copy_(values[info.name].detach().reshape(info.shape))
+                self._place(info.name, value, not info.is_trained)
 
     def fragment(self, index: int) -> dict[str, Tensor]:
         """Tensors of a fragment by name; its parameters are `nn.Parameter`, the others buffers."""
@@ -167,6 +172,7 @@ class Merger:
         self._rule = resolve("merge", algorithm.merge, MERGE_RULES)
         self._max_norm_ratio = algorithm.max_norm_ratio
         self._never_waits = algorithm.wait == "never"
+        self._steps_in_pieces = "_target_" not in algorithm.outer
         self._threads = threads
         layout = theta.layout
         self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
@@ -189,8 +195,11 @@ class Merger:
     def merge(self, job: Merge, optimizer: Optimizer) -> Merged:
         """Do `job`; other fragments' parameters and optimizer state are not touched.
 
-        `optimizer.step()` is called exactly once, with no gradient set when nothing is to move (a
-        re-anchor, or contributions without weight), so that it counts merges.
+        Contributions are read twice: for their inner products, then for their weighted sum. Under
+        the default outer optimizer that second pass also makes its step and the new version.
+
+        `optimizer.step()` is called exactly once, also where it has nothing to do, so that it
+        counts merges.
         """
         started = self._timer()
         before, theta = self.published[job.fragment], self.theta.fragment(job.fragment)
@@ -203,26 +212,20 @@ class Merger:
         weighty = [one for one in candidates if one.contribution.weight > 0]
         order = [index for index, one in enumerate(everyone) if one in weighty]
         compared = {name: matrix[order][:, order] for name, matrix in compared.items()}
-        agreement, cosine, outer_norm, room = None, None, 0.0, None
+        agreement, cosine, outer_norm, gradients = None, None, 0.0, {}
         if weighty and job.reanchor:
             self._reanchor(weighty, parameters, held, optimizer)
         elif weighty:
-            room = Room({name: tensor.shape for name, tensor in theta.items()})
-            agreement, cosine, outer_norm = self._put_gradient(weighty, parameters, compared, room)
-        optimizer.step()
-        reach("merge.stepped")
-        for parameter in parameters.values():
-            parameter.grad = None
+            gradients, agreement, cosine, outer_norm = self._merged(weighty, compared)
+        steps = self._step(optimizer, parameters, gradients)
         if weighty:
             self.theta.put_buffers(_merged_buffers(weighty, parameters))
         published = before
         if candidates:  # a merge that refused everyone makes no version
-            published = self.published[job.fragment] = before.next(
-                job.version,
-                self.theta.fragment(job.fragment),
-                self._most_older(),
-                None if room is None else room.flat,  # which the merged gradient had
-            )
+            theta = self.theta.fragment(job.fragment)  # with what is no longer frozen
+            published = before.next(job.version, theta, self._most_older(), steps, self._threads)
+        reach("merge.stepped")
+        self.published[job.fragment] = published
         result = MergeResult(
             digest=published.whole.payload.digest,
             agreement=agreement if len(weighty) > 1 else None,
@@ -306,27 +309,38 @@ class Merger:
         rejected |= {one.learner: NORM for one in kept if one.norm > bound}
         return [one for one in kept if one.norm <= bound]
 
-    def _put_gradient(
-        self,
-        candidates: list[_Candidate],
-        parameters: Mapping[str, Tensor],
-        compared: Mapping[str, Tensor],
-        room: Room,
-    ) -> tuple[float, float | None, float]:
-        """Set the merged gradient, in `room`; returns agreement, cosine and ‖Δ‖."""
-        for name, parameter in parameters.items():
-            parameter.grad = room.tensors[name]
+    def _merged(
+        self, candidates: list[_Candidate], compared: Mapping[str, Tensor]
+    ) -> MergedFragment:
         merged = merge_fragment(
             [one.moves for one in candidates],
             [one.contribution.weight for one in candidates],
             self._rule,
             self.theta.layout.averaged,
             compared=compared,
-            out={name: parameter.grad for name, parameter in parameters.items()},
             threads=self._threads,
         )
-        alone = candidates[0].norm if len(candidates) == 1 else None
-        return merged.agreement, merged.cosine, merged.norm if alone is None else alone
+        return merged._replace(norm=candidates[0].norm) if len(candidates) == 1 else merged
+
+    def _step(
+        self,
+        optimizer: Optimizer,
+        parameters: Mapping[str, nn.Parameter],
+        gradients: Mapping[str, Source],
+    ) -> Steps:
+        """The outer step; returns what of it is left to the pass that makes the new version."""
+        if self._steps_in_pieces:
+            optimizer.step()
+            return {
+                name: step_in_pieces(optimizer, parameters[name], gradient)
+                for name, gradient in gradients.items()
+            }
+        for name, gradient in gradients.items():
+            parameters[name].grad = computed(gradient, self._threads, torch.float32)
+        optimizer.step()
+        for name in gradients:
+            parameters[name].grad = None
+        return {}
 
     def _reanchor(
         self,
@@ -340,7 +354,7 @@ class Merger:
             values = [
                 one.contribution.values[name]
                 if one.contribution.header.payload.kind == "values"
-                else held[name] - one.moves[name].whole()
+                else held[name] - computed(one.moves[name])
                 for one in candidates
             ]
             with torch.no_grad():
@@ -436,8 +450,8 @@ class RoundStream(IterableDataset):
 class SyncerModule(LightningModule):
     """Θ under an outer optimizer; `Trainer.fit(module, RoundStream)` is the syncer's loop.
 
-    A Merge job puts the merged outer gradient into `.grad` of one fragment's parameters and steps
-    the optimizer; `global_step` counts merges. `state_dict` has the learners' own canonical names,
+    A Merge job is a step of the optimizer on one fragment's parameters, with the merged outer
+    gradient; `global_step` counts merges. `state_dict` has the learners' own canonical names,
     so a learner's module loads a checkpoint of this one.
 
     Args:

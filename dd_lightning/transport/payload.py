@@ -7,13 +7,15 @@ what does not hold is refused whole. Tensors may stay encoded until they are nee
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
+import xxhash
 from torch import Tensor
 
 from dd_lightning.algorithm import (
@@ -24,8 +26,11 @@ from dd_lightning.algorithm import (
     InPieces,
     NoCodec,
     Opened,
+    as_source,
+    computed,
     dtype_from_name,
     dtype_name,
+    each_piece,
     large_empty,
     outer_gradient,
     pieces,
@@ -51,6 +56,8 @@ CHANGE = "change"  # kind of a payload: from one version of Θ to the next
 WIDEST_BYTES = 8  # of an element: float64
 
 _RAW = NoCodec()
+Steps = Mapping[str, Callable[[int], None]]
+"""For tensors that are still to move, by name: what moves the piece with a given index."""
 
 
 class PayloadError(ValueError):
@@ -85,47 +92,82 @@ class Encoded:
 
 
 def described(
-    codec: str, kind: str, parts: Sequence[TensorPart], data: bytes | memoryview | np.ndarray
+    codec: str,
+    kind: str,
+    parts: Sequence[TensorPart],
+    data: bytes | memoryview | np.ndarray,
+    digest: str = "",
 ) -> Encoded:
-    """These bytes with their description."""
+    """These bytes with their description; `digest`: their `checksum`, if it is known."""
     view = memoryview(data)
+    digest = digest or checksum(view)
     payload = Payload(
-        codec=codec, kind=kind, parts=tuple(parts), num_bytes=view.nbytes, digest=checksum(view)
+        codec=codec, kind=kind, parts=tuple(parts), num_bytes=view.nbytes, digest=digest
     )
     return Encoded(payload, view)
 
 
-class Room:
-    """Memory for the float32 values of a fragment, in name order.
-
-    Args:
-        shapes: by name.
-        flat: memory to use, if it is as large as needed.
-    """
-
-    def __init__(self, shapes: Mapping[str, Sequence[int]], flat: Tensor | None = None) -> None:
-        self._lengths = {name: math.prod(shapes[name]) for name in sorted(shapes)}
-        length = sum(self._lengths.values())
-        self.flat = flat if flat is not None and flat.numel() == length else large_empty(length)
-        views = zip(self._lengths, self.flat.split([*self._lengths.values()]), strict=True)
-        self.tensors = {name: view.view(tuple(shapes[name])) for name, view in views}
-
-    def encoded(self) -> Encoded:
-        """Its values, as they travel. Nobody writes to them any more."""
-        parts = [TensorPart(name, "float32", 0, length) for name, length in self._lengths.items()]
-        return described(_RAW.name, "values", parts, self.flat.view(torch.uint8).numpy())
+def encode_values(
+    tensors: Mapping[str, Tensor], steps: Steps | None = None, threads: int = 1
+) -> Encoded:
+    """Float32 values in name order, copied once: later changes of the tensors do not show."""
+    makers = {name: _copying(tensor) for name, tensor in tensors.items()}
+    return _made(tensors, makers, steps, threads)
 
 
-def encode_values(tensors: Mapping[str, Tensor], flat: Tensor | None = None) -> Encoded:
-    """Float32 values in name order, copied once: later changes of the tensors do not show.
+Maker = Callable[[int, Tensor], None]  # writes the piece of a tensor with that index
 
-    Args:
-        flat: as of `Room`.
-    """
-    room = Room(_shapes_of(tensors), flat)
-    for name, target in room.tensors.items():
-        target.copy_(tensors[name].detach())
-    return room.encoded()
+
+def _made(
+    like: Mapping[str, Tensor | Opened],
+    makers: Mapping[str, Maker],
+    steps: Steps | None = None,
+    threads: int = 1,
+) -> Encoded:
+    """New float32 values in name order, in one pass over memory: each piece is moved, made, and
+    added to the checksum while it is in the cache."""
+    parts = [TensorPart(name, "float32", 0, like[name].shape.numel()) for name in sorted(like)]
+    flat, digest = large_empty(sum(part.length for part in parts)), xxhash.xxh3_64()
+
+    def make(name: str, new: Tensor, index: int) -> Tensor:
+        if steps and name in steps:
+            steps[name](index)
+        piece = new[index * PIECE : (index + 1) * PIECE]
+        makers[name](index, piece)
+        return piece
+
+    for part, new in zip(parts, flat.split([part.length for part in parts]), strict=True):
+        for piece in each_piece(part.length, functools.partial(make, part.name, new), threads):
+            digest.update(piece.numpy())
+    data = memoryview(flat.view(torch.uint8).numpy())
+    return described(_RAW.name, "values", parts, data, digest.hexdigest())
+
+
+def _copying(tensor: Tensor) -> Maker:
+    return as_source(tensor).put
+
+
+def _adding(before: Tensor, changes: Sequence[Opened]) -> Maker:
+    """One after the other. Syncer and learners both do it here, and so get the same bits."""
+    old = pieces(before)
+
+    def add(index: int, new: Tensor) -> None:
+        changes[0].add(index, old[index], new)
+        for change in changes[1:]:
+            change.add(index, new.clone(), new)
+
+    return add
+
+
+def _changing(before: Tensor, theta: Tensor, change: Opened) -> Maker:
+    """Writes into `change` how `theta` differs from `before`, and adds that."""
+    write, add = change.writer(Difference(theta, before)), _adding(before, [change])
+
+    def make(index: int, new: Tensor) -> None:
+        write(index)
+        add(index, new)
+
+    return make
 
 
 class PayloadCodec:
@@ -209,34 +251,36 @@ class PayloadCodec:
             if self.makes_up:
                 left_out = large_empty(tensor.numel(), torch.bfloat16)
                 contribution.left_out[name] = left_out.view(tensor.shape)
-            self.codec.encode_into(moves[name], chunk, contribution.left_out.get(name))
-        return described(self.codec.name, "delta", parts, data.numpy())
+            opened = self.codec.open(memoryview(chunk), tensor.shape, moves[name].dtype)
+            opened.write(moves[name], contribution.left_out.get(name))
+        return described(self.codec.name, "delta", parts, data)
 
     def tensors(self, encoded: Encoded) -> dict[str, Tensor]:
         """Views of what `encode_values` put in."""
         return encoded.tensors(self._shapes)
 
     def change(
-        self, held: Encoded, theta: Mapping[str, Tensor], flat: Tensor | None = None
+        self,
+        held: Encoded,
+        theta: Mapping[str, Tensor],
+        steps: Steps | None = None,
+        threads: int = 1,
     ) -> tuple[Encoded, Encoded]:
         """What brings `held`, values of a fragment, to `theta`, but for rounding; and the values
-        that it makes. Buffers, and what was frozen when the run began, travel as they are.
-
-        Args:
-            flat: memory for those values, as of `Room`.
-        """
-        before, room = self.tensors(held), Room(_shapes_of(theta), flat)
-        parts = [TensorPart(name, "float32", 0, new.numel()) for name, new in room.tensors.items()]
+        that it makes. Buffers, and what was frozen when the run began, travel as they are."""
+        before, makers = self.tensors(held), {}
+        parts = [TensorPart(name, "float32", 0, theta[name].numel()) for name in sorted(theta)]
         data, chunks = self._room_for(parts)
-        for (name, new), chunk in zip(room.tensors.items(), chunks, strict=True):
+        for name, chunk in zip(sorted(theta), chunks, strict=True):
+            tensor = theta[name]
             if name in self._optional:
-                new.copy_(theta[name].detach())
-                _copy_bytes(new, chunk)
-                continue
-            self.codec.encode_into(Difference(theta[name], before[name]), chunk)
-            change = self.codec.open(memoryview(chunk.numpy()), new.shape, new.dtype)
-            _add_changes(before[name], [change], new)
-        return described(self.codec.name, CHANGE, parts, data.numpy()), room.encoded()
+                _copy_bytes(tensor.float(), chunk)
+                makers[name] = _copying(tensor)
+            else:
+                change = self.codec.open(memoryview(chunk), tensor.shape, torch.float32)
+                makers[name] = _changing(before[name], tensor, change)
+        whole = _made(theta, makers, steps, threads)
+        return described(self.codec.name, CHANGE, parts, data), whole
 
     def changed(
         self,
@@ -261,13 +305,13 @@ class PayloadCodec:
         if not changes:
             return held
         before = self.tensors(held)
-        room = Room({name: self._shapes[name] for name in changes[-1]})
-        for name, new in room.tensors.items():
-            if name in self._optional:
-                new.copy_(changes[-1][name])
-            else:
-                _add_changes(before[name], [one[name] for one in changes], new)
-        return room.encoded()
+        makers = {
+            name: _copying(last)
+            if name in self._optional
+            else _adding(before[name], [one[name] for one in changes])
+            for name, last in changes[-1].items()
+        }
+        return _made(changes[-1], makers)
 
     def open_changes(
         self, fragment: int, payload: Payload, data: memoryview | None, count: int = 1
@@ -299,7 +343,7 @@ class PayloadCodec:
         """As `open`, with every tensor decoded."""
         found = self.open(fragment, payload, data, whole=whole)
         return {
-            name: one.decoded() if isinstance(one, Opened) else one for name, one in found.items()
+            name: computed(one) if isinstance(one, Opened) else one for name, one in found.items()
         }
 
     def _opened(
@@ -333,14 +377,14 @@ class PayloadCodec:
                 start += size
         return found
 
-    def _room_for(self, parts: Sequence[TensorPart]) -> tuple[Tensor, Sequence[Tensor]]:
+    def _room_for(self, parts: Sequence[TensorPart]) -> tuple[np.ndarray, list[np.ndarray]]:
         """Memory for the bytes of these parts, and the place of each in it."""
         sizes = [
             self._num_bytes(part, _RAW if part.name in self._optional else self.codec)
             for part in parts
         ]
-        data = large_empty(sum(sizes), torch.uint8)
-        return data, data.split(sizes)
+        data = large_empty(sum(sizes), torch.uint8).numpy()
+        return data, np.split(data, np.cumsum(sizes, dtype=np.int64))[:-1]
 
     def _codec_of(self, payload: Payload) -> Codec:
         if payload.codec == _RAW.name and payload.kind == "values":
@@ -387,21 +431,9 @@ class PayloadCodec:
             raise PayloadError(CODEC, f"{part.name}: {type(error).__name__}: {error}") from error
 
 
-def _add_changes(before: Tensor, changes: Sequence[Opened], out: Tensor) -> None:
-    """One after the other. Syncer and learners both do it here, and so get the same bits."""
-    for index, (old, new) in enumerate(zip(pieces(before), pieces(out), strict=True)):
-        changes[0].add(index, old, new)
-        for change in changes[1:]:
-            change.add(index, new.clone(), new)
-
-
-def _shapes_of(tensors: Mapping[str, Tensor]) -> dict[str, Sequence[int]]:
-    return {name: tensor.shape for name, tensor in tensors.items()}
-
-
-def _copy_bytes(tensor: Tensor, out: Tensor) -> None:
+def _copy_bytes(tensor: Tensor, out: np.ndarray) -> None:
     """A tensor as it is, into its place among a payload's bytes."""
-    out.numpy()[:] = np.frombuffer(_RAW.encode(tensor), dtype=np.uint8)
+    out[:] = np.frombuffer(_RAW.encode(tensor), dtype=np.uint8)
 
 
 def _in_one(tensors: Sequence[Tensor]) -> memoryview | None:

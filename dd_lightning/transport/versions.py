@@ -22,6 +22,7 @@ from dd_lightning.transport.payload import (
     Encoded,
     PayloadCodec,
     PayloadError,
+    Steps,
     described,
     encode_values,
 )
@@ -65,20 +66,25 @@ class Published:
         return self.codec.tensors(self.whole)
 
     def next(
-        self, version: Version, theta: Mapping[str, Tensor], keep: int, flat: Tensor | None = None
+        self,
+        version: Version,
+        theta: Mapping[str, Tensor],
+        keep: int,
+        steps: Steps | None = None,
+        threads: int = 1,
     ) -> Published:
         """The version that `theta` makes.
 
         Args:
             keep: how many older ones are kept at most.
-            flat: memory for its values, as of `encode_values`.
+            steps: that `theta` is still to make. Each piece is encoded as soon as it has moved.
         """
         if self.codec.makes_up:
-            follows, whole = self.codec.change(self.whole, theta, flat)
+            follows, whole = self.codec.change(self.whole, theta, steps, threads)
             worthwhile = whole.data.nbytes // max(1, follows.data.nbytes)
             keep = min(keep, max(worthwhile, KEPT_VERSIONS - 1))
         else:
-            whole, follows = encode_values(theta, flat), self.whole
+            whole, follows = encode_values(theta, steps, threads), self.whole
         older = (*self.older, (self.version, follows))
         older = older[max(0, len(older) - keep) :]
         return Published(self.codec, self.fragment, version, whole, older)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from dd_lightning.algorithm import (
     BFloat16Codec,
     RadialDirectional,
+    computed,
     merge_fragment,
     radial_directional_average,
     weighted_average,
@@ -136,7 +137,7 @@ def test_merging_is_bitwise_repeatable_whatever_the_order_of_names(drawn):
     first, agreed, *_ = merge_fragment(sent, weights, rule, frozenset({"c"}))
     again, agreed_again, *_ = merge_fragment(turned, weights, rule, frozenset({"c"}))
     assert list(first) == list(again) == ["a", "b", "c"] and agreed == agreed_again
-    assert all(torch.equal(first[name], again[name]) for name in first)
+    assert all(torch.equal(computed(first[name]), computed(again[name])) for name in first)
 
 
 @LIMITED

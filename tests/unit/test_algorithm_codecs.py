@@ -19,6 +19,7 @@ from dd_lightning.algorithm import (
     Int4Codec,
     Int8Codec,
     NoCodec,
+    computed,
     dtype_from_name,
     dtype_name,
     resolve,
@@ -127,7 +128,7 @@ def rounded(codec, *terms):
     shape = terms[0].shape
     data = torch.full((1 + codec.num_bytes(shape, torch.float32),), 77, dtype=torch.uint8)[1:]
     left_out = torch.empty(shape, dtype=torch.bfloat16)
-    codec.encode_into(Difference(*terms), data, left_out)
+    codec.open(memoryview(data.numpy()), shape, torch.float32).write(Difference(*terms), left_out)
     return data, left_out, codec.decode(memoryview(data.numpy()), shape, torch.float32)
 
 
@@ -169,7 +170,7 @@ def test_a_value_that_is_not_finite_is_still_seen_after_rounding(codec, numel):
         tensor = torch.ones(numel)
         tensor[270] = bad
         opened = codec.open(codec.encode(tensor), (numel,), torch.float32)
-        assert not opened.is_finite() and opened.decoded()[270].isnan()
+        assert not opened.is_finite() and computed(opened)[270].isnan()
 
 
 @pytest.mark.parametrize("dtype", FLOATS)
@@ -202,7 +203,7 @@ def test_bytes_do_not_depend_on_the_default_dtype(codec, shape):
     try:
         assert bytes(codec.encode(tensor)) == expected
         opened = codec.open(expected, shape, torch.float32)
-        assert opened.is_finite() and torch.equal(opened.decoded(), decoded)
+        assert opened.is_finite() and torch.equal(computed(opened), decoded)
     finally:
         torch.set_default_dtype(torch.float32)
 

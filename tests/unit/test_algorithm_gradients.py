@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from dd_lightning.algorithm import Move, outer_gradient
+from dd_lightning.algorithm import Move, computed, outer_gradient
 
 pytestmark = pytest.mark.unit
 
@@ -52,18 +52,18 @@ def test_at_the_same_version_the_first_bracket_is_not_computed():
     # inf - inf would be NaN, and 0 + -0.0 would lose the sign
     base = torch.tensor([float("inf"), 1.0])
     delta = torch.tensor([2.0, -0.0])
-    got = Move(base, delta, base, is_delta=True).whole()
+    got = computed(Move(base, delta, base, is_delta=True))
     assert torch.equal(got, delta) and bool(torch.signbit(got[1]))
 
 
 def test_a_delta_is_reanchored_at_the_current_global(draw):
     base, current, local = draw(), draw(), draw()
     delta = outer_gradient(base, local)
-    got = Move(current, delta, base, is_delta=True).whole()
+    got = computed(Move(current, delta, base, is_delta=True))
     assert torch.equal(got, (current - base) + delta)
     assert torch.allclose(got, current - local, atol=1e-6)
-    assert torch.equal(Move(current, local, base).whole(), (current - base) + (base - local))
-    assert torch.equal(Move(current, local).whole(), current - local)
+    assert torch.equal(computed(Move(current, local, base)), (current - base) + (base - local))
+    assert torch.equal(computed(Move(current, local)), current - local)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -71,7 +71,7 @@ def test_a_16_bit_learner_that_did_not_move_has_no_outer_gradient(draw, dtype):
     base = draw()
     local = base.to(dtype)
     assert not torch.equal(outer_gradient(base, local), torch.zeros_like(base))
-    assert torch.equal(Move(base, local, base).whole(), torch.zeros_like(base))
+    assert torch.equal(computed(Move(base, local, base)), torch.zeros_like(base))
     # others have moved the global since: that, and only that, is its outer gradient
     current = draw()
-    assert torch.equal(Move(current, local, base).whole(), current - base)
+    assert torch.equal(computed(Move(current, local, base)), current - base)

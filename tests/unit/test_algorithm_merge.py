@@ -11,6 +11,7 @@ from dd_lightning.algorithm import (
     MERGE_RULES,
     Average,
     RadialDirectional,
+    computed,
     merge_fragment,
     outer_gradient,
     radial_directional_average,
@@ -155,10 +156,10 @@ def test_merge_fragment_applies_the_rule_of_each_tensor(contributions):
         return [contribution[name] for contribution in contributions]
 
     assert list(delta) == ["bias", "fc", "wte"]
-    assert torch.equal(delta["wte"], weighted_average(values("wte"), weights))
-    assert torch.equal(delta["fc"], radial_directional_average(values("fc"), weights))
-    assert torch.equal(delta["bias"], weighted_average(values("bias"), weights))
-    assert not torch.equal(delta["fc"], weighted_average(values("fc"), weights))
+    assert torch.equal(computed(delta["wte"]), weighted_average(values("wte"), weights))
+    assert torch.equal(computed(delta["fc"]), radial_directional_average(values("fc"), weights))
+    assert torch.equal(computed(delta["bias"]), weighted_average(values("bias"), weights))
+    assert not torch.equal(computed(delta["fc"]), weighted_average(values("fc"), weights))
 
 
 def test_merge_fragment_agreement_is_the_mean_by_elements_over_ruled_tensors(contributions):
@@ -176,7 +177,7 @@ def test_merge_fragment_drops_weightless_contributions(contributions):
     delta, agreed, *_ = merge_fragment(
         [poisoned, contributions[1]], [0, 7], resolve("merge", "rda", MERGE_RULES)
     )
-    assert all(torch.equal(delta[name], contributions[1][name]) for name in delta)
+    assert all(torch.equal(computed(delta[name]), contributions[1][name]) for name in delta)
     assert agreed == 1.0
 
 

@@ -11,6 +11,7 @@ from dd_lightning.algorithm import (
     Int8Codec,
     Move,
     RadialDirectional,
+    computed,
     merge_fragment,
     radial_directional_average,
     weighted_average,
@@ -25,7 +26,7 @@ WEIGHTS = [0.3, 1.7, 2.9]
 @pytest.fixture
 def gradients():
     generator = torch.Generator().manual_seed(0)
-    size = 2 * sums.SPAN * sums.PIECE + 17  # three spans, the last one short
+    size = 5 * sums.PIECE + 17
     made = [torch.randn(size, generator=generator) for _ in WEIGHTS]
     return [made[0], made[1].to(torch.bfloat16), made[2].view(1, -1).t()[:, 0]]
 
@@ -67,15 +68,18 @@ def test_threads_change_no_bit(gradients):
         merge_fragment(moves, WEIGHTS, RadialDirectional(), threads=threads)
         for threads in (1, 2, 3)
     ]
-    for merged, *rest in results[1:]:
-        assert torch.equal(merged["w"], results[0][0]["w"]) and tuple(rest) == results[0][1:]
+    alone = computed(results[0].gradients["w"])
+    for threads, (merged, *rest) in enumerate(results[1:], start=2):
+        assert torch.equal(computed(merged["w"], threads), alone) and tuple(rest) == results[0][1:]
 
 
 def test_nothing_as_large_as_a_tensor_is_held_in_between(gradients):
     theta, out = torch.zeros(gradients[0].shape), torch.empty(gradients[0].shape)
     contributions = [{"w": Move(theta, gradient)} for gradient in gradients]
     with _Largest(theta, out, *gradients) as largest:
-        merge_fragment(contributions, WEIGHTS, RadialDirectional(), out={"w": out})
+        merged = merge_fragment(contributions, WEIGHTS, RadialDirectional())
+        for index, piece in enumerate(sums.pieces(out)):
+            merged.gradients["w"].put(index, piece)
     assert 0 < largest.elements <= len(WEIGHTS) * sums.PIECE
 
 
@@ -107,38 +111,37 @@ def test_a_fragment_s_agreement_is_that_of_its_gradients(gradients):
     contributions = [{"weight": gradient} for gradient in gradients]
     merged, agreed, *_ = merge_fragment(contributions, WEIGHTS, RadialDirectional())
     assert agreed == agreement(gradients, WEIGHTS)
-    assert torch.equal(merged["weight"], radial_directional_average(gradients, WEIGHTS))
+    assert torch.equal(computed(merged["weight"]), radial_directional_average(gradients, WEIGHTS))
 
 
 @pytest.mark.parametrize("codec", [Int4Codec(), Int8Codec()], ids=["int4", "int8"])
-@pytest.mark.parametrize("beyond", [0, 3 * 256, 17], ids=["spans", "rows", "short row"])
+@pytest.mark.parametrize("beyond", [0, 3 * 256, 17], ids=["pieces", "rows", "short row"])
 def test_rounded_tensors_are_merged_without_decoding_and_as_if_decoded(gradients, codec, beyond):
-    size = sums.SPAN * sums.PIECE + beyond
+    size = 4 * sums.PIECE + beyond
     tensors = [gradients[0][:size], 1e-3 * gradients[2][:size] + 1, -gradients[0][:size].abs()]
     opened = [codec.open(codec.encode(one), [size], torch.float32) for one in tensors]
-    wide = torch.stack([one.decoded() for one in opened]).double()
+    wide = torch.stack([computed(one) for one in opened]).double()
     if beyond != 17:
         for one in opened:
             one.put = None
-    theta, out, again = torch.empty(3, size)
+    theta = torch.empty(size)
     moves = [Move(theta, one, theta, is_delta=True) for one in opened]
 
     found = sums.products(moves)
     torch.testing.assert_close(found, wide @ wide.t(), rtol=1e-10, atol=0)
     assert torch.equal(found, sums.products(moves, threads=2))
-    sums.weighted_sum(moves, WEIGHTS, out)
+    out = computed(sums.WeightedSum(moves, WEIGHTS))
     expected = torch.tensor(WEIGHTS, dtype=torch.float64) @ wide
     torch.testing.assert_close(out.double(), expected, rtol=0, atol=3e-6)
-    sums.weighted_sum(moves, WEIGHTS, again, threads=2)
-    assert torch.equal(out, again)
-    assert torch.equal(moves[0].whole(), wide[0].float())
+    assert torch.equal(out, computed(sums.WeightedSum(moves, WEIGHTS), threads=2))
+    assert torch.equal(computed(sums.WeightedSum(moves[:1], [1.0])), wide[0].float())
 
 
 def test_a_rounded_move_from_an_older_version_has_what_happened_since(gradients):
     codec, (delta, _, theta) = Int4Codec(), (one[: sums.PIECE] for one in gradients)
     opened = codec.open(codec.encode(delta), delta.shape, torch.float32)
     move = Move(theta, opened, torch.zeros_like(theta), is_delta=True)
-    assert torch.equal(move.whole(), theta + opened.decoded())
+    assert torch.equal(computed(move), theta + computed(opened))
 
 
 def test_zeros_on_the_widest_grid_stay_zeros_under_a_large_factor():
@@ -146,5 +149,4 @@ def test_zeros_on_the_widest_grid_stay_zeros_under_a_large_factor():
     opened = codec.open(codec.encode(0 * out), out.shape, torch.float32)
     opened.rounded.grids.view("float32")[0] = 2.0**119
     assert opened.is_finite()
-    sums.weighted_sum([opened], [1e4], out)
-    assert not out.any()
+    assert not computed(sums.WeightedSum([opened], [1e4])).any()

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import msgspec
 import numpy as np
 import pytest
 import torch
 
-from dd_lightning.algorithm import BFloat16Codec
-from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
-from dd_lightning.syncer import Merger
+from dd_lightning.algorithm import PIECE, BFloat16Codec
+from dd_lightning.protocol import Contribution, SyncerConfig, TensorInfo, build_layout, checksum
+from dd_lightning.syncer import Merger, SyncerModule
+from dd_lightning.transport import PayloadCodec
 from tests.syncer_jobs import (
     config_of,
     contribution,
@@ -346,3 +350,42 @@ def test_the_first_weights_that_learners_get_are_taken_over_without_a_copy():
         first.theta, config.algorithm, [(1, 0)] * 2, lambda: False, published=first.published
     )
     assert all(merger.published[index] is first.published[index] for index in range(2))
+
+
+LARGE = (TensorInfo("w", (2 * PIECE // 256 + 3, 257)), TensorInfo("b", (37,)))
+
+
+def merged_thrice(codec: str, outer: dict, threads: int = 1) -> tuple[SyncerModule, list]:
+    """Two learners' contributions of `LARGE` tensors, as they come by that codec."""
+    algorithm = {"fragments": 1, "codec": codec, "outer": outer}
+    config = SyncerConfig.load({"learners": 2, "algorithm": algorithm, "merge_threads": threads})
+    layout = build_layout(LARGE, config.algorithm)
+    module, found = module_with(layout, values_of(0, LARGE), config), []
+    optimizer = module.configure_optimizers()
+    payloads = PayloadCodec(layout.tensors, layout.fragments, codec)
+    for number in range(3):
+        anchor = module.merger.published[0].values if payloads.sends_deltas else None
+        held = []
+        for learner in range(2):
+            values = values_of(1 + 2 * number + learner, LARGE)
+            one = contribution(str(learner), 0, values, weight=1.0 + learner, base=(1, number))
+            sent = payloads.encode(Contribution(one.header, values, anchor))
+            header = msgspec.structs.replace(one.header, payload=sent.payload)
+            held.append(
+                replace(one, header=header, values=payloads.open(0, sent.payload, sent.data))
+            )
+        found.append(module.merger.merge(job(0, (1, number + 1), *held), optimizer))
+    return module, found
+
+
+@pytest.mark.parametrize(("codec", "momentum"), [("int4", 0.9), ("none", 0.9), ("bf16", 0.0)])
+def test_a_step_in_pieces_gives_the_bits_of_torch_s_own(codec, momentum) -> None:
+    outer = {"lr": 0.7, "momentum": momentum}
+    whole = outer | {"_target_": "torch.optim.SGD", "nesterov": momentum > 0, "fused": True}
+    reference, expected = merged_thrice(codec, whole)
+    for threads in (1, 3):
+        module, found = merged_thrice(codec, outer, threads)
+        assert [one.result.digest for one in found] == [one.result.digest for one in expected]
+        assert found[-1].result.digest == checksum(found[-1].published.whole.data)
+        for name, tensor in module.state_dict().items():
+            assert torch.equal(tensor, reference.state_dict()[name])
