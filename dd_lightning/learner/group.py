@@ -7,6 +7,7 @@ every rank alike. All collectives are issued by the training thread.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -118,6 +119,8 @@ class Group:
         self._timeout, self._in_section = timeout, False
         self._patience_s = PATIENCE_S if timeout is None else timeout.total_seconds() / 4
         self._ordered_s = 0.0
+        self._passes: list[dist.P2POp] = []  # sends and receives that have not begun
+        self._is_at_once = False
 
     @property
     def leads(self) -> bool:
@@ -254,11 +257,36 @@ class Group:
 
     def send(self, tensor: Tensor, rank: int) -> None:
         """To one rank."""
-        dist.send(tensor.contiguous(), rank, group=self._path(tensor))
+        self._pass(dist.isend, tensor.contiguous(), rank)
 
     def receive(self, tensor: Tensor, rank: int) -> None:
         """From one rank, into a contiguous tensor."""
-        dist.recv(tensor, rank, group=self._path(tensor))
+        self._pass(dist.irecv, tensor, rank)
+
+    @contextlib.contextmanager
+    def at_once(self) -> Iterator[None]:
+        """What is sent and received in the block travels together, at its end or at a `flush`.
+
+        On an accelerator that is one operation of the device, however many ranks take part.
+        """
+        self._is_at_once = True
+        try:
+            yield
+            self.flush()
+        finally:
+            self._is_at_once, self._passes = False, []
+
+    def flush(self) -> None:
+        """To be called before what was received is used, and before any collective."""
+        passes, self._passes = self._passes, []
+        for _, together in itertools.groupby(passes, lambda one: one.group):
+            for work in dist.batch_isend_irecv(list(together)):
+                work.wait()  # on an accelerator its stream waits, not this thread
+
+    def _pass(self, operation: Callable[..., Any], tensor: Tensor, rank: int) -> None:
+        self._passes.append(dist.P2POp(operation, tensor, rank, self._path(tensor)))
+        if not self._is_at_once:
+            self.flush()
 
     def _path(self, tensor: Tensor) -> dist.ProcessGroup | None:
         return self._control if tensor.device.type == "cpu" else None

@@ -258,10 +258,12 @@ def gather(
     """
     shard, local = shard_of(tensor, group), local_part(tensor) if part is None else part
     if shard is None:
+        group.flush()
         whole = tensor.detach().full_tensor()  # every rank gets it
     elif rows is not None and not shard.is_row_major:
         whole = None if into is None else local.new_empty(shard.shape)
         gather(tensor, group, None, whole, part)
+        group.flush()
     else:
         _gather_runs(shard, local, group, rows, into)
         return
@@ -291,6 +293,7 @@ def _gather_runs(
         elif first < after:
             group.receive(piece, rank)
     if whole is not into:
+        group.flush()
         into.copy_(whole)
 
 
@@ -309,11 +312,13 @@ def scatter(
     """
     shard, local = shard_of(tensor, group), local_part(tensor) if part is None else part
     if shard is None:
+        group.flush()
         _scatter_any(tensor, whole, group, rows)
         return
     if rows is not None and not shard.is_row_major:
         entire = None if whole is None else local.new_empty(shard.shape)
         gather(tensor, group, None, entire, part)
+        group.flush()
         if entire is not None:
             entire[slice(*rows)] = whole
         whole, rows = entire, None
@@ -332,6 +337,7 @@ def scatter(
     elif first < after:
         group.receive(mine, 0)
     if dense is not local:
+        group.flush()
         local.copy_(dense)
 
 

@@ -1,7 +1,7 @@
 """The tensors of a module that travel: reading them, and writing Θ into them in place.
 
 A learner of one process has them whole. In a group every rank's copy, or its shards, change with
-rank 0's; never more in full than the one tensor under way on any other rank.
+rank 0's, and no rank with shards ever holds more than one fragment in full.
 
 On an accelerator all that a step boundary does is asked of the device, and no value of it is waited
 for (`transfers.py`).
@@ -308,8 +308,9 @@ class ModelValues:
 class GroupValues(ModelValues):
     """On rank 0 `LearnerCore` reads and writes these, in sections; the other ranks `follow`.
 
-    After a write all ranks hold the same bits: what rank 0 holds is sent tensor by tensor. A read
-    needs the others only for tensors in shards. Buffers are rank 0's.
+    After a write all ranks hold the same bits: one broadcast brings what they have whole, and all
+    shards travel at once, from device to device. A read needs the others only for tensors in
+    shards. Buffers are rank 0's.
 
     Args:
         root: what the strategy has made of the module, which may be wrapped in it.
@@ -343,23 +344,17 @@ class GroupValues(ModelValues):
         if not sharded:
             return super()._copied(names)
         self._order(Op.READ, sharded)
-        give_up_whole(self._root)
         packed = Packed.empty(self._packing(names), self._device)
-        for name, place in packed.tensors.items():
-            whole = self._whole(name)
-            if is_sharded(whole):
-                gather(whole, self._group, split_name(name)[1], place)
-            else:
-                place.copy_(self._tensor(name), non_blocking=True)
+        self._gather(sharded, packed.tensors)
+        others = sorted(set(names) - set(sharded))
+        copy_into([packed.tensors[n] for n in others], [self._tensor(n) for n in others])
         return packed
 
     @torch.no_grad()
     def write(self, fragment: int, tensors: Mapping[str, Tensor]) -> None:
         names, near = self._arriving(fragment, tensors), self.near(tensors)
         self._order(Op.WRITE, names)
-        reshard(self._root)
-        for name in names:
-            self._put(name, near[name])
+        self._put(names, near)
 
     def _order(self, op: Op, names: list[str]) -> None:
         self._group.order(op, data=msgspec.msgpack.encode(names))
@@ -369,20 +364,28 @@ class GroupValues(ModelValues):
         """Take part in a read or write of rank 0."""
         names = msgspec.msgpack.decode(order.data, type=list[str])
         if order.op == Op.WRITE:
-            reshard(self._root)
-            for name in names:
-                self._put(name, None)
+            self._put(names, {})
         else:
-            give_up_whole(self._root)
-            for name in names:
-                gather(self._whole(name), self._group, split_name(name)[1])
+            self._gather(names, {})
 
-    def _put(self, name: str, value: Tensor | None) -> None:
-        whole = self._whole(name)
-        if is_sharded(whole):
-            scatter(whole, value, self._group, split_name(name)[1])
-            return
-        tensor = self._tensor(name)
-        if value is not None:
-            tensor.copy_(value)
-        self._group.broadcast(tensor)
+    def _gather(self, names: Sequence[str], into: Mapping[str, Tensor]) -> None:
+        """`into`: empty but on rank 0."""
+        give_up_whole(self._root)
+        with self._group.at_once():
+            for name in names:
+                gather(self._whole(name), self._group, split_name(name)[1], into.get(name))
+
+    def _put(self, names: Sequence[str], values: Mapping[str, Tensor]) -> None:
+        """`values`: empty but on rank 0."""
+        reshard(self._root)
+        plain = [name for name in names if not is_sharded(self._whole(name))]
+        with self._group.at_once():
+            for name in sorted(set(names) - set(plain)):
+                scatter(self._whole(name), values.get(name), self._group, split_name(name)[1])
+        if plain:
+            packed = Packed.empty(self._packing(plain), self._device)
+            places = [packed.tensors[name] for name in plain]
+            if self._group.leads:
+                copy_into(places, [values[name] for name in plain])
+            self._group.broadcast(packed.flat)
+            copy_into([self._tensor(name) for name in plain], places)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import sys
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -121,6 +122,22 @@ def reads_and_writes_columns(group, mesh):
     assert torch.equal(module.w.detach().full_tensor(), torch.cat([old[:4], -old[4:]]))
 
 
+def a_fragment_travels_at_once(group, wrap, expected):
+    """`expected`: of a read and a write: batches of sends; broadcasts of all, and of buffers."""
+    module = Net()
+    values = GroupValues(module, group, wrap(module))
+    values.place([[info.name for info in values.infos]])
+    with (
+        mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as batches,
+        mock.patch.object(group, "broadcast", wraps=group.broadcast) as broadcasts,
+    ):
+        in_section(group, values, lambda: values.write(0, values.read_whole(0)))
+    buffers = 2 * module.body[1].running_mean.nbytes
+    whole = buffers + sum(p.nbytes for p in Net().parameters())
+    sizes = [call.args[0].nbytes for call in broadcasts.call_args_list]
+    assert (batches.call_count, sizes.count(whole), sizes.count(buffers)) == expected
+
+
 def clips_as_in_one_piece(group):
     plain, module = Net(), Net()
     root = wrapped(module, use_orig_params=True)
@@ -175,6 +192,8 @@ def main(rank, store):
     for wrap, cuts in ((flat, True), (rows, False), (rows, True)):
         reads_and_writes_as_in_one_piece(group, wrap, cuts)
     reads_and_writes_columns(group, mesh)
+    a_fragment_travels_at_once(group, rows, (2, 0, 1))
+    a_fragment_travels_at_once(group, lambda module: module, (0, 1, 0))
     torch.Tensor.pin_memory = torch.Tensor.clone  # which takes a GPU; as it does, another storage
     offloaded = functools.partial(flat, cpu_offload=CPUOffload(offload_params=True))
     reads_and_writes_as_in_one_piece(group, offloaded)
