@@ -104,6 +104,7 @@ class Attachment:
                 config.algorithm,
                 config.timeouts.round,
                 deltas=self.comm.codec.sends_deltas,
+                falls_back=config.part[1] > 1,
                 buffers=self.values.buffers,
                 step=self.join.step,
             )

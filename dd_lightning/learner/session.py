@@ -423,18 +423,19 @@ class LearnerSession:
         return all(one.is_released for one in self.syncers) or self._told_to_stop()
 
     def _boundary(self, *, unlimited: bool = False) -> bool:
-        """Apply what has come and answer what was asked; whether there was any. With Θ loaded anew
-        the inner optimizer begins anew."""
+        """Apply what has come and answer what was asked; whether there was any. Where one syncer's
+        Θ is loaded anew, all of the model is, and the inner optimizer begins anew."""
         self.copies.settle()
+        admitted = [one for one in self.syncers if one.is_admitted]
+        reloads = any(one.core.reload_is_due for one in admitted)
+        self.reset_inner |= reloads
         sent = 0
-        for one in self.syncers:
-            if not one.is_admitted:
-                continue
-            was_reloading = one.core.reloading
+        for one in admitted:
+            if reloads and not one.core.reload_is_due:
+                one.core.fall_back()
             out = one.core.boundary(self.now(), unlimited=unlimited)
             one.hand_over(out)
             sent += len(out)
-            self.reset_inner |= was_reloading and not one.core.reloading
         return sent > 0
 
     def _report(

@@ -107,7 +107,7 @@ class FragmentState:
     applied_round: RoundKey = NO_ROUND  # the round that made `version`
     closed: RoundKey = NO_ROUND  # rounds up to this one are closed, as far as we know
     base: Tensors | None = None  # to rebase: the global values that later work builds on
-    anchor: Tensors | None = None  # Θ of `version` as this learner holds it, where deltas are sent
+    anchor: Tensors | None = None  # Θ of `version` as this learner holds it, where it is kept
     owed: Tensors | None = None  # what rounding has left out of the differences that were merged
     arrived: tuple[Fragment, Tensors] | None = None
     pull: PendingPull | None = None
@@ -220,6 +220,7 @@ class LearnerCore:
 
     Args:
         deltas: the codec encodes differences, so the values they are taken from are kept.
+        falls_back: the model has other syncers too, so Θ is kept for `fall_back`.
         buffers: names of the tensors that are buffers.
         step: inner steps done, over all processes that this learner's state was carried through.
     """
@@ -229,6 +230,7 @@ class LearnerCore:
     algorithm: AlgorithmConfig
     round_timeout_s: float = 60.0
     deltas: bool = False
+    falls_back: bool = False
     buffers: frozenset[str] = frozenset()
     step: int = 0
     odometer: int = 0
@@ -324,6 +326,14 @@ class LearnerCore:
             state.reload, state.last_sent, state.pull, state.awaited = True, None, None, None
             state.owed = None  # to a Θ that we have left
 
+    def fall_back(self) -> None:
+        """Another syncer's part of the model is reloaded at this boundary, and ours must not spoil
+        it: back to the Θ that was applied last. Our syncer is not needed for that. It books the
+        loss when we next say what we hold."""
+        for index, state in enumerate(self.fragments):
+            if state.anchor is not None and not self.finishing:  # else no step follows
+                self._write(index, state, state.anchor, fresh=True)
+
     def finish(self) -> None:
         """The last inner step is done; boundaries now contribute and apply without limits."""
         self.finishing = True
@@ -341,6 +351,11 @@ class LearnerCore:
     def reloading(self) -> bool:
         """Whether we wait for a whole Θ."""
         return any(state.reload for state in self.fragments)
+
+    @property
+    def reload_is_due(self) -> bool:
+        """Whether that whole Θ has come: the next boundary applies it."""
+        return self.reloading and all(state.arrived or not state.reload for state in self.fragments)
 
     @property
     def has_something_due(self) -> bool:
@@ -415,8 +430,7 @@ class LearnerCore:
             unlimited: no step waits for the copies, as at the start of a validation.
         """
         if self.reloading:
-            is_whole = all(state.arrived or not state.reload for state in self.fragments)
-            return self._apply_arrived(None) if is_whole else []
+            return self._apply_arrived(None) if self.reload_is_due else []
         most = 2 * -(-self.num_fragments // self.algorithm.sync_every)
         free = unlimited or self.finishing or not self.loaded
         out = self._apply_arrived(None if free or self.algorithm.wait == "overlap" else most)
@@ -446,7 +460,7 @@ class LearnerCore:
         (message, arrived), state.arrived = state.arrived, None
         state.settle(message.merged_upto, self.step, self.odometer)
         tokens_before, settled = state.tokens, state.merged_round
-        self._write(index, state, arrived)
+        self._write(index, state, arrived, fresh=not self.loaded or state.reload)
         state.version, state.merged_round, state.reload = message.version, None, False
         state.applied_round = message.round
         if state.last_sent is not None and state.last_sent.header.key <= message.round:
@@ -467,7 +481,7 @@ class LearnerCore:
             cut=self.mark,
         )
 
-    def _write(self, index: int, state: FragmentState, came: Tensors) -> None:
+    def _write(self, index: int, state: FragmentState, came: Tensors, *, fresh: bool) -> None:
         """Put a fragment into the module by the apply mode, and count what is left of our own work.
 
         overwrite: Θ as it is. What we did since our snapshot is lost.
@@ -475,11 +489,10 @@ class LearnerCore:
         auto: overwrite, or rebase where that would lose more than H/5 steps.
         mix: α of our own values and 1 − α of Θ. The share of our work that is not kept is lost.
 
-        Before the first step, and at a reload, always overwrite.
+        `fresh`: before the first step, and at a reload, always overwrite.
         """
         if self.finishing:
             self.came_last[index] = came
-        fresh = not self.loaded or state.reload
         mode = "overwrite" if fresh else self._mode(state)
         values, arrived = self.values, self.values.near(came)
         if mode == "rebase":
@@ -498,14 +511,15 @@ class LearnerCore:
             self._put(index, state, arrived)
             state.steps = state.tokens = 0
         is_exact = all(tensor.dtype == values.dtype(name) for name, tensor in came.items())
-        if self.deltas and is_exact and not self._keeps_base:
+        keeps_anchor = self.deltas or self.falls_back
+        if keeps_anchor and is_exact and not self._keeps_base:
             state.anchor = came  # in host memory already: no second copy, none from the device
-        elif self._keeps_base or self.deltas:
+        elif self._keeps_base or keeps_anchor:
             as_held = values.kept({name: t.to(values.dtype(name)) for name, t in arrived.items()})
             state.base = as_held if self._keeps_base else None
             if mode == "overwrite" and state.base is not None and state.last_sent is not None:
                 state.last_sent = replace(state.last_sent, reference=as_held)
-            state.anchor = as_held if self.deltas else None
+            state.anchor = as_held if keeps_anchor else None
 
     def _mode(self, state: FragmentState) -> str:
         if self.algorithm.apply != AUTO:

@@ -12,6 +12,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LambdaCallback
 
 from dd_lightning.commands import checkpoint, export, status, stop
+from dd_lightning.lab.chaos import poison
 from dd_lightning.learner import CannotTakePart, DecoupledDiLoCoStrategy
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.records import read_tape
@@ -127,6 +128,34 @@ def test_after_the_fit_a_module_gets_all_parts(syncers):
     fit_plain(Regression(), loader(), 10, strategy)
     strategy.load_global(module)
     assert_equal(values(module), both[0].parameters() | both[1].parameters())
+
+
+@pytest.mark.parametrize(("codec", "is_away"), [("int4", False), ("none", True)])
+def test_after_a_nan_the_whole_model_is_replaced_at_once(syncers, codec, is_away):
+    """A part that is still NaN would spoil the other at the next step."""
+    settings = {"codec": codec, "sync_every": 12}
+    first, second = syncers(first=config("0/2", **settings), second=config("1/2", **settings))
+    finite = []  # of each tensor, before each step since the NaN
+
+    def watch(trainer, module, *_):
+        verdicts = [row["verdict"] for row in first.events("contribution")]
+        if not finite and verdicts:
+            second.reachable = not is_away
+            if is_away:
+                second.cut()
+            poison(module, "nan")
+        if verdicts:
+            finite.append({bool(one.isfinite().all()) for one in module.parameters()})
+        refused = verdicts.count("non-finite")
+        if refused > 12 or (refused and verdicts[-1] == "accepted"):
+            second.reachable = trainer.should_stop = True
+
+    strategy = DecoupledDiLoCoStrategy(BOTH, learner=0)
+    fit_plain(Regression(), loader(), 10**6, strategy, [LambdaCallback(on_train_batch_start=watch)])
+    assert finite[0] == {False} and finite[-1] == {True}
+    for one in (first, second):
+        has_exact_account(one.events("ledger"), "0")
+        assert all(row["lost"] for row in one.events("ledger")[0]["fragments"])
 
 
 def test_all_parts_of_the_first_weights_are_one_learners(syncers):
