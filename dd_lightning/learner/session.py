@@ -43,7 +43,8 @@ class LearnerSession:
 
     The first one decides for all who hands in the first weights, which data the learner has and
     where its schedule begins. It is joined before the others, and they are loaded before weights
-    are handed in to it: so all parts of the first weights are one learner's.
+    are handed in to it: so all parts of the first weights are one learner's. Once it has those, the
+    others are joined right after it: resumed ones wait only so long for a learner.
 
     Args:
         first: the syncer, or the first of several.
@@ -118,11 +119,13 @@ class LearnerSession:
                 self._first.start_step,
             )
         reach("learner.admitted")
+        if self.welcome is not None and self.welcome.initialized:
+            self._join_others()
 
     def load(self) -> None:
         """Take over Θ: every fragment once, before the first step. Raises as `open`."""
         self._load(self._first)
-        self._join_others()
+        self._load_others()
         reach("learner.loaded")
         self._report()
 
@@ -141,7 +144,7 @@ class LearnerSession:
                 reach("learner.half_loaded")
 
     def _join_others(self) -> None:
-        """Join the other syncers and load their parts, unless that is done."""
+        """Join the other syncers, unless that is done."""
         make, self._others = self._others, None
         if make is None:
             return
@@ -152,7 +155,10 @@ class LearnerSession:
         for one in others:
             self._wait_until_admitted(one)
         self._check_parts()
-        for one in others:
+
+    def _load_others(self) -> None:
+        self._join_others()
+        for one in self.syncers[1:]:
             self._load(one)
 
     def _check_parts(self) -> None:
@@ -413,7 +419,7 @@ class LearnerSession:
 
     def _send_initial(self, syncer: Attachment, fragments: Iterable[int]) -> None:
         if syncer is self._first:
-            self._join_others()
+            self._load_others()
         syncer.send_initial(fragments)
 
     # ------------------------------------------------------------------ pieces

@@ -379,6 +379,7 @@ class Admission:
             frozen=run.layout.frozen,
             fingerprint=run.layout.fingerprint,
             send_initial=hands_in and not self._has_some_initial,
+            initialized=run.initialized,
             clock=run.clock.value,
             offset=run.book.offset,
             next_round=run.book.next_round,

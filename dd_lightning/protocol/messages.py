@@ -340,6 +340,7 @@ class Welcome(Message):
     cut: str = ""  # admitted as part of the run restored from this cut, with all that it holds
     reload: bool = False  # it lived on beside a restored run: take Θ as it is
     frozen: tuple[str, ...] = ()  # names that travel once a learner has trained them
+    initialized: bool = False  # the first weights are there: other syncers may be joined at once
 
 
 class Refused(Message):

@@ -108,15 +108,18 @@ def test_learners_that_wait_do_not_wait_for_each_other_at_different_syncers(sync
     settings = {"sync_every": 8, "wait": "overlap", "overlap": 1, "quorum": 2}
     first, second = syncers(first=config("0/2", 2, **settings), second=config("1/2", 2, **settings))
 
-    def learner(index, may_begin):
-        until(lambda: len(first.core.run.members) == index)
-        held = LambdaCallback(on_train_start=lambda *_: until(may_begin))
+    def learner(index):
+        until(lambda: len(second.core.run.members) == index)
+        second.reachable = index == 0
+        joined = first.core.run.members
+        held = LambdaCallback(on_train_start=lambda *_: until(lambda: len(joined) == 2))
         fit_plain(Regression(), loader(), 40, DecoupledDiLoCoStrategy(BOTH, learner=index), [held])
 
-    run_threads(
-        lambda: learner(0, lambda: len(first.core.run.members) == 2),
-        lambda: learner(1, lambda: second.core.run.clock.value == 5),
-    )
+    def porter():
+        until(lambda: second.core.run.clock.value == 5)
+        second.reachable = True
+
+    run_threads(lambda: learner(0), lambda: learner(1), porter)
     for one in (first, second):
         assert [len(merge["contributors"]) for merge in one.events("merge")[:6]] == [2] * 6
         has_exact_account(one.events("ledger"), "01")
@@ -175,6 +178,16 @@ def test_all_parts_of_the_first_weights_are_one_learners(syncers):
 
     run_threads(lambda: learner(0), lambda: learner(1), porter)
     assert_equal(first.initial | second.initial, values(Regression(seed=0)))
+
+
+def test_a_run_that_has_weights_is_joined_at_all_syncers_before_anything_is_loaded(syncers):
+    """Data and the first syncer's part may take longer than a resumed one waits."""
+    _, second = syncers(first=config("0/2", 2), second=config("1/2", 2))
+    fit_plain(Regression(), loader(), 2, DecoupledDiLoCoStrategy(BOTH, learner=0))
+    joined = []
+    look = LambdaCallback(on_fit_start=lambda *_: joined.extend(second.core.run.members))
+    fit_plain(Regression(), loader(), 2, DecoupledDiLoCoStrategy(BOTH, learner=1), [look])
+    assert joined == ["0", "1"]
 
 
 @pytest.mark.parametrize(
