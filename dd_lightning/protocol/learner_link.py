@@ -165,7 +165,7 @@ class LearnerLink:
         self._number = 0
         self.address, self._via = address, via
         elements = sum(math.prod(tensor.shape) for tensor in join.tensors)
-        if join.run_id:  # it goes on with a run, whose syncer may be reading its checkpoint too
+        if join.state_from == "checkpoint":  # the syncer may be reading its own too
             connect_timeout_s = max(connect_timeout_s, whole_state_s(elements))
         self._connect_timeout_s = connect_timeout_s
         self._first_values_s = connect_timeout_s + first_transfer_s(elements)

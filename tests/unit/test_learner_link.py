@@ -37,6 +37,7 @@ from dd_lightning.protocol import (
     Released,
     SendToSyncer,
     SyncerConfig,
+    TensorInfo,
     Verdict,
     Welcome,
 )
@@ -183,6 +184,13 @@ def test_a_learner_behind_its_proxy_is_admitted(seen_at):
     link.connected(1.0)
     link.receive(replace(WELCOME, peer_address=seen_at), None, 2.0)
     assert link.phase == ATTACHED
+
+
+@pytest.mark.parametrize("run", [{"run_id": "r"}, {"first_run": "r"}])
+def test_from_a_checkpoint_every_syncer_of_a_large_model_is_waited_for_longer(run):
+    join = replace(JOIN, tensors=(TensorInfo("w", (12 * 10**9,)),), **run)
+    assert LearnerLink(replace(join, state_from="checkpoint"), now=0.0).next_deadline() == 720.0
+    assert LearnerLink(replace(join, run_id=""), now=0.0).next_deadline() == 60.0
 
 
 def test_a_learner_past_its_proxy_fails():
