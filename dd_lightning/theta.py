@@ -91,8 +91,9 @@ def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
     count = int(shards[0].partition("/")[2])
     if shards != [f"{index}/{count}" for index in range(count)]:
         raise ValueError(
-            f"{parts[0].path} has a part of the model ({shards[0]}); allowed: a folder that holds "
-            f"those of all syncers, shard-0-of-{count} and so on."
+            f"{parts[0].path} has a part of the model ({shards[0]}); allowed: all of it. "
+            "`dd-lightning export FOLDER` makes one model of a folder that holds the parts of all "
+            f"syncers, shard-0-of-{count} and so on."
         )
     if count == 1:
         return parts[0]
@@ -107,8 +108,12 @@ def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
 
 
 def load_parameters(path: str | os.PathLike[str]) -> dict[str, Tensor]:
-    """Θ by canonical name, float32, buffers included. Raises ValueError as `read_checkpoint`."""
-    return read_checkpoint(path).whole
+    """Θ by canonical name, float32, buffers included.
+
+    Raises:
+        ValueError: the file is not a syncer's checkpoint, or that of one of several syncers.
+    """
+    return put_together([read_checkpoint(path)]).whole
 
 
 def parameters_sha256(parameters: Mapping[str, Tensor]) -> str:

@@ -111,8 +111,8 @@ class Asker:
         if key is None:  # what the launcher made in a run folder
             made = key_file(Path(target) / KEYS_FOLDER, OPERATOR, OPERATOR)
             key = made if made.is_file() else None
-        keys = load_dial_keys(key) if key is not None else None
-        self._lines = [_Line(address, keys) for address in addresses]
+        self._keys = load_dial_keys(key) if key is not None else None
+        self._lines = [_Line(address, self._keys) for address in addresses]
 
     def __enter__(self) -> Self:
         return self
@@ -122,22 +122,46 @@ class Asker:
             line.close()
 
     def ask(self, what: str) -> dict[str, Any]:
-        """The answer's body, within the timeout, connecting included. Of several syncers the status
-        is that of those that answer.
+        """The answer's body; each question has the timeout, connecting included. Of several syncers
+        the status is that of those that answer, with a warning about the others.
 
         Raises:
-            Declined: the syncer says why it does not.
+            Declined: the syncer says why it does not, or the address of one is not known.
             OSError: it cannot be reached, or did not answer.
         """
-        if len(self._lines) == 1 or what == "stop":
-            return self._of_all(what)[0]
-        if what == "checkpoint":
+        bodies, errors = self._statuses()
+        count = int((bodies[0]["shard"] or "0/1").partition("/")[2])
+        lacking = ""
+        if count > len(self._lines):
+            lacking = (
+                f"the run has {count} syncers; give all addresses, or its folder "
+                f"(given: {self._where})"
+            )
+        if what == "status":
+            status = bodies[0] if len(self._lines) == 1 else _one_status(bodies, errors)
+            status["warnings"] += [f"this is a part of the run: {lacking}"] if lacking else []
+            return status
+        if lacking:
+            raise Declined(lacking)
+        if what == "checkpoint" and len(self._lines) > 1:
             cut = 1 + max(one["number"] for one in self._of_all("last_cut"))
             return _one_cut(self._of_all(what, cut))
-        bodies, errors = self._of_each(what)
+        return self._of_all(what)[0]
+
+    @property
+    def _where(self) -> str:
+        return ", ".join(line.address for line in self._lines)
+
+    def _statuses(self) -> tuple[list[dict[str, Any]], list[OSError]]:
+        """Of at least one. Number 0 alone stands for all whose addresses it knows."""
+        bodies, errors = self._of_each("status")
         if not bodies:
             raise errors[0]
-        return _one_status(bodies, errors)
+        first = bodies[0]
+        if len(self._lines) == 1 and first.get("other_shards") and first["shard"].startswith("0/"):
+            self._lines += [_Line(address, self._keys) for address in first["other_shards"]]
+            return self._statuses()
+        return bodies, errors
 
     def _of_all(self, what: str, cut: int = 0) -> list[dict[str, Any]]:
         bodies, errors = self._of_each(what, cut)
@@ -157,8 +181,7 @@ class Asker:
         try:
             return self.ask(what)
         except OSError as error:
-            where = ", ".join(line.address for line in self._lines)
-            print(_unreachable(where, error), file=sys.stderr)
+            print(_unreachable(self._where, error), file=sys.stderr)
             return None
 
 

@@ -172,6 +172,7 @@ def run_status(
         "t_s": now,
         "run_id": run.run_id,
         "shard": run.config.shard,
+        "other_shards": list(run.config.other_shards),
         "first_run": run.first_run,
         "epoch": run.epoch,
         "run_clock": run.clock.value,

@@ -17,7 +17,7 @@ from dd_lightning.learner import CannotTakePart, DecoupledDiLoCoStrategy
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint, note_last_cut, parse
-from dd_lightning.theta import read_checkpoint
+from dd_lightning.theta import load_parameters, read_checkpoint
 from tests.conformance.jobs import JOB, SYNCHRONOUS, learner
 from tests.crash_checks import check_run, processed
 from tests.crash_roles import STEPS, TOKENS, Learner, Syncer
@@ -270,6 +270,8 @@ def test_a_syncer_is_killed_and_the_other_goes_on(tmp_path, capsys, point, is_ba
     assert torch.load(out).keys() == values(Regression()).keys()
     with pytest.raises(ValueError, match="has a part of the model"):
         export.main([str(tmp_path / PARTS[1]), "--format", "state_dict"])
+    with pytest.raises(ValueError, match=r"has a part of the model \(0/2\).*dd-lightning export"):
+        load_parameters(found[0].path)
 
 
 def test_a_learner_is_killed_and_comes_back_to_both(tmp_path):
@@ -284,15 +286,22 @@ def test_a_learner_is_killed_and_comes_back_to_both(tmp_path):
 
 def test_commands_treat_them_as_one(tmp_path, capsys):
     with Roles(tmp_path) as roles:
-        syncers = [roles.syncer(0), roles.syncer(1)]
+        syncers = [roles.syncer(1)]
+        second = syncers[0].said()["listening"]
+        syncers.append(roles.syncer(0, 1, "", f"other_shards=[{second}]"))
+        first = syncers[1].said()["listening"]
         learners = [roles.learner(name) for name in "01"]
         until(lambda: merges(tmp_path, 0) and merges(tmp_path, 1))
-        assert status.main([str(roles.run), "--json"]) == 0
-        found = json.loads(capsys.readouterr().out)
-        assert len(found["versions"]) == 4 and found["learners"].keys() == {"0", "1"}
-        assert checkpoint.main([syncers[0].said()["listening"]]) == 1
-        assert "the run has 2 syncers; give all addresses" in capsys.readouterr().err
-        assert stop.main([str(roles.run)]) == 0
+        lacking = "the run has 2 syncers; give all addresses"
+        for target, fragments in {str(roles.run): 4, first: 4, second: 2}.items():
+            assert status.main([target, "--json"]) == 0
+            found = json.loads(capsys.readouterr().out)
+            assert len(found["versions"]) == fragments and found["learners"].keys() == {"0", "1"}
+            assert (lacking in str(found["warnings"])) == (target == second)
+        for command in (checkpoint, stop):
+            assert command.main([second]) == 1
+            assert lacking in capsys.readouterr().err
+        assert stop.main([first]) == 0
         assert not any(role.died() for role in (*learners, *syncers))
         assert [role.process.exitcode for role in learners] == [0, 0]
         assert [role.process.exitcode for role in syncers] == [130, 130]

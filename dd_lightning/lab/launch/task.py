@@ -24,7 +24,7 @@ from dd_lightning.lab.launch.settings import Experiment, learner_values
 from dd_lightning.lab.launch.starter import CONFIG, REFUSED
 from dd_lightning.protocol import read_struct
 from dd_lightning.syncer import newest_checkpoint
-from dd_lightning.theta import load_parameters, load_theta
+from dd_lightning.theta import load_theta, put_together, read_checkpoint
 
 VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
 
@@ -200,7 +200,7 @@ def _load(module: pl.LightningModule, file: Path) -> None:
         _load_state(module, load_file(file), file)
         return
     try:
-        theta = load_parameters(file)
+        theta = read_checkpoint(file)
     except ValueError as not_of_a_syncer:
         try:
             found = torch.load(file, map_location="cpu", weights_only=True)
@@ -209,7 +209,7 @@ def _load(module: pl.LightningModule, file: Path) -> None:
             raise not_of_a_syncer from None
         _load_state(module, state, file)
     else:
-        load_theta(module, theta)
+        load_theta(module, put_together([theta]).whole)
 
 
 def _load_state(module: pl.LightningModule, state: dict[str, Any], file: Path) -> None:
