@@ -247,7 +247,8 @@ class Comm(ABC):
         if isinstance(message, Welcome):
             config: SyncerConfig = payload
             names = [name for fragment in message.fragments for name in fragment]
-            tensors = [one.of_run(message.frozen) for one in as_cut(self._tensors, names)]
+            frozen = set(message.frozen)
+            tensors = [one.of_run(frozen) for one in as_cut(self._tensors, names)]
             self._codec = PayloadCodec(tensors, message.fragments, config.algorithm.codec)
             self._backoff_s = BACKOFF_S[0]
         elif isinstance(message, Fragment):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from dd_lightning.protocol.accounts import Account
-from dd_lightning.protocol.layout import build_layout, first_transfer_s
+from dd_lightning.protocol.layout import Layout, build_layout, first_transfer_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, SendInitial, Welcome
 from dd_lightning.protocol.run_state import (
@@ -33,6 +33,7 @@ class Admission:
         self.run = run
         self.refused = RefusalRows(run, most=1)
         self._frozen: dict[str, str] = {}  # digest of frozen values, by that of their names
+        self._layout: Layout | None = None  # of the first join; of many tensors it takes seconds
 
     def join(self, session: str, message: Join, now: float, peer_address: str) -> Member | None:
         """Admit, repeat the answer, or refuse. The member, if this is a new one."""
@@ -90,7 +91,7 @@ class Admission:
         if run.layout is None:
             try:
                 algorithm = run.config.for_steps(message.max_steps).algorithm
-                build_layout(message.tensors, algorithm, run.config.part)
+                self._layout = build_layout(message.tensors, algorithm, run.config.part)
             except ValueError as error:
                 return str(error)
         elif not same_process:
@@ -174,7 +175,8 @@ class Admission:
             run.decide(message.max_steps)
             if chosen := run.config.chosen(run.steps_planned):
                 run.note(chosen)
-            run.set_layout(build_layout(message.tensors, run.config.algorithm, run.config.part))
+            assert self._layout is not None  # there was no objection
+            run.set_layout(self._layout)
         run.first_run = message.first_run
         self._compare_frozen(message)
         resumptions = (plugin.resume(message, now) for plugin in run.plugins)
@@ -462,7 +464,7 @@ class Admission:
         if run.initialized or run.initial_from is None or run.layout is None:
             return None
         connect_s = run.config.timeouts.connect
-        fragment_s = first_transfer_s(run.layout.most_elements)
+        fragment_s = first_transfer_s(run.most_elements)
         if run.members[run.initial_from].live:
             return run.initial_heard_s + connect_s / 2 + fragment_s
         return run.initial_heard_s + min(connect_s, fragment_s)

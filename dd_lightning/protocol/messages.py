@@ -49,6 +49,8 @@ RoundKey = tuple[int, int]
 ApplyDone = tuple[Count, Count, Version]
 """(after which inner step, which fragment, which version) a learner applied."""
 CHECKSUM_BYTES = 4
+MOST_PLAIN_BYTES = 1 << 20  # a larger header is compressed: it lists tensors, whose names are alike
+MOST_INFLATED_BYTES = 32 << 20  # of such a one; a join has about 100 for each tensor
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -623,7 +625,30 @@ def checksum(data: bytes | bytearray | memoryview) -> str:
 
 def encode(message: Message) -> bytes:
     """Header bytes of a message, with their checksum."""
-    return seal(_encoder.encode(message))
+    body = _encoder.encode(message)
+    if MOST_PLAIN_BYTES < len(body) <= MOST_INFLATED_BYTES:
+        body = zlib.compress(body, 1)
+    return seal(body)
+
+
+def is_compressed(header: bytes | memoryview) -> bool:
+    """Whether it begins as zlib's bytes do, and no struct in msgpack."""
+    return header[:1] == b"x"
+
+
+def _body(header: bytes | memoryview) -> bytes | memoryview:
+    """Its msgpack. Raises as `decode_at_syncer`."""
+    body = unseal(header)
+    if not is_compressed(body):
+        return body
+    inflater = zlib.decompressobj()
+    try:
+        body = inflater.decompress(body, MOST_INFLATED_BYTES)
+    except zlib.error as error:
+        raise ValueError(f"a compressed header is malformed: {error}") from None
+    if not inflater.eof:
+        raise ValueError(f"a compressed header does not end within {MOST_INFLATED_BYTES} bytes")
+    return body
 
 
 def seal(body: bytes) -> bytes:
@@ -638,17 +663,17 @@ def decode_at_syncer(header: bytes | memoryview) -> Message:
         Corrupt: the bytes changed on their way.
         ValueError: they are no message of ours.
     """
-    return _at_syncer.decode(unseal(header))
+    return _at_syncer.decode(_body(header))
 
 
 def decode_at_learner(header: bytes | memoryview) -> Message:
     """What the syncer sent to a learner. Raises as `decode_at_syncer`."""
-    return _at_learner.decode(unseal(header))
+    return _at_learner.decode(_body(header))
 
 
 def decode_at_operator(header: bytes | memoryview) -> Message:
     """What the syncer answered to an operator. Raises as `decode_at_syncer`."""
-    return _at_operator.decode(unseal(header))
+    return _at_operator.decode(_body(header))
 
 
 def unseal(header: bytes | memoryview) -> bytes | memoryview:

@@ -535,6 +535,7 @@ class RunState:
         # Θ
         self.layout: Layout | None = None
         self.elements: tuple[int, ...] = ()  # of each fragment
+        self.most_elements = 0  # of the largest, with its buffers and what is frozen
         self.versions: list[Version] = []
         self.made_by: list[RoundKey] = []  # the round that made each version
         # of each fragment: learner to the step of its newest work in it
@@ -763,7 +764,7 @@ class RunState:
     def set_layout(self, layout: Layout) -> None:
         """The layout stands for the whole run."""
         self.layout = layout
-        self.elements = layout.elements()
+        self.elements, self.most_elements = layout.elements(), layout.most_elements
         self.book.fragments = layout.num_fragments
         self.versions = [(self.epoch, 0)] * layout.num_fragments
         self.kept_from = [0] * layout.num_fragments

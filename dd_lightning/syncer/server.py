@@ -464,9 +464,7 @@ class SyncerServer:
 
     def _most_payload_bytes(self) -> int:
         """Of what a learner may send at once: a fragment, or a chunk of optimizer state."""
-        layout = self._core.run.layout
-        assert layout is not None  # since the first learner was let in
-        return max(WIDEST_BYTES * layout.most_elements, CHUNK_BYTES)
+        return max(WIDEST_BYTES * self._core.run.most_elements, CHUNK_BYTES)
 
     def _ready_if_initialized(self) -> None:
         if self._core.run.initialized and not self.is_ready:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from dd_lightning.protocol import Message, Payload
+from dd_lightning.protocol import Message, Payload, messages
 
 FAILED = (
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL
@@ -29,7 +29,7 @@ PIECE_BYTES = 1 << 20  # of a payload; a cut connection loses a few of these
 TOKEN_BYTES = 16
 IDENTITY_BYTES = 1 + TOKEN_BYTES
 HELLO = b""  # first frame on each connection: tells the syncer which session it belongs to
-MAX_HEADER_BYTES = 4 << 20  # a Join carries the table of tensors
+MAX_HEADER_BYTES = 4 << 20  # on the wire, where large ones are compressed
 HEARTBEAT_S = 0.5  # ZeroMQ's own, answered by its threads however busy the syncer is
 SILENCE_S = 10.0  # a control connection without any sign for so long is closed (either end)
 HANDSHAKE_S = 10.0  # a connection that does not finish its greeting is closed
@@ -187,8 +187,9 @@ def check_outgoing(message: Message, header: bytes, payload: Buffer | None) -> N
         raise ValueError(f"{name} travels with {wants}; the send call was given otherwise.")
     if len(header) > MAX_HEADER_BYTES:
         raise ValueError(
-            f"The header of {name} has {len(header)} bytes, at most {MAX_HEADER_BYTES}. "
-            "A model with so many tensors needs shorter names or fewer tensors."
+            f"The header of {name} has {len(header)} bytes, at most "
+            f"{messages.MOST_INFLATED_BYTES}, and {MAX_HEADER_BYTES} once compressed. A model with "
+            "so many tensors needs shorter names, or fewer tensors: stack its experts."
         )
 
 

@@ -339,10 +339,11 @@ class SyncerChannel:
             if parts is None:
                 break
             events += self._received(parts)
-        else:
-            self._sweep(events, drained=False)
+            if messages.is_compressed(parts[1].buffer):
+                break  # it may take far more memory than `find_costly` has counted: one at a time
+        self._sweep(events, drained=parts is None)
+        if parts is not None:
             return events  # more frames wait; no session ends before its last frame is read
-        self._sweep(events, drained=True)
         for session, reason in list(self._dying.items()):
             self._end(session)
             events.append(Disconnected(session, reason))

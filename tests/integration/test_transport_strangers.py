@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 import socket
+import zlib
 
 import pytest
 import zmq
 
-from dd_lightning.protocol import encode, seal
+from dd_lightning.protocol import Join, TensorInfo, encode, seal
 from dd_lightning.transport import (
     MAX_HEADER_BYTES,
     Arrival,
@@ -119,6 +120,28 @@ def test_an_oversized_message_closes_its_own_session_only(context):
         odd.send_multipart([b"header", bytes(MAX_HEADER_BYTES + 1)])
         (event,) = until(syncer, count(Disconnected, 1))
         assert event.session == session
+        unharmed(syncer, learner)
+
+
+def test_a_join_of_very_many_tensors_arrives():
+    name = "model.language_model.layers.{}.mlp.experts.{}.gate_proj.weight"
+    tensors = [TensorInfo(name.format(*divmod(n, 256)), (2048, 7168)) for n in range(50_000)]
+    join = Join(learner="0", incarnation="a", number=1, tensors=tuple(tensors))
+    with connected(most_bytes=0) as (syncer, learner):
+        assert learner.send(join)
+        (event,) = until(syncer, count(Arrival, 1))
+        assert event.message == join
+
+
+def test_compressed_headers_are_inflated_one_at_a_time(context):
+    packed = seal(zlib.compress(encode(goodbye())[:-4]))
+    with connected() as (syncer, learner), context.socket(zmq.DEALER) as odd:
+        odd.setsockopt(zmq.IDENTITY, identity_of(b"c", "ab" * 16))
+        odd.connect(f"tcp://127.0.0.1:{syncer.port}")
+        for _ in range(20):
+            odd.send(packed)
+        polls = [until(syncer, count(Arrival, 1)) for _ in range(20)]
+        assert [len(events) for events in polls] == [1] * 20
         unharmed(syncer, learner)
 
 

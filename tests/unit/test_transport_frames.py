@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import tracemalloc
+import zlib
 
 import pytest
 import zmq
@@ -42,6 +44,7 @@ def test_a_message_and_its_payload():
         (DATA, [b"a", b"b", b"c"], "3 frames"),
         (CONTROL, [seal(b"\xc1garbage")], "malformed"),
         (CONTROL, [b"\xc1garbage"], "checksum"),
+        (CONTROL, [seal(b"xgarbage")], "compressed header is malformed"),
         (CONTROL, [encode(from_syncer(b"")[2][0])], "Invalid value"),
         (DATA, [encode(contribution(DATA_BYTES))], "without its payload"),
         (CONTROL, [encode(goodbye()), b"x"], "with a payload"),
@@ -52,6 +55,18 @@ def test_a_message_and_its_payload():
 def test_anything_else_is_refused_with_its_cause(role, parts, cause):
     with pytest.raises(ValueError, match=cause):
         decode(role, *parts)
+
+
+def test_a_header_is_inflated_only_so_far(monkeypatch):
+    monkeypatch.setattr(messages, "MOST_INFLATED_BYTES", 1 << 16)
+    bomb = seal(zlib.compress(bytes(1 << 23)))
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match="does not end within 65536 bytes"):
+            decode(CONTROL, bomb)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 22
+    finally:
+        tracemalloc.stop()
 
 
 def test_no_flipped_bit_of_a_header_passes():
