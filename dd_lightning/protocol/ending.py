@@ -140,7 +140,7 @@ class RunEnding:
                 base=HELD if held else run.versions[fragment],
                 merged_upto=member.account.merged_upto[fragment],
                 final=True,
-                values=held or not self.rounds.will_keep(fragment, member.versions[fragment]),
+                values=not self.rounds.will_keep(fragment, member.versions[fragment]),
             )
             final.asked_s = now
             run.say(member.session, final.pull)

@@ -250,7 +250,7 @@ class Rounds:
             fragment=fragment,
             base=HELD if held else self.run.versions[fragment],
             merged_upto=member.account.merged_upto[fragment],
-            values=values or held,
+            values=values or (held and not self._keeps(fragment, member.versions[fragment])),
             lost=lost,
         )
         self.run.say(member.session, pull)

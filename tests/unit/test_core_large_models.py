@@ -71,12 +71,13 @@ def test_the_weights_travel_whole_once_and_the_last_work_is_merged():
     assert fleet.whole == {"up": FRAGMENTS, "down": 2 * FRAGMENTS}
 
 
-def test_after_a_short_outage_a_learner_goes_on_in_four_bits():
-    fleet = LargeFleet(40, 40)
-    fleet.at(TRAINS_S + 100, lambda _: fleet.cut("1", 3.0))
+@pytest.mark.parametrize("steps", [24, 15], ids=["it trains", "it has finished"])
+def test_after_an_outage_a_learner_goes_on_in_four_bits(steps):
+    fleet = LargeFleet(24, steps)
+    fleet.at(TRAINS_S + 100, lambda _: fleet.cut("1", 100.0))
     assert "unsent" not in fleet.causes_of_losses()
     assert len(fleet.events("join")) == 3
-    assert fleet.whole["up"] <= FRAGMENTS + 2  # what was merged meanwhile
+    assert fleet.whole["up"] == FRAGMENTS  # the first weights
 
 
 def test_a_finished_learner_waits_for_one_that_validates_and_keeps_its_work_meanwhile():
