@@ -36,7 +36,6 @@ from dd_lightning.protocol.run_state import (
 )
 
 DISK = "checkpoint"  # key of the warning that one was not written
-AHEAD_ELEMENTS = 1 << 22  # of a finished learner's work, that may wait here for their rounds
 LEAST_AHEAD = 2  # fragments, however large: one travels while the other waits
 RETRY_S = (1.0, 60.0)  # first and longest pause before it is tried again
 
@@ -89,8 +88,7 @@ class RunEnding:
     @property
     def _most_ahead(self) -> int:
         """How many fragments of a learner may wait for their rounds, and how many be in one."""
-        fitting = AHEAD_ELEMENTS // max(1, *self.run.elements)
-        return max(LEAST_AHEAD, self.rounds.most_in_flight, fitting)
+        return max(LEAST_AHEAD, self.rounds.most_in_flight, self.rounds.fitting)
 
     def _not_yet(self, member: Member, now: float) -> set[int]:
         """The fragments that are asked for later. None once half of `timeouts.flush` has passed in

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from dd_lightning.algorithm import contribution_weight, in_flight_bound
 from dd_lightning.protocol.actions import Forget, Merge, MergeResult
+from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.learner_core import NON_FINITE
 from dd_lightning.protocol.messages import (
     HELD,
@@ -41,6 +42,7 @@ from dd_lightning.protocol.run_state import (
 
 KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
 KEPT_CHANGES = 7  # for a learner that catches up: of 4 bits each, they are smaller than the whole
+AHEAD_ELEMENTS = 1 << 22  # of a learner's work, that may wait here beside one another
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
@@ -157,7 +159,7 @@ class Rounds:
             return fragments  # no learner runs more than `overlap` steps ahead
         training = run.training
         transfers = sorted(member.transfer_s for member in training)
-        return in_flight_bound(
+        needed = in_flight_bound(
             median_rho(training),
             median_step(training),
             run.grace.spent.value or 0.0,
@@ -165,6 +167,14 @@ class Rounds:
             run.config.algorithm.sync_every,
             fragments,
         )
+        # a re-anchor holds float32 values until those of the slowest learner have come
+        is_reanchor = run.book.fragment_of(run.book.next_round) in run.reanchor
+        return min(needed, max(1, self.fitting)) if is_reanchor else needed
+
+    @property
+    def fitting(self) -> int:
+        """So many fragments of a learner take no memory to speak of."""
+        return AHEAD_ELEMENTS // max(1, *self.run.elements)
 
     def open(self, now: float, asked: Sequence[Member], last: bool = False) -> Round:
         """Open the next round and ask these members."""
@@ -714,11 +724,14 @@ class Rounds:
 
     def patience_s(self, round_: Round, member: Member) -> float:
         """How long a round waits for a member. The answer comes after the step that it is in, and
-        travels; how long that takes is known once one has come, so the next wait is longer."""
+        travels; how long that takes is known once one has come, so the next wait is longer. To
+        a re-anchor it travels whole, as the first values did."""
         timeouts = self.run.config.timeouts
         is_bounded = round_.reanchor and round_.received
         usual_s = (member.steps.value or 0.0) + (member.rho_s or 0.0)
         least_s = timeouts.reanchor if is_bounded else timeouts.round
+        if round_.reanchor:
+            least_s = max(least_s, first_transfer_s(self.run.elements[round_.fragment]))
         return max(least_s, PATIENCE * usual_s) * 2.0 ** min(member.given_up, MOST_DOUBLED)
 
     def pull_timeout(self, member: Member, step: float) -> float:

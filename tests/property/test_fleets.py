@@ -101,7 +101,7 @@ def test_many_seeded_fleets(hundred) -> None:
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 60))]
 )
 def test_seeded_fleets_of_a_large_model(seed, monkeypatch) -> None:
-    monkeypatch.setattr("dd_lightning.protocol.ending.AHEAD_ELEMENTS", 1)
+    monkeypatch.setattr("dd_lightning.protocol.rounds.AHEAD_ELEMENTS", 1)
     play(random.Random(seed), ALL_FAULTS)
 
 

@@ -433,7 +433,7 @@ def test_a_newcomer_takes_the_data_slot_of_a_learner_that_is_gone_for_good() -> 
 
 def large(monkeypatch, specs: list[Spec]) -> Fleet:
     """As of billions of parameters: the syncer has room for few fragments at a time."""
-    monkeypatch.setattr("dd_lightning.protocol.ending.AHEAD_ELEMENTS", 1)
+    monkeypatch.setattr("dd_lightning.protocol.rounds.AHEAD_ELEMENTS", 1)
     played = fleet(specs, fragments=24, sync_every=24)
     played.merge_s, played.codec = 4.0, "int4"
     return played

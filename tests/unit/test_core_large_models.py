@@ -41,12 +41,14 @@ class LargeFleet(Fleet):
         specs = [Spec(steps=count, step_s=10.0, latency=0.03) for count in steps]
         super().__init__(specs, algorithm={"fragments": FRAGMENTS, "sync_every": 24})
         self.codec, self.merge_s, self.checkpoint_s, self.whole = "int4", 4.0, 200.0, Counter()
+        self.slowness: dict[str, float] = {}  # of uploads after a restart, by learner
 
     def to_syncer(self, life, message, payload, now):
         if isinstance(message, Contributed):
             life.spec.transfer = 0.0
         elif payload is not None:
             life.spec.transfer = self._seconds("up", message.payload.kind == "values")
+            life.spec.transfer *= self.slowness.get(life.name, 1) if self.epoch > 1 else 1
         super().to_syncer(life, message, payload, now)
 
     def to_learner(self, session, message, payload, now):
@@ -86,6 +88,17 @@ def test_a_finished_learner_waits_for_one_that_validates_and_keeps_its_work_mean
     fleet.hooks.append(lambda _: waiting.append(sum(map(len, fleet.core.run.final_inbox.values()))))
     assert "unsent" not in fleet.causes_of_losses()
     assert 0 < max(waiting) <= 6
+
+
+def test_a_reanchor_waits_for_a_slow_upload_and_holds_one_fragment_of_each_learner():
+    fleet, held = LargeFleet(50, 50), []
+    fleet.slowness = {"0": 0.25, "1": 1.5}
+    fleet.at(TRAINS_S + 100, lambda _: fleet.kill_syncer(10.0))
+    fleet.hooks.append(lambda _: held.append(sum(r.reanchor for r in fleet.core.run.book.all())))
+    fleet.run(until=TRAINS_S + 450)
+    contributors = [row["contributors"] for row in fleet.events("merge") if row["reanchor"]]
+    assert len(contributors) > 3 and all(len(names) == 2 for names in contributors)
+    assert max(held) == 1
 
 
 def test_waits_for_the_whole_state_grow_with_the_model_and_learners_are_told():
