@@ -646,10 +646,10 @@ class Rounds:
         """Keep of a fragment what the learners have, and what accepted contributions begin at. One
         that is still to come may begin earlier: it is then asked for as values."""
         run = self.run
-        if run.config.algorithm.wait == "overlap":
-            return
         held = [one for member in run.members.values() for one in self._needed(member, fragment)]
         held += [one.header.base for one in run.final_inbox.get(fragment, {}).values()]
+        early = [one.header for given in run.early.values() for one in given.values()]
+        held += [header.base for header in early if header.fragment == fragment]
         for round_ in run.book.of(fragment):
             held += [one.header.base for one in round_.ordered()]
         oldest = min((version for version in held if version[0] == run.epoch), default=None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from dd_lightning.protocol import KEPT_CHANGES, KEPT_VERSIONS, WINDOW, SyncerCore
 from dd_lightning.protocol import messages as msg
@@ -87,17 +88,22 @@ def test_a_donor_of_a_large_model_may_be_further_ahead(billions):
     assert ScriptedCore(1).started("0").donations.window == 8 * WINDOW
 
 
+def applied(core: ScriptedCore, fragment: int) -> None:
+    """Learner 0 takes over the newest version."""
+    step = core.steps["0"]
+    which = {"generation": 1, "fragment": fragment, "version": core.core.run.versions[fragment]}
+    core.receive("0", msg.Received(**which))
+    counts = {"odometer": TOKENS * step, "steps": 0, "tokens": 0, "tokens_before": 0}
+    core.receive("0", msg.Applied(step=step, **which, **counts))
+
+
 def kept_after_merges(core: ScriptedCore, merges: int) -> list[int]:
     """Learner 0 alone contributes and applies: the oldest version kept after each merge."""
     run, kept = core.core.run, []
     for number in range(1, 2 * merges + 1):
         core.opened(number).receive("0", core.contribution("0", number), payload="x")
         core.advance(0.5, tuple(run.members))
-        fragment, step = (number - 1) % 2, core.steps["0"]
-        which = {"generation": 1, "fragment": fragment, "version": run.versions[fragment]}
-        core.receive("0", msg.Received(**which))
-        counts = {"odometer": TOKENS * step, "steps": 0, "tokens": 0, "tokens_before": 0}
-        core.receive("0", msg.Applied(step=step, **which, **counts))
+        applied(core, (number - 1) % 2)
         kept.append(run.kept_from[0])
     return kept[::2]
 
@@ -113,3 +119,19 @@ def test_versions_are_kept_for_a_lost_learner_while_it_could_build_on_them():
     core.member("1").versions = [(1, 0), (1, 0)]
     core.core.disconnected("1", core.now)
     assert kept_after_merges(core, KEPT_VERSIONS) == [0] * (KEPT_VERSIONS - 1) + [KEPT_VERSIONS]
+
+
+def test_where_learners_wait_a_version_goes_once_they_have_the_next():
+    core = ScriptedCore(1, wait="overlap").started("0")
+    assert kept_after_merges(core, 3) == [1, 2, 3]
+
+
+def test_but_not_the_one_at_which_a_contribution_to_a_later_round_begins():
+    core = ScriptedCore(1, wait="overlap").started("0")
+    assert kept_after_merges(core, 1) == [1]
+    core.opened(3).receive("0", core.contribution("0", 3), payload="x")
+    core.step("0")
+    ahead = replace(core.contribution("0", 7), unasked=True, base=(1, 1))
+    core.receive("0", ahead, payload="x")
+    applied(core, 0)
+    assert (core.core.run.versions[0], core.core.run.kept_from[0]) == ((1, 2), 1)
