@@ -20,7 +20,7 @@ import struct
 import threading
 import zipfile
 import zlib
-from collections import deque
+from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -45,6 +45,8 @@ from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 log = logging.getLogger(__name__)
 CUTS = "cuts"
 LAST_CUT = "last_cut"  # number of the last one that was asked for
+FREE_BYTES = 1 << 28  # so much of a checkpoint may be in memory twice, however small a fragment is
+MOST_TWICE = 2  # fragments of a larger model, with their optimizer's state
 _SETTING = threading.Lock()  # one of torch's, for the whole process
 _CUT = re.compile(r"c(\d+)\.(?:ckpt|json)")
 
@@ -57,14 +59,14 @@ class Unwritten:
 
     `torch.save` writes into this object, which keeps what is small and leaves room for the tensors;
     `put_into` fills a file. Tensors are let go one by one, as they are written. Those that somebody
-    has copied meanwhile, so as to change the copy, come first: then few are in memory twice,
-    however long the write takes.
+    has copied meanwhile, so as to change the copy, come first.
     """
 
     def __init__(self, checkpoint: Mapping[str, Any]) -> None:
         self._left: dict[int, UntypedStorage] = {}  # of tensors, by where their memory begins
         self._places: dict[int, int] = {}  # theirs in the file, by the same
         self._first: deque[int] = deque()
+        self._needed: set[int] = set()  # all that were ever among the first
         self._small: list[tuple[int, bytes]] = []  # place in the file, and what belongs there
         self._end = 0
         apply_to_collection(checkpoint, Tensor, self._add)
@@ -81,7 +83,13 @@ class Unwritten:
         if begin not in self._left:
             return False
         self._first.append(begin)
+        self._needed.add(begin)
         return True
+
+    def in_the_way(self) -> dict[int, int]:
+        """Bytes of those that it `needs` and has not written yet, by where their memory begins."""
+        left = {begin: self._left.get(begin) for begin in self._needed}
+        return {begin: storage.nbytes() for begin, storage in left.items() if storage is not None}
 
     def write(self, data: memoryview) -> int:
         """For `torch.save`."""
@@ -125,35 +133,55 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
 
     A crash loses the checkpoint that is being written, never one that was there before. No copy of
     the model is taken: whoever is going to change a tensor calls `move_away` first, which copies it
-    if need be. (Lightning's own `AsyncCheckpointIO` copies all, queues any number of writes, and
-    raises what goes wrong in the next save: a full disk would end the run.)
+    if need be, or waits for the disk. (Lightning's own `AsyncCheckpointIO` copies all, queues any
+    number of writes, and raises what goes wrong in the next save: a full disk would end the run.)
 
     Args:
         before_rename: called in that thread when the file is whole and on the disk under its
             temporary name. What it raises keeps the file from coming to be.
+        wait_while: waits while what it is given is true; returns False if it gave up on the disk.
     """
 
     def __init__(
-        self, disk: Disk | None = None, before_rename: Callable[[], None] = lambda: None
+        self,
+        disk: Disk | None = None,
+        before_rename: Callable[[], None] = lambda: None,
+        wait_while: Callable[[Callable[[], bool]], bool] = lambda _: False,
     ) -> None:
         super().__init__()
         self._disk = disk or Disk()
         self._before_rename = before_rename
+        self._wait_while = wait_while
         self._writes: list[Unwritten] = []  # that go on
+        self._awaited: set[Unwritten] = set()  # of these, all that were not waited for in vain
 
     def move_away(self, changed: Iterable[Tensor], replaced: Iterable[Tensor] = ()) -> None:
         """Give those that are being written memory of their own, with the same values.
+
+        Where more than `MOST_TWICE` times as much would be in memory twice, the disk is waited for
+        first; but not again for a write that has hung.
 
         Args:
             replaced: nobody else will need their memory, so they are written soon too.
         """
         writes = list(self._writes)
-        for tensor in changed if writes else ():
-            if any([write.needs(tensor) for write in writes]):  # all are told
-                tensor.data = tensor.detach().clone()
-        for tensor in replaced if writes else ():
-            for write in writes:
-                write.needs(tensor)
+        if not writes:
+            return
+
+        def unwritten(tensors: Iterable[Tensor]) -> list[Tensor]:
+            return [one for one in tensors if any([w.needs(one) for w in writes])]  # all are told
+
+        changed = list(changed)
+        most = max(FREE_BYTES, MOST_TWICE * sum(tensor.nbytes for tensor in changed))
+        must_wait = unwritten([*changed, *replaced]) and self._bytes_in_the_way() > most
+        if must_wait and not self._wait_while(lambda: self._bytes_in_the_way() > most):
+            self._awaited.clear()
+        for tensor in unwritten(changed):
+            tensor.data = tensor.detach().clone()
+
+    def _bytes_in_the_way(self) -> int:
+        """Two writes may share a tensor."""
+        return sum(ChainMap(*[write.in_the_way() for write in list(self._awaited)]).values())
 
     def save_checkpoint(
         self,
@@ -174,6 +202,7 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
         unwritten = Unwritten(shared)
         num_bytes = unwritten.num_bytes
         self._writes.append(unwritten)
+        self._awaited.add(unwritten)
         reach("checkpoint.begun")
 
         def write() -> None:
@@ -183,6 +212,7 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
             except BaseException as raised:  # whoever is told decides what it means for the run
                 error = raised
             self._writes.remove(unwritten)
+            self._awaited.discard(unwritten)
             storage_options(error, num_bytes)
 
         self._disk.write_beside(write)

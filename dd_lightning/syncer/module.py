@@ -384,9 +384,9 @@ class Bell:
         """Something has changed; from any thread."""
         self._event.set()
 
-    def wait(self) -> None:
-        """Until it rings, or has rung since the last time; at most `WAIT_S`."""
-        self._event.wait(WAIT_S)
+    def wait(self, most_s: float | None = None) -> None:
+        """Until it rings, or has rung since the last time; at most so long, or `WAIT_S`."""
+        self._event.wait(most_s or WAIT_S)
         self._event.clear()
 
 

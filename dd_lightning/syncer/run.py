@@ -31,6 +31,7 @@ from dd_lightning.protocol import (
     Layout,
     SyncerCore,
     SyncerPlugin,
+    Warn,
 )
 from dd_lightning.records import SCHEMA, TAPE, TapeError, TapeWriter, last_second, read_tape
 from dd_lightning.scheduler import is_started_again
@@ -62,7 +63,12 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 CLOSE_LOGS_S = 15.0  # at the end of a run, for all loggers together to write what is queued
 CLOSE_LOGS_STOPPED_S = 1.0  # when the run was told to end: within `timeouts.shutdown`
+LOOK_S = 0.05  # a merge that waits for the disk looks so often whether it still must
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
+SLOW_DISK = (
+    "merges wait for the disk while a checkpoint is written, so that the model is not in memory "
+    "twice. Put the run's folder on a faster disk, or raise checkpoint_every_s."
+)
 
 
 def make_trainer(
@@ -181,7 +187,9 @@ class SyncerRun:
         )
         if restored is not None and settings.cut is not None:
             adopt(self._folder, restored, self._lock.epoch)  # nothing can fail the start any more
-        self._checkpoint_io = BackgroundCheckpointIO(self._runtime.disk, self._before_rename)
+        self._checkpoint_io = BackgroundCheckpointIO(
+            self._runtime.disk, self._before_rename, self._wait_for_disk
+        )
         self._stream = RoundStream(self._runtime.bell())
         self.server = SyncerServer(
             self._core,
@@ -268,6 +276,17 @@ class SyncerRun:
         """A checkpoint is about to be there: by this epoch, and not newer than the tape on disk."""
         self._lock.check()
         self._feed.sync()
+
+    def _wait_for_disk(self, is_behind: Callable[[], bool]) -> bool:
+        """At most `timeouts.flush`, and no longer than to a signal; False: it was given up. A cut
+        cannot be recorded before the merges under way are done, so these do not wait."""
+        self.server.deliver(Warn(SLOW_DISK))
+        until_s = self._clock() + self._core.config.timeouts.flush
+        while is_behind() and not self._core.rounds.paused:
+            if self.server.is_ending or self._clock() >= until_s:
+                return False
+            self._stream.bell.wait(LOOK_S)
+        return True
 
     # ------------------------------------------------------------------ Θ
 

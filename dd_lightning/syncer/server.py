@@ -160,7 +160,7 @@ class SyncerServer:
             channel, self._board.status, self._request_cut, self.request_stop, lambda: cuts.number
         )
         self._cuts = cuts
-        self._results: SimpleQueue[Merged | Saved] = SimpleQueue()
+        self._results: SimpleQueue[Merged | Saved | Warn] = SimpleQueue()
         self._codec: PayloadCodec | None = None  # once the layout is known
         self._attached: set[str] = set()  # sessions that were welcomed and have not closed
         self._asked_to_end: tuple[str, str] | None = None  # (status, reason)
@@ -180,8 +180,14 @@ class SyncerServer:
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def deliver(self, result: Merged | Saved) -> None:
-        """A job is done (called in the training thread, or in that of a checkpoint)."""
+    @property
+    def is_ending(self) -> bool:
+        """Whether it was told to end, or has."""
+        return any(one is not None for one in (self._asked_to_end, self.outcome, self.error))
+
+    def deliver(self, result: Merged | Saved | Warn) -> None:
+        """A job is done, or something is to be said once (called in the training thread, or in that
+        of a checkpoint)."""
         self._results.put(result)
         self._channel.wake()
 
@@ -321,6 +327,9 @@ class SyncerServer:
                 result = self._results.get_nowait()
             except Empty:
                 return
+            if isinstance(result, Warn):
+                self._core.run.warn_once(result.text, result.text)
+                continue
             if isinstance(result, Merged):
                 self.published[result.job.fragment] = result.published
                 self._core.merged(result.job, result.result, now)

@@ -162,6 +162,26 @@ def test_only_what_is_not_written_yet_is_copied_and_then_comes_first() -> None:
     ]  # fmt: skip
 
 
+def test_at_most_two_fragments_are_copied_before_the_disk_is_waited_for(monkeypatch, tmp_path):
+    monkeypatch.setattr("dd_lightning.syncer.checkpoints.FREE_BYTES", 0)
+    disk, tensors, waits = LateDisk(), [torch.zeros(1000) for _ in range(5)], []
+
+    def wait_while(is_behind) -> bool:
+        waits.append(is_behind())
+        disk.write()
+        return not is_behind()
+
+    io = BackgroundCheckpointIO(disk, wait_while=wait_while)
+    io.save_checkpoint({"all": tensors}, tmp_path / "a.ckpt", lambda *_: None)
+    begins = [one.data_ptr() for one in tensors]
+    for one in tensors:
+        io.move_away([one])
+        one.fill_(1.0)
+    copied = [one.data_ptr() != begin for one, begin in zip(tensors, begins, strict=True)]
+    assert (copied, waits) == ([True, True, False, False, False], [True])
+    assert not any(one.any() for one in torch.load(tmp_path / "a.ckpt")["all"])
+
+
 def test_a_file_is_whole_where_torch_has_written_the_tensors_itself(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(Unwritten, "_add", lambda *_: None)
     path, state, told = tmp_path / "a.ckpt", {"w": torch.arange(1000.0)}, SimpleQueue()

@@ -169,16 +169,16 @@ class VirtualDisk(Disk):
 class ActorBell(Bell):
     """Parks an actor until it rings."""
 
-    def __init__(self, actor: Actor) -> None:
+    def __init__(self, actor: Actor, clock: Callable[[], float]) -> None:
         super().__init__()
-        self._actor = actor
+        self._actor, self._clock = actor, clock
 
     def ring(self) -> None:
         if not self._actor.ended:
             self._actor.wake()
 
-    def wait(self) -> None:
-        self._actor.park()
+    def wait(self, most_s: float | None = None) -> None:
+        self._actor.park(None if most_s is None else self._clock() + most_s)
 
 
 class ServerThread(Actor):
@@ -217,7 +217,7 @@ class VirtualMachine(SyncerRuntime):
         return self._time.clock
 
     def bell(self) -> Bell:
-        return ActorBell(self._actor)
+        return ActorBell(self._actor, self._time.clock)
 
     def thread(self, work: Callable[[], None], name: str) -> Any:
         self.server = ServerThread(f"syncer's {name}", work, self._time, SYNCER_NEXT)
