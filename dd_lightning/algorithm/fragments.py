@@ -5,7 +5,8 @@ returns P non-empty lists of names in which every tensor is once. P is lowered w
 units (tensors or layers) than fragments.
 
 A tensor that would make a fragment larger than the others is cut by rows, and its parts travel and
-are merged under names of their own, such as `embed.weight[0:4096]`.
+are merged under names of their own, such as `embed.weight[0:4096]`. Where it has too few rows for
+that, each of them is cut in turn: `experts[3:4,0:1365]`. Either way a part is one run of elements.
 
 Embeddings, whatever shares their storage, and output heads are always averaged: their rows move
 independently, so a common direction of the whole tensor means little.
@@ -17,7 +18,7 @@ import functools
 import itertools
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Protocol, runtime_checkable
 
 import torch
@@ -77,15 +78,33 @@ def _overlap(a: tuple[int, int, int], b: tuple[int, int, int]) -> bool:
 
 LEAST_PART = 1 << 15  # elements: smaller parts of a tensor are not worth a name of their own
 MOST_LOAD = 1.1  # of the largest fragment beside the mean: then nothing more is cut
-_ROWS = re.compile(r"(.+)\[(\d+):(\d+)\]")
-Rows = tuple[int, int]  # the first, and that after the last
+_ROWS = re.compile(r"(.+)\[(\d+:\d+(?:,\d+:\d+)*)\]")
+Rows = tuple[int, ...]  # the first, and that after the last; so for each leading dimension
 
 
 @functools.lru_cache(1 << 16)  # asked for every tensor at every copy
 def split_name(name: str) -> tuple[str, Rows | None]:
     """Return (name of the tensor, which of its rows this is; None: all)."""
     found = _ROWS.fullmatch(name)
-    return (name, None) if found is None else (found[1], (int(found[2]), int(found[3])))
+    if found is None:
+        return name, None
+    return found[1], tuple(map(int, re.split("[:,]", found[2])))
+
+
+def index_of(rows: Rows) -> tuple[slice, ...]:
+    """Return what takes these rows out of their tensor, as a view."""
+    return tuple(map(slice, rows[::2], rows[1::2]))
+
+
+def shape_of(rows: Rows, shape: Sequence[int]) -> tuple[int, ...]:
+    """Return the shape of these rows of a tensor of that shape."""
+    leading = [one.stop - one.start for one in index_of(rows)]
+    return (*leading, *shape[len(leading) :])
+
+
+def shape_up_to(rows: Rows, shape: Sequence[int]) -> tuple[int, ...]:
+    """Return the shape of a tensor whose last part these rows are; `shape`: of that part."""
+    return (*rows[1::2], *shape[len(rows) // 2 :])
 
 
 def cut_large(shapes: Mapping[str, Sequence[int]], fragments: int) -> dict[str, list[str]]:
@@ -98,34 +117,53 @@ def cut_large(shapes: Mapping[str, Sequence[int]], fragments: int) -> dict[str, 
         shapes: of all tensors, by name.
     """
     sizes = {name: math.prod(shape) for name, shape in shapes.items()}
-    parts = {name: _parts(name, shape, fragments) for name, shape in shapes.items()}
-    largest = sorted(sizes, key=lambda name: (-sizes[name], name))
-    largest = [name for name in largest if len(parts[name]) > 1]
     best: tuple[float, dict[str, list[str]]] = (math.inf, {})
-    count = 0
-    while True:
-        cuts = {name: parts[name] for name in largest[:count]}
+    for cuts in _ways_to_cut(shapes, fragments):
         left = {name: size for name, size in sizes.items() if name not in cuts}
         left |= {part: _size(part, shapes) for names in cuts.values() for part in names}
         load = max(sum(left[n] for n in names) for names in balanced_fragments(left, fragments))
         if load < best[0]:
             best = load, cuts
-        if count >= len(largest) or load * fragments <= MOST_LOAD * sum(sizes.values()):
-            return best[1]
-        count = max(1, 2 * count)
+        if load * fragments <= MOST_LOAD * sum(sizes.values()):
+            break
+    return best[1]
 
 
-def _parts(name: str, shape: Sequence[int], fragments: int) -> list[str]:
-    rows = shape[0] if shape else 1
-    count = max(1, min(fragments, rows, math.prod(shape) // LEAST_PART))
-    edges = [index * rows // count for index in range(count + 1)]
-    return [f"{name}[{edges[i]}:{edges[i + 1]}]" for i in range(count)]
+def _ways_to_cut(
+    shapes: Mapping[str, Sequence[int]], fragments: int
+) -> Iterator[dict[str, list[str]]]:
+    """Those with few parts first."""
+    yield {}
+    by_size = sorted(shapes, key=lambda name: (-math.prod(shapes[name]), name))
+    for within_rows in (False, True):
+        parts = {name: _parts(name, shapes[name], fragments, within_rows) for name in by_size}
+        largest = [name for name in by_size if len(parts[name]) > 1]
+        count = 0
+        while count < len(largest):
+            count = max(1, 2 * count)
+            yield {name: parts[name] for name in largest[:count]}
+
+
+def _parts(name: str, shape: Sequence[int], fragments: int, within_rows: bool) -> list[str]:
+    """`within_rows`: where they are too few for equal parts, each gives the same number of parts,
+    and all together a multiple of `fragments`."""
+    most = max(1, math.prod(shape) // LEAST_PART)
+    count, (rows, *inner) = min(fragments, most), shape or (1,)
+    blocks = [""]  # what is cut, each into `count` parts
+    while within_rows and inner and 0 < len(blocks) * rows <= most:
+        if math.ceil(rows / count) * count <= MOST_LOAD * rows:
+            break
+        blocks = [f"{block}{row}:{row + 1}," for block in blocks for row in range(rows)]
+        count, (rows, *inner) = count // math.gcd(count, rows), inner
+    count = max(1, min(count, rows, most // len(blocks)))
+    edges = list(itertools.pairwise(index * rows // count for index in range(count + 1)))
+    return [f"{name}[{block}{first}:{after}]" for block in blocks for first, after in edges]
 
 
 def _size(part: str, shapes: Mapping[str, Sequence[int]]) -> int:
     name, rows = split_name(part)
     assert rows is not None  # a part has them
-    return (rows[1] - rows[0]) * math.prod(shapes[name][1:])
+    return math.prod(shape_of(rows, shapes[name]))
 
 
 def join_rows(tensors: Mapping[str, Tensor], names: Iterable[str]) -> dict[str, Tensor]:
@@ -142,7 +180,9 @@ def join_rows(tensors: Mapping[str, Tensor], names: Iterable[str]) -> dict[str, 
     found = {name: tensor for name, tensor in tensors.items() if split_name(name)[1] is None}
     for whole, own in parts.items():
         if all(name in tensors for _, name in own):
-            found[whole] = torch.cat([tensors[name] for _, name in sorted(own)])
+            rows, last = max(own)
+            flat = torch.cat([tensors[name].flatten() for _, name in sorted(own)])
+            found[whole] = flat.view(shape_up_to(rows, tensors[last].shape))
     return found
 
 

@@ -14,12 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name
+from dd_lightning.algorithm import canonical_name, index_of, shape_of
 from dd_lightning.learner.group import Group
 
 _FSDP1 = "torch.distributed.fsdp.fully_sharded_data_parallel"
 _MARK = "_dd_flat_shard"  # attribute of a parameter of FSDP1
-Rows = tuple[int, int]  # the first, and that after the last
+Rows = tuple[int, ...]  # as `split_name` gives them
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +68,8 @@ class FlatShard:
         """The first of these rows (None: all), and that after the last; where it `is_row_major`."""
         if rows is None:
             return 0, math.prod(self.shape)
-        width = math.prod(self.shape[1:])
-        return rows[0] * width, rows[1] * width
+        first = sum(row * width for row, width in zip(rows[::2], self.strides, strict=False))
+        return first, first + math.prod(shape_of(rows, self.shape))
 
     @property
     def is_row_major(self) -> bool:
@@ -268,7 +268,7 @@ def gather(
         _gather_runs(shard, local, group, rows, into)
         return
     if into is not None:
-        into.copy_(whole if rows is None else whole[slice(*rows)])
+        into.copy_(whole if rows is None else whole[index_of(rows)])
 
 
 def _gather_runs(
@@ -320,7 +320,7 @@ def scatter(
         gather(tensor, group, None, entire, part)
         group.flush()
         if entire is not None:
-            entire[slice(*rows)] = whole
+            entire[index_of(rows)] = whole
         whole, rows = entire, None
     wanted, own = shard.elements(rows), shard.slices[group.rank]
     first, after = _overlap(wanted, own)
@@ -351,7 +351,7 @@ def _scatter_any(tensor: Any, whole: Tensor | None, group: Group, rows: Rows | N
         part = everything
     else:
         everything = tensor.detach().full_tensor()
-        part = everything[slice(*rows)]
+        part = everything[index_of(rows)]
     if whole is not None:
         part.copy_(whole)
     group.broadcast(part)

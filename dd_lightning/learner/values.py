@@ -18,7 +18,14 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from dd_lightning.algorithm import canonical_name, dtype_name, embedding_names, split_name
+from dd_lightning.algorithm import (
+    canonical_name,
+    dtype_name,
+    embedding_names,
+    index_of,
+    shape_of,
+    split_name,
+)
 from dd_lightning.learner.group import Group, Op, Order
 from dd_lightning.learner.shards import (
     full_shape,
@@ -170,7 +177,7 @@ class ModelValues:
             whole, rows = split_name(name)
             shape = self._shapes[whole]
             if rows is not None:
-                shape = (rows[1] - rows[0], *shape[1:])
+                shape = shape_of(rows, shape)
             like[name] = (shape, self.dtype(name))
         return Packing(like)
 
@@ -253,7 +260,7 @@ class ModelValues:
     def _tensor(self, name: str) -> Tensor:
         """In place; not of a sharded parameter, whose rows lie on several ranks."""
         whole, (_, rows) = self._whole(name), split_name(name)
-        return whole if rows is None else whole.detach()[slice(*rows)]
+        return whole if rows is None else whole.detach()[index_of(rows)]
 
     def _whole(self, name: str) -> Tensor:
         """What it is, or has rows of. Parameters keep their place; `self.average = ...` gives a

@@ -21,6 +21,8 @@ from dd_lightning.algorithm import (
     check_partition,
     cut_large,
     resolve,
+    shape_of,
+    shape_up_to,
     split_name,
 )
 from dd_lightning.protocol.config import AlgorithmConfig
@@ -108,8 +110,7 @@ def in_one_piece(tensors: Iterable[TensorInfo]) -> list[TensorInfo]:
     for tensor in tensors:
         name, rows = split_name(tensor.name)
         if rows is not None:
-            num_rows = max(rows[1], found[name].shape[0] if name in found else 0)
-            shape = (num_rows, *tensor.shape[1:])
+            shape = max(shape_up_to(rows, tensor.shape), found[name].shape if name in found else ())
             tensor = msgspec.structs.replace(tensor, name=name, shape=shape)
         found[name] = tensor
     return list(found.values())
@@ -122,7 +123,7 @@ def as_cut(tensors: Iterable[TensorInfo], names: Iterable[str]) -> list[TensorIn
     for name in names:
         whole, rows = split_name(name)
         if rows is not None:
-            shape = (rows[1] - rows[0], *by_name[whole].shape[1:])
+            shape = shape_of(rows, by_name[whole].shape)
             part = msgspec.structs.replace(by_name[whole], name=name, shape=shape)
             parts.setdefault(whole, []).append(part)
     return [part for name, one in by_name.items() for part in parts.get(name, [one])]
@@ -131,10 +132,8 @@ def as_cut(tensors: Iterable[TensorInfo], names: Iterable[str]) -> list[TensorIn
 def restored_layout(
     tensors: Sequence[TensorInfo], algorithm: AlgorithmConfig, part: tuple[int, int] = (0, 1)
 ) -> Layout:
-    """Of a checkpoint's tensors. Where none of them is cut, as before large ones were, they stay
-    whole."""
-    whole = in_one_piece(tensors)
-    return build_layout(whole, algorithm, part, cuts=len(whole) < len(tensors))
+    """Of a checkpoint's tensors. They stay as they are cut there, or whole."""
+    return build_layout(tensors, algorithm, part, cuts=False)
 
 
 def build_layout(
@@ -150,7 +149,8 @@ def build_layout(
 
     Args:
         part: (k, n): every n-th fragment from the k-th on, as the k-th of n syncers has them.
-        cuts: `balanced` fragments may have parts of large tensors; the others never do.
+        cuts: `balanced` fragments may have parts of large tensors; the others never do. False:
+            the tensors are taken as they are, parts too.
 
     Raises:
         ValueError: no trainable tensor, a name twice, one that parts of tensors have, or fewer
@@ -161,12 +161,12 @@ def build_layout(
     if len({t.name for t in tensors}) != len(tensors):
         raise ValueError("two tensors of the model have one canonical name")
     for tensor in tensors:
-        if split_name(tensor.name)[1] is not None:
+        if cuts and split_name(tensor.name)[1] is not None:
             raise ValueError(f"{tensor.name!r} is the name of rows of a tensor; rename it")
     pattern = re.compile(algorithm.average_tensors)
     averages = {
         t.name
-        for t in tensors
+        for t in in_one_piece(tensors)
         if t.kind == "embedding" or (t.is_trained and pattern.search(t.name))
     }
     if cuts and algorithm.fragmentation == "balanced":

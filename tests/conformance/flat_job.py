@@ -69,12 +69,18 @@ def in_section(group, values, act):
 
 
 def in_rows(infos):
-    """Names of parts of the parameters, none of which ends where a rank's shard does."""
+    """Names of parts of the parameters, none of which ends where a rank's shard does. Of the
+    embedding each row is cut."""
     return [
-        f"{info.name}[{rows}]"
+        f"{info.name}[{row}{rows}]"
         for info in infos
         if info.kind != "buffer"
-        for rows in (f"0:{info.shape[0] - 2}", f"{info.shape[0] - 2}:{info.shape[0]}")
+        for row, size in (
+            [(f"{i}:{i + 1},", info.shape[1]) for i in range(info.shape[0])]
+            if info.kind == "embedding"
+            else [("", info.shape[0])]
+        )
+        for rows in (f"0:{size - 2}", f"{size - 2}:{size}")
     ] + [info.name for info in infos if info.kind == "buffer"]
 
 
@@ -112,11 +118,13 @@ def reads_and_writes_columns(group, mesh):
     module, old = nn.Module(), torch.arange(24.0).view(6, 4)
     module.w = nn.Parameter(distribute_tensor(old, mesh, [Shard(1)]))
     values = GroupValues(module, group)
-    values.place([["w[0:4]"], ["w[4:6]"]])
+    values.place([["w[0:4]"], ["w[4:5]", "w[5:6,0:1]", "w[5:6,1:4]"]])
 
     def swap():
         assert torch.equal(values.read(0)["w[0:4]"], old[:4])
-        values.write(1, {"w[4:6]": -old[4:]})
+        assert torch.equal(values.read(1)["w[5:6,1:4]"], old[5:, 1:])
+        last = {"w[5:6,0:1]": -old[5:, :1], "w[5:6,1:4]": -old[5:, 1:]}
+        values.write(1, {"w[4:5]": -old[4:5], **last})
 
     in_section(group, values, swap)
     assert torch.equal(module.w.detach().full_tensor(), torch.cat([old[:4], -old[4:]]))

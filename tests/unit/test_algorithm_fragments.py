@@ -108,7 +108,7 @@ def test_tensors_that_would_make_a_fragment_too_large_are_cut_by_rows():
 def test_parts_are_never_small():
     assert cut_large({"a": (2**16 - 1,), "b": (1,)}, 8) == {}
     assert cut_large({"a": (2**16,), "b": (1,)}, 8) == {"a": ["a[0:32768]", "a[32768:65536]"]}
-    assert cut_large({"a": (2, 2**20), "b": ()}, 8) == {"a": ["a[0:1]", "a[1:2]"]}
+    assert cut_large({"a": (2, 2**16 - 1), "b": ()}, 8) == {"a": ["a[0:1]", "a[1:2]"]}
 
 
 def test_parts_are_joined_in_their_order_and_only_when_all_are_there():

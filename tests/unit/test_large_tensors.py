@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from dd_lightning.algorithm import join_rows
 from dd_lightning.learner import ModelValues
 from dd_lightning.protocol import (
     AlgorithmConfig,
@@ -14,6 +15,7 @@ from dd_lightning.protocol import (
     TensorInfo,
     build_layout,
 )
+from dd_lightning.protocol.layout import restored_layout
 from dd_lightning.theta import load_theta, parameters_sha256
 from tests.syncer_jobs import config_of, contribution, job, module_with
 
@@ -45,6 +47,30 @@ def test_fragments_are_of_nearly_equal_size_and_rules_are_those_of_the_whole_ten
     parts = [name for names in layout.fragments for name in names if "[" in name]
     assert len(parts) == 8 == len(layout.averaged)
     assert set(parts) == layout.averaged  # embedding and head
+
+
+@pytest.mark.parametrize("stack", [(8,), (4,), (5,), (32,), (1, 8), (2, 7)])
+def test_few_stacked_experts_make_equal_fragments_too(stack):
+    infos = [TensorInfo("up", (*stack, 4096, 28672)), TensorInfo("down", (*stack, 14336, 4096))]
+    infos.append(TensorInfo("embed", (32000, 4096), "embedding"))
+    layout = build_layout(infos, AlgorithmConfig(fragments=24))
+    assert len(layout.elements()) == 24 and max(layout.elements()) < 1.25 * min(layout.elements())
+    assert layout.difference(infos) is None
+
+
+def test_parts_of_rows_are_read_written_and_joined_however_the_tensor_lies_in_memory():
+    old, new = (nn.ParameterDict({"w": torch.randn(512, 256, 3).permute(2, 1, 0)}) for _ in "ab")
+    (values, layout), (theirs, _) = placed(old), placed(new)
+    assert "w[2:3,0:64]" in layout.shapes and not old["w"].is_contiguous()
+    parts = {}
+    for p in range(4):
+        parts |= theirs.read(p)
+        values.write(p, parts)
+    assert {name: part.shape for name, part in parts.items()} == layout.shapes
+    joined = join_rows(parts, layout.shapes)
+    assert torch.equal(old["w"], new["w"]) and torch.equal(joined["w"], new["w"])
+    assert parameters_sha256(parts) == parameters_sha256(joined)
+    assert restored_layout(layout.tensors, P4) == layout
 
 
 def test_other_models_are_told_apart_by_whole_tensors():
