@@ -50,6 +50,16 @@ def digests(run: Run, rounds: int) -> dict[int, str]:
     ("learners", "optimizer", "algorithm"),
     [
         (2, "sgd", {"fragments": 4, "sync_every": 8, "overlap": 1, "codec": "int4"}),
+        *(
+            pytest.param(
+                2,
+                "sgd",
+                {"fragments": 4, "sync_every": 8, "overlap": 1, "codec": codec},
+                id=codec,
+                marks=pytest.mark.slow,
+            )
+            for codec in ("bf16", "int8")
+        ),
         pytest.param(
             3, "adamw", {"fragments": 4, "sync_every": 8, "overlap": 2}, marks=pytest.mark.slow
         ),

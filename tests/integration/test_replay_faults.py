@@ -53,6 +53,12 @@ def joins_of(folder):
             marks=pytest.mark.slow,
         ),
         pytest.param(
+            [*SYNCER, "algorithm.codec=bf16"],
+            ("re-attach", "self"),
+            id="syncer, bf16",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
             ["algorithm.max_learners=3", "simulate.joins={2: 1.2}"],
             ("join", "peer"),
             id="a peer's state",
