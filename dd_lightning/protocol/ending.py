@@ -125,11 +125,13 @@ class RunEnding:
                 final.pull is not None
                 and final.pull.round == number
                 and final.pull.base in (HELD, run.versions[fragment])
+                and (final.pull.values or not final.needs_values)
             )
             patience = self.rounds.pull_timeout(member, step)
             if fresh and now < final.asked_s + patience:
                 continue
             held = fragment in member.held_pull
+            is_kept = self.rounds.will_keep(fragment, member.versions[fragment])
             final.pull = Pull(
                 generation=member.generation,
                 epoch=run.epoch,
@@ -138,7 +140,7 @@ class RunEnding:
                 base=HELD if held else run.versions[fragment],
                 merged_upto=member.account.merged_upto[fragment],
                 final=True,
-                values=not self.rounds.will_keep(fragment, member.versions[fragment]),
+                values=final.needs_values or not is_kept,
             )
             final.asked_s = now
             run.say(member.session, final.pull)

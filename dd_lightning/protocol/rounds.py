@@ -315,8 +315,10 @@ class Rounds:
             self._accept(round_, member, held, now)
         elif header.round >= book.next_round and header.final:
             is_kept = self.will_keep(fragment, header.base)
-            if is_kept or header.payload.kind != "delta":  # else it is asked for as values
+            if is_kept or header.payload.kind != "delta":
                 run.final_inbox.setdefault(fragment, {})[member.learner] = held
+            elif fragment in member.finals:
+                member.finals[fragment].needs_values = True
         elif header.round >= book.next_round and header.unasked:
             run.early.setdefault(header.round, {})[member.learner] = held
             if round_ is not None:  # it is past that round's step and answers no pull of it

@@ -261,6 +261,7 @@ class Final:
     pull: Pull | None = None  # the question that stands
     asked_s: float = 0.0
     has_come: bool = False  # a contribution, whether it was merged or not
+    needs_values: bool = False  # a difference has come whose base is not kept
     done: bool = False  # it holds nothing of it any more
 
 

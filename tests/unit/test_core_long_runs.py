@@ -135,3 +135,16 @@ def test_but_not_the_one_at_which_a_contribution_to_a_later_round_begins():
     core.receive("0", ahead, payload="x")
     applied(core, 0)
     assert (core.core.run.versions[0], core.core.run.kept_from[0]) == ((1, 2), 1)
+
+
+def test_a_last_difference_from_a_forgotten_version_is_asked_for_as_values():
+    core = ScriptedCore(2, wait="overlap").started("0")
+    assert kept_after_merges(core, 2) == [1, 2]
+    core.join("1")  # the run is not over, so no last round opens
+    step = core.steps["0"] + 1
+    core.receive("0", msg.Finish(generation=1, step=step, odometer=TOKENS * step))
+    core.steps["0"], pull = step, core.member("0").finals[0].pull
+    assert not pull.values
+    last = replace(core.contribution("0", pull.round), final=True, base=(1, 1))
+    core.receive("0", replace(last, payload=replace(last.payload, kind="delta")), payload="x")
+    assert core.sent("0", msg.Pull)[-1] == replace(pull, values=True)
