@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import math
 import os
 import socket
 import struct
@@ -18,26 +19,25 @@ from dataclasses import dataclass
 from statistics import median
 
 log = logging.getLogger(__name__)
-# struct tcp_info: eight bytes of flags, then 32-bit numbers, and 64-bit ones from `pacing_rate` on
-_AT = {"unacked": 24, "heard": 52, "answered": 56, "rtt": 68, "waiting": 144, "least_rtt": 148}
-_SENT_AT = 120
-_INFO_BYTES = 152
+# Places of 32-bit numbers in struct tcp_info; Linux has all of them since 4.18.
+_AT = {"mss": 16, "unacked": 24, "heard": 52, "answered": 56, "rtt": 68, "waiting": 144}
+_AT |= {"least_rtt": 148, "delivered": 192}
+_RECEIVED_AT = 128  # of 64 bits
+_INFO_BYTES = 196
 _PACING_RATE = 47  # SO_MAX_PACING_RATE, which Python does not name
 NO_LIMIT = 2**64 - 1
 BBR = b"bbr"
 LONG_S = 0.005  # a round trip that leaves the data centre
 
-QUEUE_SHARE, QUEUE_S = 0.2, 0.005  # a delay above the path's own that is taken for a queue
-LOOK_S = 0.05  # at least, between two looks; one round trip where that is longer
-DRAIN = 0.97  # of what has come through, where there is a queue
-FULL_SHARE = 0.05  # a shorter delay, with which a queue begins
-HOLD = 0.99  # of what the path carries: the limit then
-HOLDS = 60  # looks after each queue; no more, since so short a delay may be the path's own jitter
-PROBE = 0.005  # more at each look that finds none, twice that at the next, and so on
-UNUSED = 1.5  # the limit stops growing at so many times the rate that comes through
+LOOK_S = 0.05  # between two looks; shorter round trips are taken as so long
+QUEUE = 0.1  # of a round trip: the delay above the path's own that uploads may cause
+GAIN = 0.4  # of a queue that is drained in a round trip; more would swing, as it shows so late
+SLOWEST = 0.5  # of what the path carries, while a queue drains
+FOLLOWS = 0.3  # weight of a new measurement of what the path carries
+LEAST_SHARE = 0.9  # of the first one in a queue: later ones may show only that we have sent less
+PROBE, MOST_PROBE = 0.01, 0.25  # more for each round trip that finds room on the path
 LEAST_RATE = 10_000  # bytes/s of a connection
-FEW_LOOKS, LOOKS = 3, 10  # over which the rate is taken: it grows at first, and wavers with losses
-NOT_OURS = 6  # times that a queue stayed though we sent less
+NOT_OURS = 16  # round trips for which a queue has stayed though we sent less
 LEAVE_S = 10.0  # then the path is shared as TCP shares it, for so long
 
 
@@ -48,9 +48,11 @@ class TcpInfo:
     heard_s: float  # since the other end last sent data, or acknowledged some that is under way
     rtt_s: float
     least_rtt_s: float
-    sent: int  # bytes, acknowledged
+    delivered: int  # packets that have arrived, also behind a lost one; modulo 2³²
+    packet_bytes: int
     received: int  # bytes
     waiting: int  # bytes that the kernel has not sent yet
+    unacked: int  # packets under way
 
 
 def connection_of(fd: int) -> socket.socket:
@@ -80,12 +82,12 @@ def tcp_info(fd: int) -> TcpInfo | None:
         return None  # the descriptor is somebody else's by now
     if len(info) < _INFO_BYTES:
         return None
-    unacked, heard, answered, rtt, waiting, least = (
+    mss, unacked, heard, answered, rtt, waiting, least, delivered = (
         struct.unpack_from("=I", info, at)[0] for at in _AT.values()
     )
-    sent, received = struct.unpack_from("=QQ", info, _SENT_AT)
+    (received,) = struct.unpack_from("=Q", info, _RECEIVED_AT)
     heard_s = min(heard, answered if unacked else heard) / 1e3
-    return TcpInfo(heard_s, rtt / 1e6, least / 1e6, sent, received, waiting)
+    return TcpInfo(heard_s, rtt / 1e6, least / 1e6, delivered, mss, received, waiting, unacked)
 
 
 def prefer_bbr(fd: int) -> None:
@@ -111,25 +113,26 @@ def _warn_without_bbr() -> None:
 
 
 class Pace:
-    """Holds connections together just below what their path carries.
+    """Holds connections together at what their path carries.
 
     TCP alone sends until a queue stands somewhere on the path, and small messages wait in it for as
-    long as the path itself takes. So where there is a queue, we send less than has come through.
-    One that stays is somebody else's, and then we hold nothing back for a while.
+    long as the path itself takes. While there is a queue, what comes through is what the path
+    carries. We send a little more than that where the queue is shorter than `QUEUE`, and less where
+    it is longer. One that stays is somebody else's, and then we hold nothing back for a while.
 
-    Only time in which bytes wait to be sent says what the path carries. Over a pause between two
-    uploads the limit stays.
+    Over a pause between two uploads the limit stays. Within a data centre there is none.
     """
 
     def __init__(self) -> None:
         self.due_s = 0.0  # the next look
-        self.is_busy = False  # at the last look, bytes waited in the kernel
-        self._looks: deque[tuple[float, int]] = deque(maxlen=LOOKS + 1)  # when, bytes sent
-        self._limit = 0.0  # bytes/s of all together; 0: none
-        self._reduced = 0  # times in a row
-        self._free = 0  # looks in a row that found no queue
-        self._carried = 0.0  # bytes/s that came through at the last queue
-        self._holds = 0  # left of `HOLDS`
+        self.is_busy = False  # at the last look, bytes waited in the kernel or were under way
+        self._before: Sequence[TcpInfo] = ()  # the last look
+        self._looks: deque[tuple[float, int]] = deque()  # of a round trip: when, bytes since
+        self._carried = 0.0  # bytes/s; 0: not known, and nothing is held back
+        self._queue = 0.0  # round trips
+        self._queued_s: float | None = None  # since when it is longer than `QUEUE`
+        self._least = 0.0  # bytes/s that the path is taken to carry during that time
+        self._probe = 0.0  # share by which we send more, since there seems to be room
 
     def look(self, now: float, descriptors: Collection[int]) -> None:
         """To be called often from the beginning of an upload, until it `is_busy` no more."""
@@ -145,41 +148,57 @@ class Pace:
     def limit(self, now: float, infos: Sequence[TcpInfo]) -> int:
         """What each may send now, bytes/s."""
         least_s = min(info.least_rtt_s for info in infos)
-        busy = [info for info in infos if info.waiting]
-        self.is_busy, self.due_s = bool(busy), now + max(LOOK_S, least_s)
-        if busy:
-            self._looks.append((now, sum(info.sent for info in infos)))
-        else:
-            self._looks.clear()
-        if len(self._looks) > FEW_LOOKS:
-            self._adjust(median(info.rtt_s for info in busy), least_s)
-        if self._reduced > NOT_OURS:
-            self._reduced, self._limit, self.due_s = 0, 0.0, now + LEAVE_S
-            self._looks.clear()
-        if not self._limit:
+        if least_s < LONG_S:
+            self.is_busy, self.due_s = False, math.inf
             return NO_LIMIT
-        return max(LEAST_RATE, round(self._limit / len(busy or infos)))
+        self.is_busy = any(info.waiting or info.unacked for info in infos)
+        is_steady = self.is_busy and now < self.due_s + 2 * LOOK_S  # no pause between looks
+        self.due_s = now + LOOK_S
+        before, self._before = self._before, infos
+        heard = [
+            (info, (info.delivered - was.delivered) % 2**32 * info.packet_bytes)
+            for was, info in zip(before, infos, strict=False)
+            if info.delivered != was.delivered
+        ]
+        if heard and is_steady and len(before) == len(infos):
+            trip_s = max(least_s, LOOK_S)
+            self._queue = (median(info.rtt_s for info, _ in heard) - least_s) / trip_s
+            self._looks.append((now, sum(came for _, came in heard)))
+            self._measure(now, trip_s)
+        else:  # a pause says nothing of the path
+            self._looks.clear()
+            self._queue, self._queued_s = QUEUE, None
+        if not self._carried:
+            return NO_LIMIT
+        aim = QUEUE if self._queued_s is None else QUEUE / 2  # so that a queue of ours does end
+        share = max(SLOWEST, 1 + GAIN * (aim - self._queue)) + self._probe
+        sending = sum(info.waiting > 0 for info in infos) or len(infos)
+        return max(LEAST_RATE, round(share * self._carried / sending))
 
-    def _adjust(self, rtt_s: float, least_s: float) -> None:
-        came_through = max(self._rate(1 + LOOKS), self._rate(1 + FEW_LOOKS))
-        if not self._limit:  # TCP has only just found the rate
-            came_through = max(came_through, self._rate(2))
-        if rtt_s - least_s > max(QUEUE_SHARE * least_s, QUEUE_S):
-            self._reduced, self._free = self._reduced + 1, 0
-            self._limit = DRAIN**self._reduced * came_through
-            self._carried, self._holds = came_through, HOLDS
-            self.due_s += 2 * least_s  # until it shows
-            return
-        self._reduced = 0
-        if self._holds and rtt_s - least_s > max(FULL_SHARE * least_s, QUEUE_S):
-            self._holds, self._free = self._holds - 1, 0
-            self._limit = min(self._limit * (1 + PROBE), HOLD * max(came_through, self._carried))
-            return
-        self._free = self._free + 1 if 0 < self._limit < UNUSED * came_through else 0
-        self._limit *= 1 + PROBE * self._free
+    def _measure(self, now: float, trip_s: float) -> None:
+        """What the path carries, by what has come through."""
+        while len(self._looks) > 2 and self._looks[1][0] <= now - trip_s:
+            self._looks.popleft()
+        if self._queue <= QUEUE:
+            self._queued_s = None
+            if self._carried and self._looks[0][0] <= now - trip_s:
+                rate = self._rate(len(self._looks) - 1)
+                more = self._probe + PROBE * LOOK_S / trip_s
+                is_empty = self._queue < QUEUE / 4 and rate > LEAST_SHARE * self._carried
+                has_room = is_empty or rate > self._carried
+                self._probe = min(more, MOST_PROBE) if has_room else 0.0
+                self._carried = max(self._carried, rate)
+        elif self._queued_s is None:
+            self._queued_s, self._probe, self._least = now, 0.0, 0.0
+        elif now < self._queued_s + NOT_OURS * trip_s:
+            rate = max(self._rate(1), self._least)
+            self._least = self._least or LEAST_SHARE * rate
+            self._carried += (FOLLOWS if self._carried else 1) * (rate - self._carried)
+        else:
+            self._carried, self._queued_s, self.due_s = 0.0, None, now + LEAVE_S
+            self._looks.clear()
 
     def _rate(self, looks: int) -> float:
-        """Bytes/s that came through between the last so many."""
-        since_s, before = self._looks[-min(looks, len(self._looks))]
-        now_s, sent = self._looks[-1]
-        return (sent - before) / (now_s - since_s)
+        """Bytes/s that came through in the time of the last so many."""
+        (since_s, _), *last = list(self._looks)[-looks - 1 :]
+        return sum(came for _, came in last) / (last[-1][0] - since_s)

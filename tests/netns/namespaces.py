@@ -65,9 +65,9 @@ class Link:
         """The link is back; the wall time."""
         return self._do("heal")
 
-    def lateness(self) -> float:
-        """Seconds by which one packet in ten was late since this was last asked."""
-        return self._do("lateness")
+    def lateness(self, share: float = 0.9) -> float:
+        """Seconds by which that share of the packets was late at most, since it was last asked."""
+        return self._do("lateness", share)
 
     def _do(self, *order: Any) -> float:
         assert self._process.stdin is not None

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import gc
+import socket
+import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import median
 
 import pytest
 
 from dd_lightning.protocol import Pong, Progress
 from dd_lightning.transport import Arrival, LearnerChannel, Rendezvous, SyncerChannel
+from dd_lightning.transport.frames import CONTROL
+from dd_lightning.transport.tcp import connection_of
 from tests.netns.namespaces import ADDRESSES, Shape, inside, joined_namespaces, unavailable
 from tests.transport_samples import contribution
 
@@ -24,7 +29,8 @@ pytestmark = [
 ROUND_TRIP_S, RATE_BIT_S = 0.15, 200e6
 PAYLOAD_BYTES = 64 << 20
 PING_S = 0.1
-STARTS_S, MEASURED_S = 6.0, 12.0  # TCP finds the link's rate first
+STARTS_S, MEASURED_S = 3.0, 20.0  # TCP finds the link's rate first
+HELD_UP = 5  # pings behind a packet that was lost, until it has been sent again
 
 
 class Syncer:
@@ -33,6 +39,7 @@ class Syncer:
     def __init__(self, channel: SyncerChannel) -> None:
         self.channel = channel
         self.stops = False
+        self.uploads_s: list[float] = []  # when each was whole
 
     def run(self) -> None:
         while not self.stops:
@@ -42,6 +49,8 @@ class Syncer:
                     if isinstance(event.message, Progress):
                         answer = Pong(generation=1, ping=event.message.ping)
                         self.channel.send(event.session, answer)
+                    else:
+                        self.uploads_s.append(time.monotonic())
 
 
 def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]:
@@ -53,7 +62,6 @@ def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]
     sent_s: list[float] = []
     took_s: list[float] = []
     began_s = time.monotonic()
-    filled_from: tuple[float, int] | None = None
     while (now := time.monotonic()) < began_s + STARTS_S + MEASURED_S:
         if now > began_s + len(sent_s) * PING_S:
             progress = Progress(generation=1, step=1, odometer=2, ping=len(sent_s))
@@ -63,18 +71,29 @@ def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]
             learner.send(payload, data)
         for event in learner.poll(0.005):
             assert isinstance(event, Arrival), event
-            if filled_from is not None:
-                took_s.append(time.monotonic() - sent_s[event.message.ping])
-        if filled_from is None and now > began_s + STARTS_S:
-            filled_from = now, syncer.channel.wire_bytes(learner.session)[0]
-    up = syncer.channel.wire_bytes(learner.session)[0] - filled_from[1]
-    return 8 * up / (time.monotonic() - filled_from[0]) / RATE_BIT_S, took_s
+            if (asked_s := sent_s[event.message.ping]) > began_s + STARTS_S:
+                took_s.append(time.monotonic() - asked_s)
+    first_s, *later_s = syncer.uploads_s
+    return 8 * PAYLOAD_BYTES * len(later_s) / (later_s[-1] - first_s) / RATE_BIT_S, took_s
+
+
+def sent_again(syncer: SyncerChannel, learner: LearnerChannel) -> int:
+    """Packets of the connection for small messages, both ways, as the kernel has counted them."""
+    far = syncer._sessions[learner.session].connections[CONTROL].fd
+    total = 0
+    for descriptor in (learner._descriptors[CONTROL], far):
+        with connection_of(descriptor) as connection:
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 104)
+        total += struct.unpack_from("=I", info, 100)[0]  # tcpi_total_retrans
+    return total
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.001])
 def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> None:
     shape = Shape(rate_bit_s=RATE_BIT_S, delay_s=ROUND_TRIP_S / 2, loss=loss)
     with joined_namespaces(shape) as link, ExitStack() as close:
+        gc.disable()  # beside torch a collection takes as long as a round trip
+        close.callback(gc.enable)
         with inside(link.names[1]):
             channel = SyncerChannel(ADDRESSES[1], insecure=True)
         close.callback(channel.close)
@@ -89,15 +108,17 @@ def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> Non
             learner = LearnerChannel(rendezvous, most_bytes=PAYLOAD_BYTES)
         close.callback(learner.close)
         filled, took_s = upload(syncer, learner)
-        late_s = link.lateness()
+        late_s, lost = link.lateness(1.0), sent_again(channel, learner) if loss else 0
         syncer.stops = True
         polling.result()
-    trips = median(took_s) / ROUND_TRIP_S
-    most = quantiles(took_s, n=10)[-1] / ROUND_TRIP_S  # a ping that is lost is sent again
+    trips = sorted(one / ROUND_TRIP_S for one in took_s)
+    slow = [one for one in trips if one >= 1.3]
     print(
-        f"loss {loss}: {filled:.1%} of the link; a ping {trips:.2f} round trips, nine of ten "
-        f"{most:.2f}, at most {max(took_s) / ROUND_TRIP_S:.2f}; "
-        f"the forwarder {1e3 * late_s:.1f} ms late"
+        f"loss {loss}: {filled:.1%} of the link; a ping {median(trips):.2f} round trips, at most "
+        f"{trips[-1]:.2f}; {len(slow)} of {len(trips)} slow, {lost} of their packets lost; "
+        f"the forwarder at most {1e3 * late_s:.0f} ms late"
     )
     assert filled >= 0.9
-    assert most < 1.3
+    if len(slow) > HELD_UP * lost and late_s > 0.2 * ROUND_TRIP_S:
+        pytest.skip(f"the machine stood still for {late_s:.2f} s, so delays say nothing")
+    assert len(slow) <= HELD_UP * lost

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
+import gc
 import heapq
 import json
 import os
@@ -125,10 +126,10 @@ class Forwarder:
         self._is_cut_until = 0.0
         return time.time()
 
-    def lateness(self) -> float:
-        """Seconds by which one packet in ten was late since the last time this was asked."""
+    def lateness(self, share: float) -> float:
+        """Seconds by which that share of the packets was late at most, since it was last asked."""
         late, self._late_s = sorted(self._late_s), []
-        return late[int(len(late) * 0.9)] if late else 0.0
+        return late[int((len(late) - 1) * share)] if late else 0.0
 
 
 def open_tun(namespace: str, device: str, address: str) -> int:
@@ -157,6 +158,7 @@ def main() -> None:
     given = json.loads(sys.argv[1])
     with contextlib.suppress(PermissionError):  # only makes it more punctual on a busy machine
         os.nice(-15)
+    gc.disable()  # it makes no cycles, and a collection would delay packets
     where = zip(given["namespaces"], given["devices"], ADDRESSES, strict=True)
     ends = [open_tun(*end) for end in where]
     forwarder = Forwarder((ends[0], ends[1]), Shape(**given["shape"]))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+from collections import deque
+from collections.abc import Callable
 from itertools import pairwise
 
 import pytest
@@ -10,80 +12,107 @@ import pytest
 from dd_lightning.transport import Pace, TcpInfo, tcp
 
 pytestmark = pytest.mark.unit
-ROUND_TRIP_S, TICK_S, CONNECTIONS = 0.1, 0.01, 4
+ROUND_TRIP_S, TICK_S, CONNECTIONS, PACKET_BYTES = 0.1, 0.01, 4, 100
 TCP = 1.5  # times what comes through: what a connection sends that nothing holds back
 
 
-def on_a_path(seconds: float, rates: list[float], others_s: float = 0.0) -> list[tuple[float, int]]:
-    """(seconds of queue, limit of a connection) at each tick.
+def on_a_path(
+    seconds: float,
+    rates: list[float],
+    others_s: float = 0.0,
+    sends: Callable[[float], bool] = lambda _: True,
+) -> list[tuple[float, int]]:
+    """(seconds of queue, limit of all connections) at each tick. What happens on the path is seen a
+    round trip later.
 
     Args:
         rates: of the pipe, bytes/s, each for the same time.
         others_s: of queue that others keep there.
+        sends: whether there is an upload at that second.
     """
-    pace, due_s, limit = Pace(), 0.0, 1 << 40
-    queue, sent, seen = 0.0, 0.0, []
+    pace, limit, queue, seen = Pace(), tcp.NO_LIMIT, 0.0, []
+    delivered = CONNECTIONS * PACKET_BYTES * (2**32 - 1e5)  # the kernel's count soon begins anew
+    past = deque([(0.0, delivered)], maxlen=round(ROUND_TRIP_S / TICK_S))
     for tick in range(round(seconds / TICK_S)):
-        now = 1000.0 + tick * TICK_S
-        rate = rates[int(tick * TICK_S / seconds * len(rates))]
-        offered = min(limit * CONNECTIONS, TCP * rate) * TICK_S
+        now = tick * TICK_S
+        rate = rates[int(now / seconds * len(rates))]
+        offered = min(limit, TCP * rate) * TICK_S * sends(now)
         queue = min(queue + offered - rate * TICK_S, rate * ROUND_TRIP_S)
-        sent += rate * TICK_S + min(queue, 0.0)
+        delivered += rate * TICK_S + min(queue, 0.0)
         queue = max(queue, 0.0)
-        queue_s = others_s + queue / rate
-        if now >= due_s:
-            info = TcpInfo(0.0, ROUND_TRIP_S + queue_s, ROUND_TRIP_S, int(sent / CONNECTIONS), 0, 1)
-            limit, due_s = pace.limit(now, [info] * CONNECTIONS), pace.due_s
-        seen.append((queue_s, limit))
+        past.append((others_s + queue / rate, delivered))
+        if now >= pace.due_s:
+            queue_s, known = past[0]
+            info = TcpInfo(
+                heard_s=0.0,
+                rtt_s=ROUND_TRIP_S + queue_s,
+                least_rtt_s=ROUND_TRIP_S,
+                delivered=int(known / CONNECTIONS / PACKET_BYTES) % 2**32,
+                packet_bytes=PACKET_BYTES,
+                received=0,
+                waiting=sends(now),
+                unacked=delivered - known > 1,
+            )
+            limit = CONNECTIONS * pace.limit(now, [info] * CONNECTIONS)
+        seen.append((past[-1][0], limit))
     return seen
 
 
-def test_a_path_is_filled_without_a_queue() -> None:
-    seen = on_a_path(30.0, [1e7])[1000:]
-    assert sum(queue_s for queue_s, _ in seen) / len(seen) < 0.2 * ROUND_TRIP_S
-    assert sum(min(CONNECTIONS * limit, 1e7) for _, limit in seen) / len(seen) > 0.95e7
+def test_a_path_is_filled_with_a_short_queue() -> None:
+    seen = on_a_path(30.0, [1e7])[200:]
+    assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
+    assert sum(min(limit, 1e7) for _, limit in seen) / len(seen) > 0.98e7
+    assert max(limit for _, limit in seen) < 1.1e7
 
 
 def test_what_becomes_free_is_found_within_seconds() -> None:
     seen = on_a_path(30.0, [1e6, 1e7])
-    assert max(CONNECTIONS * limit for _, limit in seen[500:1500]) < 2e6
-    assert CONNECTIONS * seen[2000][1] > 0.9e7  # 5 s after
+    assert max(limit for _, limit in seen[500:1500]) < 2e6
+    assert seen[2000][1] > 0.9e7  # 5 s after
 
 
-def test_a_queue_is_stopped_as_it_begins() -> None:
-    assert max(queue_s for queue_s, _ in on_a_path(12.0, [1e7])[500:]) < 0.15 * ROUND_TRIP_S
+def test_a_path_that_becomes_slower_is_followed_within_seconds() -> None:
+    seen = on_a_path(30.0, [1e7, 2e6])[1800:]
+    assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
 
 
 def test_a_short_delay_that_is_always_there_neither_lowers_the_limit_nor_keeps_it_low() -> None:
-    seen = on_a_path(30.0, [1e6, 1e7], others_s=0.1 * ROUND_TRIP_S)
-    assert min(CONNECTIONS * limit for _, limit in seen[700:1500]) > 0.9e6
-    assert CONNECTIONS * seen[2700][1] > 0.8e7
+    seen = on_a_path(30.0, [1e6, 1e7], others_s=0.05 * ROUND_TRIP_S)
+    assert min(limit for _, limit in seen[700:1500]) > 0.9e6
+    assert seen[2900][1] > 0.8e7
 
 
-def test_a_queue_of_others_stops_nobody_for_long() -> None:
-    limits = [limit for _, limit in on_a_path(60.0, [1e7], others_s=0.1)]
-    assert min(CONNECTIONS * limit for limit in limits) > 0.7e7
+@pytest.mark.parametrize("others_s", [0.015, 0.1])
+def test_a_queue_of_others_stops_nobody_for_long(others_s) -> None:
+    limits = [limit for _, limit in on_a_path(60.0, [1e7], others_s)]
+    assert min(limits) > 0.4e7
+    assert sum(min(limit, 1e7) for limit in limits) / len(limits) > 0.9e7
     free = [limit > 1 << 60 for limit in limits]
-    assert sum(free) > 0.7 * len(free)
     assert sum(now != then for then, now in pairwise(free)) > 2  # it is tried again
 
 
-def test_a_limit_that_holds_nothing_back_does_not_grow_for_ever() -> None:
-    pace, rate = Pace(), 1e7
-    for look in range(1000):
-        now = pace.due_s
-        rtt_s = 2 * ROUND_TRIP_S if look < 5 else ROUND_TRIP_S  # a queue, then never again
-        limit = pace.limit(now, [TcpInfo(0.0, rtt_s, ROUND_TRIP_S, int(now * rate), 0, 1)])
-    assert rate < limit < 2 * rate
+def test_short_uploads_are_held_too_and_a_pause_is_not_taken_for_a_slow_path() -> None:
+    seen = on_a_path(20.0, [1e7], sends=lambda now: now % 2 < 0.3)[200:]
+    assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
+    assert all(0.9e7 < limit < 1.2e7 for _, limit in seen)
 
 
-def test_a_pause_between_uploads_is_not_taken_for_a_slow_path() -> None:
-    pace, rate, paused_s = Pace(), 1e7, 0.0
-    for waiting, pause_s in [(1, 0), (1, 0), (1, 0), (1, 0), (0, 0), (1, 10), (1, 0)]:
-        now, paused_s = pace.due_s + pause_s, paused_s + pause_s
-        sent = int((now - paused_s) * rate)
-        limit = pace.limit(now, [TcpInfo(0.0, 2 * ROUND_TRIP_S, ROUND_TRIP_S, sent, 0, waiting)])
-    assert 0.8 * rate < limit < rate
+def test_looks_with_unknown_time_between_them_measure_nothing() -> None:
+    """As when the thread that looks has encoded a large fragment meanwhile."""
+    pace, now, delivered = Pace(), 0.0, 0
+    for since_s in [tcp.LOOK_S] * 6 + [1.0] + [tcp.LOOK_S] * 2:
+        now, delivered = now + since_s, delivered + 500
+        info = TcpInfo(0.0, 1.11 * ROUND_TRIP_S, ROUND_TRIP_S, delivered, 1000, 0, 1, 1)
+        limit = pace.limit(now, [info])
+        assert limit > 0.96e7
+    assert limit < 1e7
+
+
+def test_nothing_is_held_back_within_a_data_centre() -> None:
+    pace = Pace()
+    for look in range(10):
+        info = TcpInfo(0.0, 0.04, 1e-4, look, 1000, 0, 1, 1)
+        assert pace.limit(look * tcp.LOOK_S, [info]) == tcp.NO_LIMIT and not pace.is_busy
 
 
 def test_a_kernel_without_bbr_is_warned_of_once(monkeypatch, caplog) -> None:
