@@ -67,6 +67,7 @@ from dd_lightning.transport import (
 log = logging.getLogger(__name__)
 LONGEST_POLL_S = 0.25  # a signal handler cannot wake the poll: its flag is read this often
 SHORTEST_POLL_S = 0.001
+RESTS = 4  # times as long as a checkpoint has taken, at least, before the next
 FAREWELL_S = 0.5  # after the end, for learners to read it and to close
 
 
@@ -354,8 +355,10 @@ class SyncerServer:
         else:
             self._board.checkpoint = (saved.file, now)
             self._saved_merges = state["merges"]
-            self._checkpoint_due_s = now + self._core.config.checkpoint_every_s
             self._core.checkpointed(state, now)
+            # a disk that has hung counts as a slow one
+            took_s = min(self._core.ending.write_s, self._core.run.whole_state_s)
+            self._checkpoint_due_s = now + max(self._core.config.checkpoint_every_s, RESTS * took_s)
 
     def _checkpoint_if_due(self, now: float) -> None:
         """Counted from the end of the last write, so that the disk rests between large ones."""

@@ -39,16 +39,23 @@ def test_the_last_work_is_handed_in_although_that_takes_longer_than_the_timeout(
     assert "unsent" not in {row["cause"] for row in rows(folder, "lost")}
 
 
-def test_a_slow_disk_rests_between_two_checkpoints(prepared_text, tmp_path, monkeypatch):
-    write_s, every_s = 3.0, 2.0
+@pytest.mark.parametrize(("is_large", "rest_s"), [(False, 2.0), (True, 6.0)])
+def test_a_slow_disk_rests_between_two_checkpoints(
+    prepared_text, tmp_path, monkeypatch, is_large, rest_s
+):
+    write_s, every_s = 1.5, 2.0
+    if is_large:  # so that such a time is to be expected
+        monkeypatch.setattr("dd_lightning.protocol.layout.DISK_RATE", 1.0)
     overrides = ["trainer.max_steps=20", "simulate.step_s=1", f"checkpoint.every_s={every_s}"]
     run = prepare(settings_of(prepared_text, *overrides), tmp_path, Silent())
     monkeypatch.setattr(
         VirtualDisk, "write_beside", lambda _, write: run.time.at(run.time.now + write_s, write)
     )
     assert run.execute().status == "finished"
-    *written_s, _last = (row["t_s"] for row in rows(tmp_path, "checkpoint"))
-    assert min(b - a for a, b in itertools.pairwise(written_s)) > write_s + every_s - 0.01
+    written_s = [row["t_s"] for row in rows(tmp_path, "checkpoint")][:3]
+    assert [b - a for a, b in itertools.pairwise(written_s)] == pytest.approx(
+        [write_s + rest_s] * 2
+    )
 
 
 @pytest.fixture
