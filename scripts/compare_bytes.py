@@ -2,9 +2,9 @@
 
 python scripts/compare_bytes.py [--seeds 1 2 3] [--folder runs/bytes]
 
-A GPT of 0.9 million parameters makes 2400 steps with H = 24: in smaller or shorter runs reports and
-the first weights count for more. Learning rates are chosen as by `compare_optimizers.py`, in runs a
-tenth as long. With one seed it takes an hour; runs that have finished are not made again.
+A GPT of 0.9 million parameters makes 4800 steps with H = 24: in smaller or shorter runs reports and
+the first weights count for more. Learning rates are chosen as by `compare_optimizers.py`, in short
+runs. With one seed it takes an hour; runs that have finished are not made again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from compare_optimizers import Row
 
-STEPS = 2400
+STEPS, TUNING_STEPS = 4800, 240
 TASK = (
     "task.module.gpt.width=192",
     "task.module.gpt.depth=2",
@@ -52,7 +52,7 @@ def main() -> None:
     print("| | learning rate | loss | MB | times fewer |\n|---|---|---|---|---|", flush=True)
     base = 0.0
     for arm, optimizer in ROWS:
-        factor = row_of(arm, optimizer, STEPS // 10, arguments.folder).tuned()
+        factor = row_of(arm, optimizer, TUNING_STEPS, arguments.folder).tuned()
         row = row_of(arm, optimizer, STEPS, arguments.folder)
         loss = statistics.mean(row.run(factor, seed, "report")[0] for seed in arguments.seeds)
         sent = megabytes(row)
