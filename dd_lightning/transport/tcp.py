@@ -34,7 +34,7 @@ QUEUE = 0.1  # of a round trip: the delay above the path's own that uploads may 
 GAIN = 0.4  # of a queue that is drained in a round trip; more would swing, as it shows so late
 SLOWEST = 0.5  # of what the path carries, while a queue drains
 FOLLOWS = 0.3  # weight of a new measurement of what the path carries
-LEAST_SHARE = 0.9  # of the first one in a queue: later ones may show only that we have sent less
+LEAST_SHARE = 0.9  # of the most that it has carried: less may show only that we have sent less
 PROBE, MOST_PROBE = 0.01, 0.25  # more for each round trip that finds room on the path
 LEAST_RATE = 10_000  # bytes/s of a connection
 NOT_OURS = 16  # round trips for which a queue has stayed though we sent less
@@ -118,7 +118,8 @@ class Pace:
     TCP alone sends until a queue stands somewhere on the path, and small messages wait in it for as
     long as the path itself takes. While there is a queue, what comes through is what the path
     carries. We send a little more than that where the queue is shorter than `QUEUE`, and less where
-    it is longer. One that stays is somebody else's, and then we hold nothing back for a while.
+    it is longer. One that stays is somebody else's, or the path has changed: then we hold nothing
+    back for a while, and measure anew.
 
     Over a pause between two uploads the limit stays. Within a data centre there is none.
     """
@@ -129,9 +130,9 @@ class Pace:
         self._before: Sequence[TcpInfo] = ()  # the last look
         self._looks: deque[tuple[float, int]] = deque()  # of a round trip: when, bytes since
         self._carried = 0.0  # bytes/s; 0: not known, and nothing is held back
+        self._most = 0.0  # that it has been since it was not known
         self._queue = 0.0  # round trips
         self._queued_s: float | None = None  # since when it is longer than `QUEUE`
-        self._least = 0.0  # bytes/s that the path is taken to carry during that time
         self._probe = 0.0  # share by which we send more, since there seems to be room
 
     def look(self, now: float, descriptors: Collection[int]) -> None:
@@ -189,13 +190,14 @@ class Pace:
                 self._probe = min(more, MOST_PROBE) if has_room else 0.0
                 self._carried = max(self._carried, rate)
         elif self._queued_s is None:
-            self._queued_s, self._probe, self._least = now, 0.0, 0.0
+            self._queued_s, self._probe = now, 0.0
         elif now < self._queued_s + NOT_OURS * trip_s:
-            rate = max(self._rate(1), self._least)
-            self._least = self._least or LEAST_SHARE * rate
+            self._most = max(self._most, self._carried)
+            rate = max(self._rate(1), LEAST_SHARE * self._most)
             self._carried += (FOLLOWS if self._carried else 1) * (rate - self._carried)
         else:
-            self._carried, self._queued_s, self.due_s = 0.0, None, now + LEAVE_S
+            self._carried = self._most = 0.0
+            self._queued_s, self.due_s = None, now + LEAVE_S
             self._looks.clear()
 
     def _rate(self, looks: int) -> float:

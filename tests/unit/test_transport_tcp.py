@@ -19,7 +19,7 @@ TCP = 1.5  # times what comes through: what a connection sends that nothing hold
 def on_a_path(
     seconds: float,
     rates: list[float],
-    others_s: float = 0.0,
+    others_s: Callable[[float], float] = lambda _: 0.0,
     sends: Callable[[float], bool] = lambda _: True,
 ) -> list[tuple[float, int]]:
     """(seconds of queue, limit of all connections) at each tick. What happens on the path is seen a
@@ -27,7 +27,7 @@ def on_a_path(
 
     Args:
         rates: of the pipe, bytes/s, each for the same time.
-        others_s: of queue that others keep there.
+        others_s: of queue that others keep there at that second.
         sends: whether there is an upload at that second.
     """
     pace, limit, queue, seen = Pace(), tcp.NO_LIMIT, 0.0, []
@@ -40,7 +40,7 @@ def on_a_path(
         queue = min(queue + offered - rate * TICK_S, rate * ROUND_TRIP_S)
         delivered += rate * TICK_S + min(queue, 0.0)
         queue = max(queue, 0.0)
-        past.append((others_s + queue / rate, delivered))
+        past.append((others_s(now) + queue / rate, delivered))
         if now >= pace.due_s:
             queue_s, known = past[0]
             info = TcpInfo(
@@ -71,24 +71,29 @@ def test_what_becomes_free_is_found_within_seconds() -> None:
     assert seen[2000][1] > 0.9e7  # 5 s after
 
 
-def test_a_path_that_becomes_slower_is_followed_within_seconds() -> None:
-    seen = on_a_path(30.0, [1e7, 2e6])[1800:]
+def test_a_path_that_becomes_slower_is_measured_anew() -> None:
+    seen = on_a_path(40.0, [1e7, 2e6])[3400:]
     assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
 
 
 def test_a_short_delay_that_is_always_there_neither_lowers_the_limit_nor_keeps_it_low() -> None:
-    seen = on_a_path(30.0, [1e6, 1e7], others_s=0.05 * ROUND_TRIP_S)
+    seen = on_a_path(30.0, [1e6, 1e7], others_s=lambda _: 0.05 * ROUND_TRIP_S)
     assert min(limit for _, limit in seen[700:1500]) > 0.9e6
     assert seen[2900][1] > 0.8e7
 
 
 @pytest.mark.parametrize("others_s", [0.015, 0.1])
 def test_a_queue_of_others_stops_nobody_for_long(others_s) -> None:
-    limits = [limit for _, limit in on_a_path(60.0, [1e7], others_s)]
+    limits = [limit for _, limit in on_a_path(60.0, [1e7], lambda _: others_s)]
     assert min(limits) > 0.4e7
     assert sum(min(limit, 1e7) for limit in limits) / len(limits) > 0.9e7
     free = [limit > 1 << 60 for limit in limits]
     assert sum(now != then for then, now in pairwise(free)) > 2  # it is tried again
+
+
+def test_a_delay_of_others_that_comes_and_goes_does_not_lower_the_limit_again_and_again() -> None:
+    seen = on_a_path(60.0, [1e7], lambda now: 0.02 * (now % 1.25 < 1))[3000:]
+    assert sum(min(limit, 1e7) for _, limit in seen) / len(seen) > 0.8e7
 
 
 def test_short_uploads_are_held_too_and_a_pause_is_not_taken_for_a_slow_path() -> None:
