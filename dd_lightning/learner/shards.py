@@ -317,6 +317,7 @@ def scatter(
         return
     if rows is not None and not shard.is_row_major:
         entire = None if whole is None else local.new_empty(shard.shape)
+        group.flush()  # other rows of it may be on their way into these shards
         gather(tensor, group, None, entire, part)
         group.flush()
         if entire is not None:

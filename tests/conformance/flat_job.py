@@ -130,6 +130,23 @@ def reads_and_writes_columns(group, mesh):
     assert torch.equal(module.w.detach().full_tensor(), torch.cat([old[:4], -old[4:]]))
 
 
+def writes_two_parts_of_a_parameter_that_is_not_in_row_order(group):
+    module = nn.Conv2d(3, 6, 2, bias=False).to(memory_format=torch.channels_last)
+    root = wrapped(module, use_orig_params=True)
+    values, new = GroupValues(module, group, root), torch.arange(72.0).view(6, 3, 2, 2)
+    parts = {"weight[0:4]": new[:4], "weight[4:6]": new[4:]}
+    values.place([list(parts)])
+
+    def swap():
+        values.write(0, parts)
+        assert all(torch.equal(one, parts[name]) for name, one in values.read(0).items())
+
+    with mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as batches:
+        in_section(group, values, swap)
+    # else a shard might be sent while it is being received
+    assert all(len({one.op for one in call.args[0]}) == 1 for call in batches.call_args_list)
+
+
 def a_fragment_travels_at_once(group, wrap, expected):
     """`expected`: of a read and a write: batches of sends; broadcasts of all, and of buffers."""
     module = Net()
@@ -200,6 +217,7 @@ def main(rank, store):
     for wrap, cuts in ((flat, True), (rows, False), (rows, True)):
         reads_and_writes_as_in_one_piece(group, wrap, cuts)
     reads_and_writes_columns(group, mesh)
+    writes_two_parts_of_a_parameter_that_is_not_in_row_order(group)
     a_fragment_travels_at_once(group, rows, (2, 0, 1))
     a_fragment_travels_at_once(group, lambda module: module, (0, 1, 0))
     torch.Tensor.pin_memory = torch.Tensor.clone  # which takes a GPU; as it does, another storage
