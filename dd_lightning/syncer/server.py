@@ -67,7 +67,7 @@ from dd_lightning.transport import (
 log = logging.getLogger(__name__)
 LONGEST_POLL_S = 0.25  # a signal handler cannot wake the poll: its flag is read this often
 SHORTEST_POLL_S = 0.001
-RESTS = 4  # times as long as a checkpoint has taken, at least, before the next
+RESTS = 4  # times as long as the longest write of a large model, between two checkpoints
 FAREWELL_S = 0.5  # after the end, for learners to read it and to close
 
 

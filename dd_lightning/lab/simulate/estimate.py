@@ -53,7 +53,7 @@ COPY_BYTES_S = {"cpu": 2.0e9, "gpu": 1.0e12}
 SYNCER_BASE_BYTES = 523e6  # its process without a model: torch and Lightning, measured
 SYNCER_FIRST_BYTES = 190e6  # what the first merges and checkpoints load, Numba too
 RESTING_BYTES = 12  # of each parameter: Θ, its momentum, and what learners hold
-WORKING_FRAGMENTS = 3  # merged gradient; Θ and momentum, if a checkpoint still reads them
+WORKING_FRAGMENTS = 3  # the new version; Θ and momentum, if a checkpoint still reads them
 OLDER_VERSIONS = 3  # that are kept at most for learners that hold them: whole, or as changes
 # Memory of a learner.
 LEARNER_BASE_BYTES = 760e6  # its process without a model
@@ -138,9 +138,8 @@ def estimate_run(
     down = up if codec in BOTH_WAYS else whole
     ways = _ways(config.learners or 1, network, up, down, step_s)
     gigabytes = whole / 1e9
-    side_by_side_s = gigabytes * len(ways) * CONTRIBUTION_S[codec]  # threads share this
-    tensors_s = TENSOR_S * min((tensors or USUAL_TENSORS) / fragments, whole / TENSOR_BYTES)
-    alone_s = gigabytes * OUTER_STEP_S + tensors_s
+    side_by_side_s = gigabytes * (OUTER_STEP_S + len(ways) * CONTRIBUTION_S[codec])  # in threads
+    alone_s = TENSOR_S * min((tensors or USUAL_TENSORS) / fragments, whole / TENSOR_BYTES)
     merge_s = alone_s + side_by_side_s / config.merge_threads
     interval_s, in_flight = _interval(ways, config, step_s)
     interval_s = max(interval_s, merge_s / syncers)
