@@ -25,7 +25,9 @@ def check_core(fleet: Any) -> None:
         age = fleet.now - round_.opened_s
         asked = [run.members[learner] for learner in round_.unanswered]
         patience_s = [fleet.core.rounds.patience_s(round_, member) for member in asked]
-        most = max([run.config.timeouts.round, *patience_s])
+        # an answer to another round shortens a member's wait, which only the next tick sees
+        before = fleet.checked.get(("patience", round_.key), run.config.timeouts.round)
+        most = fleet.checked["patience", round_.key] = max([before, *patience_s])
         most += run.config.timeouts.cut if held_back(round_) else 0
         assert age <= most + 1e-6, f"round {round_.key} is open for {age} s"
     check_bounded(fleet)
