@@ -29,13 +29,13 @@ TIMEOUTS = {"heartbeat": 2.0, "lease": 6.0, "round": 8.0, "reanchor": 8.0, "pull
 class Eventful(Fleet):
     """What is played is the same for every kind; `spoiled` contributions are refused."""
 
-    def __init__(self) -> None:
+    def __init__(self, **timeouts: float) -> None:
         learner = Spec(steps=30, tokens=10, latency=0.4)
         specs = [replace(learner, start=0.1 * i) for i in range(5)]
         specs.append(replace(learner, steps=300, repeat=0.2))  # pulls come twice
         # 5: no k divides the fragments, so that it is not always the same one that is lost
         algorithm = {"fragments": 5, "sync_every": 4, "quorum": 2, "apply": "rebase"}
-        super().__init__(specs, algorithm=algorithm, timeouts=TIMEOUTS)
+        super().__init__(specs, algorithm=algorithm, timeouts=TIMEOUTS | timeouts)
         self.spoiled = 0
         self.at(0.7, lambda t: self.kill("0", back_after=3.0))  # before it handed in version 0
         self.at(12.0, lambda t: self.kill("1", back_after=4.0, from_step=10))
@@ -67,7 +67,8 @@ class Eventful(Fleet):
 @pytest.mark.parametrize("every", [2, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kth_message_of_a_kind_is_lost(kind, every) -> None:
-    fleet = Eventful()
+    # a fragment that is not acknowledged is taken for slow, and sent again ever more rarely
+    fleet = Eventful(flush=600.0) if kind == "Fragment" else Eventful()
     many = 10**9
     fault = MessageFault(kind, "lose", left=many, every=every, seen=every - 1)  # the first, too
     fleet.message_faults.append(fault)
