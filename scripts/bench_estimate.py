@@ -120,13 +120,14 @@ def latency_steps(tape: list[dict], learner: str) -> float:
 
 
 def upload_s(tape: list[dict], learner: str) -> float:
-    """How much longer a contribution travels than a small message that leaves with it; median."""
+    """How much longer a contribution travels than a small message that leaves with it; mean."""
     own = [row for row in tape if row.get("learner") == learner]
     heard_s = {row["step"]: row["t_s"] for row in own if row["event"] == "apply"}
-    return statistics.median(
+    del heard_s[max(heard_s)]  # steps end there, and applies go on
+    return statistics.mean(
         row["t_s"] - heard_s[row["step"]]
         for row in own
-        if row["event"] == "contribution" and not row["final"] and row["step"] in heard_s
+        if row["event"] == "contribution" and row["step"] in heard_s
     )
 
 
