@@ -42,9 +42,9 @@ JOIN_ROUND_TRIPS = 17  # from dialling to joined, measured on a simulated link
 LATENCY_STEPS = 0.9  # from snapshot to apply, beside round trip, transfers and merge
 # Processor seconds for a GB of float32, from scripts/bench_merge.py and bench_estimate.py.
 ENCODE_S, DECODE_S = 0.25, 0.25  # at a learner
-CONTRIBUTION_S = {"none": 0.55, "bf16": 0.45, "int8": 0.25, "int4": 0.2}  # of each one in a merge
-OUTER_STEP_S = 0.7  # once in a merge, with the new version's bytes
-TENSOR_S, TENSOR_BYTES = 0.0013, 1.3e5  # on top, for each tensor at least so large
+CONTRIBUTION_S = {"none": 0.65, "bf16": 0.55, "int8": 0.3, "int4": 0.25}  # of each one in a merge
+OUTER_STEP_S = 0.9  # once in a merge, with the new version's bytes
+TENSOR_S, TENSOR_BYTES = 0.0017, 1.3e5  # on top, for each tensor at least so large
 USUAL_TENSORS = 400  # of a model that is known only by its size
 # Snapshot or apply at a boundary. On an accelerator it is a copy on the device: 100M elements take
 # about 0.3 ms; what goes to the host leaves beside the next steps.
