@@ -8,8 +8,9 @@ above `PIECE_BYTES` only the header goes there, and `pieces` says how the rest t
 from __future__ import annotations
 
 import socket
+import struct
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import zmq
@@ -33,7 +34,13 @@ MAX_HEADER_BYTES = 4 << 20  # on the wire, where large ones are compressed
 HEARTBEAT_S = 0.5  # ZeroMQ's own, answered by its threads however busy the syncer is
 SILENCE_S = 10.0  # a control connection without any sign for so long is closed (either end)
 HANDSHAKE_S = 10.0  # a connection that does not finish its greeting is closed
+MOST_COPIED_BYTES = 16 << 10  # of a message that is sent twice
+COPIED_LATELY = 8  # messages
+_COPY = struct.Struct("<cQ")  # before the header in a copy: its mark, the number of the message
+_COPY_MARK = b"="  # with which no header begins
 Buffer = bytes | bytearray | memoryview
+Send = Callable[[bytes, Sequence[bytes | zmq.Frame]], bool]
+"""Frames over the connection of that name; False where it takes none now."""
 
 
 def readable(socket: zmq.Socket) -> bool:
@@ -126,6 +133,62 @@ class Malformed:
 
     peer: str
     reason: str
+
+
+class SmallMessages:
+    """The messages of one session's control connection, both ways.
+
+    A lost packet holds up its connection for one more round trip at least. So a message may take
+    the data connection too, which is idle while a payload travels in pieces. Whichever comes first
+    counts; each message is handed out once, and in its order.
+    """
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._sent = 0
+        self._came = 0  # over the control connection
+        self._taken = 0  # over either
+        self._copied = -COPIED_LATELY  # number of the last copy that came
+
+    @property
+    def come_twice(self) -> bool:
+        """Whether the other end has sent a copy lately."""
+        return self._taken - self._copied < COPIED_LATELY
+
+    def send(self, header: bytes, *, twice: bool) -> bool:
+        """False if nothing was sent. A copy for which there is no space is left out."""
+        if not self._send(CONTROL, [header]):
+            return False
+        self._sent += 1
+        if twice and len(header) <= MOST_COPIED_BYTES and not messages.is_compressed(header):
+            self._send(DATA, [messages.seal(_COPY.pack(_COPY_MARK, self._sent) + header)])
+        return True
+
+    def take(self, connection: bytes, frames: list[zmq.Frame]) -> list[zmq.Frame] | None:
+        """The frames of the next message; None where these are not it.
+
+        Raises:
+            ValueError: a copy is malformed.
+        """
+        if connection == CONTROL:
+            number = self._came = self._came + 1
+        else:
+            body = messages.unseal(frames[0].buffer)
+            header = body[_COPY.size :]
+            if not 0 < len(header) <= MOST_COPIED_BYTES or messages.is_compressed(header):
+                raise ValueError(f"a copy of {len(body)} bytes holds no small message")
+            number = self._copied = _COPY.unpack_from(body)[1]
+            frames = [zmq.Frame(header)]
+        if number != self._taken + 1:
+            return None
+        self._taken = number
+        return frames
+
+
+def is_small(connection: bytes, frames: list[zmq.Frame]) -> bool:
+    """Whether this is a message of the control connection, or a copy of one."""
+    is_copy = connection == DATA and len(frames) == 1 and frames[0].buffer[:1] == _COPY_MARK
+    return is_copy or connection == CONTROL
 
 
 def split_identity(identity: bytes) -> tuple[bytes, str] | None:

@@ -131,9 +131,8 @@ class LearnerChannel:
     def _open(self, role: bytes) -> None:
         socket = self._sockets[role] = self._context.socket(zmq.DEALER)
         frames.limit(socket, self.address.host, self._overhead)
-        queue = CONTROL_QUEUE if role == CONTROL else DATA_QUEUE
-        socket.setsockopt(zmq.SNDHWM, queue)
-        socket.setsockopt(zmq.RCVHWM, queue)
+        socket.setsockopt(zmq.SNDHWM, DATA_QUEUE if role in self._pieces else CONTROL_QUEUE)
+        socket.setsockopt(zmq.RCVHWM, CONTROL_QUEUE if role == CONTROL else DATA_QUEUE)
         socket.setsockopt(zmq.IDENTITY, frames.identity_of(role, self.session))
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.RECONNECT_IVL, -1)
@@ -302,7 +301,7 @@ class LearnerChannel:
         if self._ended is not None:
             return False
         if payload is None:
-            is_sent = self._send_over(CONTROL, [header])
+            is_sent = self._payloads.small.send(header, twice=self._pace.is_busy)
         else:
             is_sent = self.can_upload() and self._payloads.sender.send(message, header, payload)
             self._payloads.sender.go_on(self._pieces)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import struct
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 import numpy as np
@@ -28,8 +28,11 @@ from dd_lightning.transport.frames import (
     PIECES,
     Arrival,
     Buffer,
+    Send,
+    SmallMessages,
     decode_frames,
     is_cut,
+    is_small,
 )
 
 BYTES_PER_CONNECTION = 4 << 20  # of a model, for which one more connection of pieces is opened
@@ -39,7 +42,6 @@ KEPT_S = 60.0  # what had arrived of a payload, after its session
 MOST_KEPT = 64  # such payloads
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
 _NUMBER = struct.Struct("<I")  # of an answer: number of the payload; a byte for each piece follows
-Send = Callable[[bytes, Sequence[bytes | zmq.Frame]], bool]
 
 
 class WrongPieces(ValueError):
@@ -60,11 +62,7 @@ def tracked(data: Buffer) -> tuple[zmq.Frame, zmq.MessageTracker]:
 
 
 class Sender:
-    """Sends one payload after the other.
-
-    Args:
-        send: frames over the connection of that name; False where it takes none now.
-    """
+    """Sends one payload after the other."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -194,11 +192,10 @@ class KeptPayloads:
 
 
 class Payloads:
-    """The payloads of one session, both ways.
+    """The payloads of one session, both ways, and the small messages beside them.
 
     Args:
         session: its name.
-        send: frames over the connection of that name; False where it takes none now.
         kept: what had arrived in sessions before this one.
         most_bytes: of a payload that comes; a larger one is refused.
     """
@@ -206,6 +203,7 @@ class Payloads:
     def __init__(self, session: str, send: Send, kept: KeptPayloads, most_bytes: int = 0) -> None:
         self.session, self.most_bytes = session, most_bytes
         self.sender = Sender(send)
+        self.small = SmallMessages(send)
         self._send, self._kept = send, kept
         self._queue: deque[tuple[Arrival, ArrivingPayload | None]] = deque()
         self._announced = 0  # payloads in pieces whose message has come
@@ -226,11 +224,14 @@ class Payloads:
             Corrupt, WrongPieces: the session cannot go on.
             ValueError: this message alone is none of ours.
         """
-        if connection in (CONTROL, DATA):
-            here = Arrival(self.session, *decode_frames(decode, connection, frames), num_bytes)
-            if connection == CONTROL:
-                return [here]
-            self._take_message(here)
+        if is_small(connection, frames):
+            new = self.small.take(connection, frames)
+            if new is None:
+                return []
+            return [Arrival(self.session, *decode_frames(decode, CONTROL, new), num_bytes)]
+        if connection == DATA:
+            message, payload = decode_frames(decode, DATA, frames)
+            self._take_message(Arrival(self.session, message, payload, num_bytes))
         elif len(frames) == 1:
             self.sender.leave_out(frames[0].buffer)
         elif len(frames) == 2:

@@ -502,7 +502,8 @@ class SyncerChannel:
         header = messages.encode(message)
         frames.check_outgoing(message, header, payload)
         if payload is None:
-            return CONTROL in state.connections and self._send_over(session, CONTROL, [header])
+            small = state.payloads.small
+            return CONTROL in state.connections and small.send(header, twice=small.come_twice)
         is_sent = state.payloads.sender.send(message, header, payload)
         state.go_on()
         return is_sent

@@ -36,8 +36,11 @@ SLOWEST = 0.5  # of what the path carries, while a queue drains
 FOLLOWS = 0.3  # weight of a new measurement of what the path carries
 LEAST_SHARE = 0.9  # of the most that it has carried: less may show only that we have sent less
 PROBE, MOST_PROBE = 0.01, 0.25  # more for each round trip that finds room on the path
+FIRST_RATE = 6e6  # bytes/s of all connections, before anything is known of the path
+RISES = 1.09  # times in a round trip, from there on; much slower, and BBR would end its own search
 LEAST_RATE = 10_000  # bytes/s of a connection
 NOT_OURS = 16  # round trips for which a queue has stayed though we sent less
+MOST_WEIGHT = 3  # of one of them in which it was far longer than we let ours be
 LEAVE_S = 10.0  # then the path is shared as TCP shares it, for so long
 
 
@@ -116,10 +119,10 @@ class Pace:
     """Holds connections together at what their path carries.
 
     TCP alone sends until a queue stands somewhere on the path, and small messages wait in it for as
-    long as the path itself takes. While there is a queue, what comes through is what the path
-    carries. We send a little more than that where the queue is shorter than `QUEUE`, and less where
-    it is longer. One that stays is somebody else's, or the path has changed: then we hold nothing
-    back for a while, and measure anew.
+    long as the path itself takes. So we begin gently, until a queue shows. While there is one, what
+    comes through is what the path carries. We send a little more than that where the queue is
+    shorter than `QUEUE`, and less where it is longer. One that stays is somebody else's, or the
+    path has changed: then we hold nothing back for a while, and measure anew.
 
     Over a pause between two uploads the limit stays. Within a data centre there is none.
     """
@@ -130,9 +133,11 @@ class Pace:
         self._before: Sequence[TcpInfo] = ()  # the last look
         self._looks: deque[tuple[float, int]] = deque()  # of a round trip: when, bytes since
         self._carried = 0.0  # bytes/s; 0: not known, and nothing is held back
+        self._first = FIRST_RATE  # the limit until that is known for the first time
         self._most = 0.0  # that it has been since it was not known
         self._queue = 0.0  # round trips
-        self._queued_s: float | None = None  # since when it is longer than `QUEUE`
+        self._is_long = False  # longer than `QUEUE`
+        self._stood = 0.0  # round trips for which it was so, less those for which it was not
         self._probe = 0.0  # share by which we send more, since there seems to be room
 
     def look(self, now: float, descriptors: Collection[int]) -> None:
@@ -161,44 +166,53 @@ class Pace:
             for was, info in zip(before, infos, strict=False)
             if info.delivered != was.delivered
         ]
+        trip_s = max(least_s, LOOK_S)
         if heard and is_steady and len(before) == len(infos):
-            trip_s = max(least_s, LOOK_S)
             self._queue = (median(info.rtt_s for info, _ in heard) - least_s) / trip_s
             self._looks.append((now, sum(came for _, came in heard)))
             self._measure(now, trip_s)
         else:  # a pause says nothing of the path
             self._looks.clear()
-            self._queue, self._queued_s = QUEUE, None
+            self._queue, self._is_long = QUEUE, False
+        sending = sum(info.waiting > 0 for info in infos)
         if not self._carried:
-            return NO_LIMIT
-        aim = QUEUE if self._queued_s is None else QUEUE / 2  # so that a queue of ours does end
+            if sending and not self._is_long:
+                self._first *= RISES ** (LOOK_S / trip_s)
+            return round(min(NO_LIMIT // 2, self._first / (sending or len(infos))))
+        aim = QUEUE / 2 if self._is_long else QUEUE  # so that a queue of ours does end
         share = max(SLOWEST, 1 + GAIN * (aim - self._queue)) + self._probe
-        sending = sum(info.waiting > 0 for info in infos) or len(infos)
-        return max(LEAST_RATE, round(share * self._carried / sending))
+        return max(LEAST_RATE, round(share * self._carried / (sending or len(infos))))
 
     def _measure(self, now: float, trip_s: float) -> None:
         """What the path carries, by what has come through."""
         while len(self._looks) > 2 and self._looks[1][0] <= now - trip_s:
             self._looks.popleft()
-        if self._queue <= QUEUE:
-            self._queued_s = None
-            if self._carried and self._looks[0][0] <= now - trip_s:
-                rate = self._rate(len(self._looks) - 1)
-                more = self._probe + PROBE * LOOK_S / trip_s
-                is_empty = self._queue < QUEUE / 4 and rate > LEAST_SHARE * self._carried
-                has_room = is_empty or rate > self._carried
-                self._probe = min(more, MOST_PROBE) if has_room else 0.0
-                self._carried = max(self._carried, rate)
-        elif self._queued_s is None:
-            self._queued_s, self._probe = now, 0.0
-        elif now < self._queued_s + NOT_OURS * trip_s:
+        was_long, self._is_long = self._is_long, self._queue > QUEUE
+        weight = min(max(1, self._queue / QUEUE - 1), MOST_WEIGHT) if self._is_long else -1
+        self._stood = max(0.0, self._stood + weight * LOOK_S / trip_s)
+        if not self._is_long:
+            if self._looks[0][0] <= now - trip_s:
+                self._seek(self._rate(len(self._looks) - 1), trip_s)
+        elif not was_long:
+            self._probe = 0.0
+        elif self._stood < NOT_OURS:
             self._most = max(self._most, self._carried)
             rate = max(self._rate(1), LEAST_SHARE * self._most)
             self._carried += (FOLLOWS if self._carried else 1) * (rate - self._carried)
         else:
-            self._carried = self._most = 0.0
-            self._queued_s, self.due_s = None, now + LEAVE_S
+            self._carried = self._most = self._stood = 0.0
+            self._first, self._is_long, self.due_s = math.inf, False, now + LEAVE_S
             self._looks.clear()
+
+    def _seek(self, rate: float, trip_s: float) -> None:
+        """The queue is short, and `rate` has come through in the last round trip."""
+        is_empty = self._queue < QUEUE / 4
+        if self._carried:
+            has_room = (is_empty and rate > LEAST_SHARE * self._carried) or rate > self._carried
+            self._probe = min(self._probe + PROBE * LOOK_S / trip_s, MOST_PROBE) * has_room
+            self._carried = max(self._carried, rate)
+        elif not is_empty and rate > 2 / 3 * self._first:  # else the bursts of TCP's own beginning
+            self._carried = rate
 
     def _rate(self, looks: int) -> float:
         """Bytes/s that came through in the time of the last so many."""

@@ -29,8 +29,7 @@ pytestmark = [
 ROUND_TRIP_S, RATE_BIT_S = 0.15, 200e6
 PAYLOAD_BYTES = 64 << 20
 PING_S = 0.1
-STARTS_S, MEASURED_S = 3.0, 20.0  # TCP finds the link's rate first
-HELD_UP = 5  # pings behind a packet that was lost, until it has been sent again
+MEASURED_S = 23.0
 
 
 class Syncer:
@@ -54,7 +53,7 @@ class Syncer:
 
 
 def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]:
-    """The share of the link that uploads filled, and what pings took meanwhile."""
+    """The share of the link that uploads filled after the first, and what all pings took."""
     learner.send(Progress(generation=1, step=1, odometer=2))
     while not learner.poll(1.0):
         pass  # now it is known, and may send payloads
@@ -62,7 +61,7 @@ def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]
     sent_s: list[float] = []
     took_s: list[float] = []
     began_s = time.monotonic()
-    while (now := time.monotonic()) < began_s + STARTS_S + MEASURED_S:
+    while (now := time.monotonic()) < began_s + MEASURED_S:
         if now > began_s + len(sent_s) * PING_S:
             progress = Progress(generation=1, step=1, odometer=2, ping=len(sent_s))
             assert learner.send(progress)
@@ -71,8 +70,7 @@ def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]
             learner.send(payload, data)
         for event in learner.poll(0.005):
             assert isinstance(event, Arrival), event
-            if (asked_s := sent_s[event.message.ping]) > began_s + STARTS_S:
-                took_s.append(time.monotonic() - asked_s)
+            took_s.append(time.monotonic() - sent_s[event.message.ping])
     first_s, *later_s = syncer.uploads_s
     return 8 * PAYLOAD_BYTES * len(later_s) / (later_s[-1] - first_s) / RATE_BIT_S, took_s
 
@@ -119,6 +117,6 @@ def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> Non
         f"the forwarder at most {1e3 * late_s:.0f} ms late"
     )
     assert filled >= 0.9
-    if len(slow) > HELD_UP * lost and late_s > 0.2 * ROUND_TRIP_S:
+    if slow and late_s > 0.2 * ROUND_TRIP_S:
         pytest.skip(f"the machine stood still for {late_s:.2f} s, so delays say nothing")
-    assert len(slow) <= HELD_UP * lost
+    assert not slow

@@ -10,9 +10,9 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dd_lightning.protocol import messages
+from dd_lightning.protocol import Progress, messages
 from dd_lightning.transport import frames, pieces
-from dd_lightning.transport.frames import DATA, PIECES
+from dd_lightning.transport.frames import CONTROL, DATA, PIECES
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
 from tests.transport_samples import contribution
 
@@ -30,14 +30,14 @@ class Ends:
     """Two ends of a session whose connections deliver when told."""
 
     def __init__(self, kept=None, most_bytes=100 * SIZE):
-        self.connections = {DATA: [], **{name: [] for name in PIECES[:3]}}
+        self.connections = {name: [] for name in (CONTROL, DATA, *PIECES[:3])}
         self.answers = []
         self.sender = Payloads("s", self._take, KeptPayloads())
         self.receiver = Payloads("s", self._answer, kept or KeptPayloads(), most_bytes)
         self.came = []
 
     def _take(self, connection, parts):
-        if connection != DATA and len(self.connections[connection]) >= 2:
+        if connection in PIECES and len(self.connections[connection]) >= 2:
             return False
         self.connections[connection].append([bytes(part) for part in parts])
         return True
@@ -81,6 +81,45 @@ def test_payloads_come_whole_and_in_order_however_their_pieces_overtake_each_oth
         pass
     assert [bytes(one.payload) for one in ends.came] == sent
     assert ends.receiver._arriving == {}
+
+
+def report(step):
+    return messages.encode(Progress(generation=1, step=step, odometer=step))
+
+
+@given(st.lists(st.booleans(), max_size=12), st.integers(0, 2**32))
+def test_small_messages_come_once_and_in_order_whichever_copy_is_first(twice, seed):
+    order, ends = random.Random(seed), Ends()
+    for step, is_copied in enumerate(twice):
+        assert ends.sender.small.send(report(step), twice=is_copied)
+    while ends.go_on(order.randrange(100)):
+        pass
+    assert [one.message.step for one in ends.came] == list(range(len(twice)))
+
+
+def test_copies_pass_a_control_connection_that_is_held_up_and_are_answered_in_kind():
+    ends = Ends()
+    ends.send(bytes(3 * SIZE))  # whose pieces do not come
+    for step in range(2):
+        ends.sender.small.send(report(step), twice=True)
+    assert not ends.receiver.small.come_twice
+    while ends.connections[DATA]:
+        ends.arrive(DATA)
+    assert [one.message.step for one in ends.came] == [0, 1]
+    assert ends.receiver.small.come_twice
+    for step in range(frames.COPIED_LATELY):
+        ends.sender.small.send(report(step), twice=False)
+    while ends.connections[CONTROL]:
+        ends.arrive(CONTROL)
+    assert not ends.receiver.small.come_twice
+
+
+@pytest.mark.parametrize("header", [b"", b"x" + bytes(9), bytes(frames.MOST_COPIED_BYTES + 1)])
+def test_a_copy_of_what_is_no_small_message_is_refused(header):
+    ends = Ends()
+    ends.connections[DATA].append([messages.seal(frames._COPY.pack(b"=", 1) + header)])
+    with pytest.raises(ValueError, match="no small message"):
+        ends.arrive(DATA)
 
 
 @pytest.mark.parametrize("arrived", [0, 1, 7])

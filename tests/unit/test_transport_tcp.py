@@ -65,6 +65,20 @@ def test_a_path_is_filled_with_a_short_queue() -> None:
     assert max(limit for _, limit in seen) < 1.1e7
 
 
+@pytest.mark.parametrize("rate", [1e7, 3e7, 1e9])
+def test_a_new_connection_finds_its_path_within_seconds_and_without_a_long_queue(rate) -> None:
+    seen = on_a_path(10.0, [rate])
+    assert max(queue_s for queue_s, _ in seen) < 0.25 * ROUND_TRIP_S
+    assert seen[700][1] > 0.95 * rate
+
+
+@pytest.mark.parametrize("delay_s", [0.012, 0.05])
+@pytest.mark.parametrize("share", [0.2, 0.5, 0.66])
+def test_delays_of_others_that_end_the_beginning_too_early_keep_nobody_slow(share, delay_s) -> None:
+    seen = on_a_path(90.0, [6e8], lambda now: delay_s * (now % 0.3 < 0.3 * share))[7000:]
+    assert sum(min(limit, 6e8) for _, limit in seen) / len(seen) > 0.8 * 6e8
+
+
 def test_what_becomes_free_is_found_within_seconds() -> None:
     seen = on_a_path(30.0, [1e6, 1e7])
     assert max(limit for _, limit in seen[500:1500]) < 2e6
@@ -85,7 +99,7 @@ def test_a_short_delay_that_is_always_there_neither_lowers_the_limit_nor_keeps_i
 @pytest.mark.parametrize("others_s", [0.015, 0.1])
 def test_a_queue_of_others_stops_nobody_for_long(others_s) -> None:
     limits = [limit for _, limit in on_a_path(60.0, [1e7], lambda _: others_s)]
-    assert min(limits) > 0.4e7
+    assert min(limits[500:]) > 0.4e7
     assert sum(min(limit, 1e7) for limit in limits) / len(limits) > 0.9e7
     free = [limit > 1 << 60 for limit in limits]
     assert sum(now != then for then, now in pairwise(free)) > 2  # it is tried again
@@ -97,7 +111,7 @@ def test_a_delay_of_others_that_comes_and_goes_does_not_lower_the_limit_again_an
 
 
 def test_short_uploads_are_held_too_and_a_pause_is_not_taken_for_a_slow_path() -> None:
-    seen = on_a_path(20.0, [1e7], sends=lambda now: now % 2 < 0.3)[200:]
+    seen = on_a_path(20.0, [1e7], sends=lambda now: now % 2 < 0.3)[400:]
     assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
     assert all(0.9e7 < limit < 1.2e7 for _, limit in seen)
 
@@ -106,11 +120,11 @@ def test_looks_with_unknown_time_between_them_measure_nothing() -> None:
     """As when the thread that looks has encoded a large fragment meanwhile."""
     pace, now, delivered = Pace(), 0.0, 0
     for since_s in [tcp.LOOK_S] * 6 + [1.0] + [tcp.LOOK_S] * 2:
-        now, delivered = now + since_s, delivered + 500
+        now, delivered = now + since_s, delivered + 250
         info = TcpInfo(0.0, 1.11 * ROUND_TRIP_S, ROUND_TRIP_S, delivered, 1000, 0, 1, 1)
         limit = pace.limit(now, [info])
-        assert limit > 0.96e7
-    assert limit < 1e7
+        assert limit > 0.96 * 5e6
+    assert limit < 5e6
 
 
 def test_nothing_is_held_back_within_a_data_centre() -> None:
