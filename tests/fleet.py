@@ -20,6 +20,7 @@ from dd_lightning.protocol import (
     Contribution,
     Cuts,
     Donations,
+    Layout,
     SyncerConfig,
     SyncerCore,
     SyncerPlugin,
@@ -49,6 +50,12 @@ class MessageFault:
             return [0.0]
         self.left -= 1
         return {"lose": [], "repeat": [0.0, self.seconds], "delay": [self.seconds]}[self.what]
+
+
+def of_a_large_model(monkeypatch) -> None:
+    """The syncer has room for one float32 fragment of each learner, and no more."""
+    monkeypatch.setattr("dd_lightning.protocol.room.LEAST_ELEMENTS", 1)
+    monkeypatch.setattr(Layout, "elements", lambda self: (1000,) * self.num_fragments)
 
 
 class Fleet:
@@ -398,6 +405,13 @@ class Fleet:
         if self.codec == "int4":
             return Rounded(upload)
         return {name: upload.anchor[name] - value for name, value in upload.values.items()}
+
+    def bytes_of(self, upload: Contribution, kind: str) -> int:
+        """As the real codec would make them, of a model that is large."""
+        if not upload.values or not self.core.run.elements:
+            return 0
+        width = {"bf16": 2, "int4": 0.52}[self.codec] if kind == "delta" else 4
+        return int(width * self.core.run.elements[upload.header.fragment])
 
     def check_rounding(self, held: Contribution) -> None:
         """What was left out of the last merged difference came with this one; nothing else did. A

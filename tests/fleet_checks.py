@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
-from dd_lightning.protocol import WINDOW
+from dd_lightning.protocol import WINDOW, room_bytes
 
 
 def check_core(fleet: Any) -> None:
@@ -31,6 +32,20 @@ def check_core(fleet: Any) -> None:
         most += run.config.timeouts.cut if held_back(round_) else 0
         assert age <= most + 1e-6, f"round {round_.key} is open for {age} s"
     check_bounded(fleet)
+    if run.elements and run.config.algorithm.wait == "never":
+        most = room_bytes(max(run.elements), run.config.algorithm.max_in_flight)
+        assert max(held_bytes(run).values(), default=0) <= most, held_bytes(run)
+
+
+def held_bytes(run: Any) -> Counter[str]:
+    """Of the contributions that are in the syncer's memory, by learner."""
+    held = [one for round_ in run.book.all() for one in round_.ordered()]
+    for waiting in (*run.final_inbox.values(), *run.early.values()):
+        held += waiting.values()
+    found: Counter[str] = Counter()
+    for one in held:
+        found[one.learner] += one.header.payload.num_bytes
+    return found
 
 
 def check_account(fleet: Any, account: Any) -> None:

@@ -164,7 +164,8 @@ class Life:
             payload, kind = upload.values, "values"
             if upload.anchor is not None:
                 payload, kind = self.fleet.difference(upload), "delta"
-            info = msg.Payload(codec="none", kind=kind, parts=(), num_bytes=8, digest="0")
+            size = self.fleet.bytes_of(upload, kind)
+            info = msg.Payload(codec="none", kind=kind, parts=(), num_bytes=size, digest="0")
             self.fleet.to_syncer(self, self.link.header(upload, info), payload, now)
             self.busy_up = now + self.spec.transfer
             self.fleet.at(self.busy_up, lambda t: self.pump(t) if self.alive else None)

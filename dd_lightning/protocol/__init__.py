@@ -131,6 +131,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "seal",
         ],
         "read_settings": ["check_keys", "did_you_mean", "read_struct"],
+        "room": ["room_bytes"],
         "rounds": ["KEPT_CHANGES", "KEPT_VERSIONS", "MOST_ROWS"],
         "run_state": [
             "FragmentOffers",

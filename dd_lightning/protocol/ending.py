@@ -5,7 +5,7 @@ nothing that no merge has, and a checkpoint holds that merge. Without this, a ru
 lose a tenth of its tokens at its end. When it has handed in nothing new for `timeouts.flush` it may
 go, and what it still holds is lost (`unsent`).
 
-Of a large model a few fragments are asked for at a time, so that neither end holds a second model.
+Fragments are asked for in the order of their rounds, as far as the syncer has room (`room.py`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ from dd_lightning.protocol.run_state import (
 )
 
 DISK = "checkpoint"  # key of the warning that one was not written
-LEAST_AHEAD = 2  # fragments, however large: one travels while the other waits
 RETRY_S = (1.0, 60.0)  # first and longest pause before it is tried again
 
 
@@ -85,22 +84,6 @@ class RunEnding:
         if final is not None and not final.has_come:
             final.has_come, member.handed_in_s = True, now
 
-    @property
-    def _most_ahead(self) -> int:
-        """How many fragments of a learner may wait for their rounds, and how many be in one."""
-        return max(LEAST_AHEAD, self.rounds.most_in_flight, self.rounds.fitting)
-
-    def _not_yet(self, member: Member, now: float) -> set[int]:
-        """The fragments that are asked for later. None once half of `timeouts.flush` has passed in
-        vain: rounds are rare then, and memory costs less than the loss of that work."""
-        if now >= member.handed_in_s + self.run.config.timeouts.flush / 2:
-            return set()
-        with_work = [
-            f for f, one in member.finals.items() if not one.done and member.account.pending(f)
-        ]
-        later = sorted(with_work, key=self.run.book.next_number_of)[self._most_ahead :]
-        return {fragment for fragment in later if member.finals[fragment].pull is None}
-
     @staticmethod
     def _offer_withheld(member: Member) -> None:
         """What it did last was merged while it was cut off: it has nothing to contribute before it
@@ -114,9 +97,12 @@ class RunEnding:
         """Ask for each fragment that is in no open round of it and not yet handed in."""
         run, book = self.run, self.run.book
         step = median_step(run.live) or 0.0
-        not_yet = self._not_yet(member, now)
-        for fragment, final in member.finals.items():
-            if final.done or fragment in not_yet or self._handed_in(member.learner, fragment):
+        member.hurries |= now >= member.handed_in_s + run.config.timeouts.flush / 2
+        is_full = False
+        for fragment in self._in_turn(member):
+            final = member.finals[fragment]
+            final.waits = False
+            if final.done or self._handed_in(member.learner, fragment):
                 continue
             if any(self._was_asked(member, final, r) for r in book.of(fragment)):
                 continue  # even if it was struck off since: its answer may be on its way
@@ -132,7 +118,7 @@ class RunEnding:
                 continue
             held = fragment in member.held_pull
             is_kept = self.rounds.will_keep(fragment, member.versions[fragment])
-            final.pull = Pull(
+            pull = Pull(
                 generation=member.generation,
                 epoch=run.epoch,
                 round=number,
@@ -142,8 +128,22 @@ class RunEnding:
                 final=True,
                 values=final.needs_values or not is_kept,
             )
-            final.asked_s = now
-            run.say(member.session, final.pull)
+            has_work = member.account.pending(fragment) > 0
+            size = self.rounds.room.expected(fragment, pull.values) if has_work else 0
+            stands = final.pull is not None and final.pull.round == number
+            if size > (final.promised if stands else 0):
+                is_full = is_full or not self.rounds.room.has_place(member, number, size)
+                final.waits = is_full
+            if not final.waits:
+                final.pull, final.asked_s, final.promised = pull, now, size
+                run.say(member.session, pull)
+
+    def _in_turn(self, member: Member) -> list[int]:
+        """Fragments in the order of their rounds. While others train, rounds do not wait for a
+        finished learner: one that has come too late begins further ahead."""
+        order = sorted(member.finals, key=self.run.book.next_number_of)
+        lead = min(member.late_finals, len(order) - 1) if self.run.training else 0
+        return order[lead:] + order[:lead]
 
     def contributed(self, member: Member, message: Contributed, now: float) -> bool:
         """It has answered a final pull before this word: if the answer is not here, it was lost.
@@ -200,15 +200,19 @@ class RunEnding:
         """Nobody is left to train: merge what finished learners have handed in, in round order.
 
         A fragment for which nothing was handed in gets a cancelled round, so that numbers and
-        fragment order go on without a gap."""
+        fragment order go on without a gap. One whose place later ones have taken is left for the
+        next time round."""
         run, book = self.run, self.run.book
         while self._anything_handed_in() and run.quiet(now) and run.initialized:
             fragment = book.fragment_of(book.next_round)
-            waits = any(
-                not member.finals[fragment].done and not self._handed_in(member.learner, fragment)
+            missing = [
+                member.finals[fragment]
                 for member in run.in_state(FINISHING)
-            )
-            if waits or book.busy(fragment) or book.in_flight >= self._most_ahead:
+                if not self._handed_in(member.learner, fragment)
+            ]
+            if book.busy(fragment) or any(
+                not final.done and (book.in_flight or not final.waits) for final in missing
+            ):
                 return
             round_ = self.rounds.open(now, [], last=True)
             self.rounds.close_if_ready(round_, now)

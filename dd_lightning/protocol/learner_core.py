@@ -606,7 +606,7 @@ class LearnerCore:
                         key,
                         now - pending.arrived_s,
                         final=pull.final,
-                        as_values=pull.values or pull.base not in (HELD, state.version),
+                        as_values=pull.values,
                     )
                 )
         return out

@@ -28,7 +28,9 @@ from dd_lightning.protocol.messages import (
     Verdict,
     Version,
 )
+from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import (
+    FINISHING,
     JOINING,
     LOST,
     Member,
@@ -42,7 +44,6 @@ from dd_lightning.protocol.run_state import (
 
 KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
 KEPT_CHANGES = 7  # for a learner that catches up: of 4 bits each, they are smaller than the whole
-AHEAD_ELEMENTS = 1 << 22  # of a learner's work, that may wait here beside one another
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
@@ -56,6 +57,7 @@ class Rounds:
 
     def __init__(self, run: RunState) -> None:
         self.run = run
+        self.room = Room(run)
         self.refused = RefusalRows(run, MOST_ROWS)
         self.merges_out = 0  # handed to the driver and not reported yet
         self.cancelled = 0  # in a row
@@ -72,9 +74,17 @@ class Rounds:
     # ------------------------------------------------------------------ when a round opens
 
     def open_due(self, now: float) -> None:
-        """Open every round that may open now, in order."""
+        """Send the pulls that have a place by now; open every round that may open, in order."""
+        run, book = self.run, self.run.book
+        for round_ in book.open.values():
+            for learner, asked in round_.unanswered.items():
+                if asked.waits:
+                    asked.sent_s = now
+                    self._send_pull(round_, run.members[learner])
         while self._next_is_due(now):
-            self.open(now, self.run.training)
+            if not book.due(run.clock.value):  # one in between: the next keeps its time
+                book.offset -= book.sync_every
+            self.open(now, run.training, last=self._lacks_quorum)
 
     def _next_is_due(self, now: float) -> bool:
         run, book = self.run, self.run.book
@@ -86,14 +96,26 @@ class Rounds:
             run.started = True
             run.write_row("start", epoch=run.epoch, training=[m.learner for m in run.training])
         book.skip_lag(run.clock.value)
-        training = run.training
-        waits_for_quorum = run.config.algorithm.on_lost_quorum == "wait"
+        may_be_early = run.config.algorithm.wait == "never"  # else learners keep the time too
         return (
-            bool(training)
-            and book.due(run.clock.value)
+            bool(run.training)
+            and (book.due(run.clock.value) or (may_be_early and self._hurries))
             and not book.busy(book.fragment_of(book.next_round))
             and book.in_flight < self.most_in_flight
-            and not (waits_for_quorum and len(training) < run.config.quorum)
+            and (not self._lacks_quorum or self._hurries)
+        )
+
+    @property
+    def _lacks_quorum(self) -> bool:
+        config = self.run.config
+        return config.algorithm.on_lost_quorum == "wait" and len(self.run.training) < config.quorum
+
+    @property
+    def _hurries(self) -> bool:
+        """Whether the rest of a finished learner's work may be lost before rounds make room."""
+        return any(
+            member.hurries and not member.released and any(f.waits for f in member.finals.values())
+            for member in self.run.in_state(FINISHING)
         )
 
     def _may_start(self, now: float) -> bool:
@@ -149,7 +171,16 @@ class Rounds:
 
     @property
     def most_in_flight(self) -> int:
-        """How many rounds may be open or merging now (`algorithm.max_in_flight`)."""
+        """How many rounds may be open or merging now: those wanted, if there is room for them."""
+        run = self.run
+        if run.config.algorithm.wait == "overlap":
+            return self.wanted_in_flight
+        fragment = run.book.fragment_of(run.book.next_round)
+        return min(self.wanted_in_flight, self.room.holds(fragment, fragment in run.reanchor))
+
+    @property
+    def wanted_in_flight(self) -> int:
+        """`algorithm.max_in_flight`, or as many as keep the schedule on the links at hand."""
         run = self.run
         configured = run.config.algorithm.max_in_flight
         fragments = len(run.versions)
@@ -159,7 +190,7 @@ class Rounds:
             return fragments  # no learner runs more than `overlap` steps ahead
         training = run.training
         transfers = sorted(member.transfer_s for member in training)
-        needed = in_flight_bound(
+        return in_flight_bound(
             median_rho(training),
             median_step(training),
             run.grace.spent.value or 0.0,
@@ -167,14 +198,6 @@ class Rounds:
             run.config.algorithm.sync_every,
             fragments,
         )
-        # a re-anchor holds float32 values until those of the slowest learner have come
-        is_reanchor = run.book.fragment_of(run.book.next_round) in run.reanchor
-        return min(needed, max(1, self.fitting)) if is_reanchor else needed
-
-    @property
-    def fitting(self) -> int:
-        """So many fragments of a learner take no memory to speak of."""
-        return AHEAD_ELEMENTS // max(1, *self.run.elements)
 
     def open(self, now: float, asked: Sequence[Member], last: bool = False) -> Round:
         """Open the next round and ask these members."""
@@ -249,7 +272,7 @@ class Rounds:
         return held is not None and held.header.generation == member.generation
 
     def _send_pull(self, round_: Round, member: Member, lost: int = 0) -> None:
-        """`lost`: as in `Pull`."""
+        """Or let it wait for a place. `lost`: as in `Pull`."""
         fragment = round_.fragment
         values = (member.learner, member.generation) in round_.needs_values
         held = fragment in member.held_pull and not values
@@ -263,7 +286,11 @@ class Rounds:
             values=values or (held and not self._keeps(fragment, member.versions[fragment])),
             lost=lost,
         )
-        self.run.say(member.session, pull)
+        has_place = self.room.promise(round_, member, pull.values)
+        if asked := round_.unanswered.get(member.learner):
+            asked.waits = not has_place
+        if has_place:
+            self.run.say(member.session, pull)
 
     def ask_again(self, member: Member, now: float) -> None:
         """After a re-attach: what the learner was asked before may never have arrived."""
@@ -297,6 +324,7 @@ class Rounds:
         if reason is not None:
             self.refuse(member, header, reason, now)
             return
+        self.room.saw(header)
         algorithm = run.config.algorithm
         held = replace(
             contribution,
@@ -426,6 +454,7 @@ class Rounds:
         quorum_s = self.quorum_times.get(header.key)
         if quorum_s is not None:
             member.lateness.add(max(0.0, now - quorum_s))
+        member.late_finals += header.final
         self._record_contribution(held, "late")
         self._say_closed(member, header.fragment, (self.run.epoch, header.round))
 
@@ -574,6 +603,8 @@ class Rounds:
             account.merge(fragment, key, header.odometer, header.tokens, run.book_loss)
             steps = run.contains[fragment]
             steps[held.learner] = max(steps.get(held.learner, 0), header.step)
+            if header.final:
+                run.members[held.learner].handed_in_s = now
             self._record_contribution(held, "accepted", staleness.get(held.learner))
         if used:
             run.merges += 1

@@ -54,6 +54,7 @@ class SentPull:
     generation: int
     first_s: float
     sent_s: float
+    waits: bool = False  # for a place in its `Room`: the pull is still to be sent
 
 
 @dataclass(slots=True)
@@ -71,6 +72,7 @@ class Round:
     roster: tuple[str, ...] = ()  # the learners asked when it opened
     awaiting: set[str] = field(default_factory=set)  # learners that are to come back first
     unanswered: dict[str, SentPull] = field(default_factory=dict)  # asked, still to contribute
+    promised: dict[str, float] = field(default_factory=dict)  # bytes asked for, by learner
     # (learner, generation) of those who sent a difference whose base is not kept
     needs_values: set[tuple[str, int]] = field(default_factory=set)
     contributions: dict[str, Contribution] = field(default_factory=dict)  # by learner
@@ -260,6 +262,8 @@ class Final:
 
     pull: Pull | None = None  # the question that stands
     asked_s: float = 0.0
+    promised: float = 0.0  # bytes that it asks for
+    waits: bool = False  # for a place in the learner's `Room`
     has_come: bool = False  # a contribution, whether it was merged or not
     needs_values: bool = False  # a difference has come whose base is not kept
     done: bool = False  # it holds nothing of it any more
@@ -322,7 +326,9 @@ class Member:
     join_row_waits: bool = False  # where its state comes from is decided later
     # its end
     finals: dict[int, Final] = field(default_factory=dict)
-    handed_in_s: float = 0.0  # when it did its last step, or handed in one more fragment since
+    handed_in_s: float = 0.0  # when it did its last step, or one more fragment came or was merged
+    late_finals: int = 0  # that came after their round
+    hurries: bool = False  # its last work has waited so long that rounds open before their time
     told_to_finish: str = ""  # and why
     released: bool = False
     stats_s: float = 0.0

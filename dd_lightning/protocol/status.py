@@ -30,8 +30,8 @@ RATE_MERGES = 256  # at most
 class Advice:
     """Watches contributions, merges and applies; speaks through `RunState.warn_once`."""
 
-    def __init__(self, run: RunState) -> None:
-        self.run = run
+    def __init__(self, run: RunState, rounds: Rounds) -> None:
+        self.run, self.rounds = run, rounds
         self.snapshots: dict[tuple[str, int], tuple[RoundKey, int]] = {}  # to round and step
         self.latency = MovingAverage()  # snapshot to apply, in steps
         self.began: tuple[int, int] | None = None  # run clock and merges at the first merge seen
@@ -91,12 +91,14 @@ class Advice:
         if effective is None or run.merges - self.began[1] < self.window:
             return
         step_s = median_step(run.training) or 0.0
-        if effective > SPARSE_FACTOR * every and step_s * every > QUICK_S:
+        if effective > SPARSE_FACTOR * every and step_s * every > QUICK_S and not run.reanchor:
+            remedy = f"give the links {effective / every:.1f} times the bandwidth"
+            if self.rounds.most_in_flight < (wanted := self.rounds.wanted_in_flight):
+                remedy = f"allow the syncer more memory with algorithm.max_in_flight={wanted}"
             run.warn_once(
                 "effective_h",
                 f"each fragment is merged every {effective:.0f} steps, algorithm.sync_every is "
-                f"{every}: set it to {math.ceil(effective)}, or give the links "
-                f"{effective / every:.1f} times the bandwidth",
+                f"{every}: set it to {math.ceil(effective)}, or {remedy}",
             )
 
     def name_the_slow(self, member: Member) -> None:

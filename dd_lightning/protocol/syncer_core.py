@@ -88,7 +88,7 @@ class SyncerCore:
         self.admission = Admission(self.run)
         self.rounds = Rounds(self.run)
         self.ending = RunEnding(self.run, self.rounds)
-        self.advice = Advice(self.run)
+        self.advice = Advice(self.run, self.rounds)
         self.restored_from = ""  # the cut that the run goes on from, for the tape
         self._handlers: dict[type[Message], Callable[[Member, Any, Any, float], None]] = {
             Initial: self._initial,
@@ -438,7 +438,7 @@ class SyncerCore:
         run = self.run
         if not run.initialized:
             return
-        most = self.rounds.most_in_flight + 1
+        most = self.rounds.wanted_in_flight + 1
         for member in run.live:
             while (fragment := member.outbox.next(most)) is not None:
                 if fragment in member.withheld:

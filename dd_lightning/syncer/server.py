@@ -419,7 +419,7 @@ class SyncerServer:
                     reach("join.admitted")
                     self._board.attached(message.learner, message.generation, session)
                     self._attached.add(session)
-                    self._channel.trust(session, self._most_payload_bytes())
+                    self._channel.trust(session, self._most_payload_bytes(), message.learner)
                 self._channel.send(session, message)
             case SendFragment():
                 published = self.published[action.fragment]

@@ -157,7 +157,8 @@ class ArrivingPayload:
         self.present[offset // PIECE_BYTES] = 1
 
     def take_over(self, other: ArrivingPayload) -> None:
-        """What `other` has of the same bytes."""
+        """What `other` has of the same bytes, in a new session."""
+        self.wire_bytes = other.wire_bytes
         for number, is_present in enumerate(other.present):
             if is_present:
                 offset = number * PIECE_BYTES
@@ -169,23 +170,26 @@ class KeptPayloads:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._kept: OrderedDict[str, tuple[float, ArrivingPayload]] = OrderedDict()
+        self._kept: OrderedDict[str, tuple[float, str, ArrivingPayload]] = OrderedDict()
 
-    def put(self, digest: str, payload: ArrivingPayload) -> None:
-        """Keep it for `KEPT_S`."""
-        self._kept[digest] = (self._clock(), payload)
+    def put(self, digest: str, payload: ArrivingPayload, learner: str = "") -> None:
+        """Keep it for `KEPT_S`; `learner`: who sent it, if one did."""
+        self._kept[digest] = (self._clock(), learner, payload)
         self.forget_old()
 
-    def take(self, digest: str, num_bytes: int) -> ArrivingPayload | None:
-        """The payload with that checksum and size, if some of it is here."""
+    def take(self, digest: str, num_bytes: int, learner: str = "") -> ArrivingPayload | None:
+        """The payload with that checksum and size, if some of it is here. A learner sends first
+        what it still has to, so all else of it is forgotten."""
         self.forget_old()
-        _, found = self._kept.pop(digest, (0.0, None))
+        *_, found = self._kept.pop(digest, (None,))
+        for other in [key for key, (_, of, _) in self._kept.items() if learner and of == learner]:
+            del self._kept[other]
         return found if found is not None and found.data.nbytes == num_bytes else None
 
     def forget_old(self) -> None:
         """Free what nobody has sent again."""
         while self._kept:
-            digest, (put_s, _) = next(iter(self._kept.items()))
+            digest, (put_s, *_) = next(iter(self._kept.items()))
             if len(self._kept) <= MOST_KEPT and self._clock() - put_s < KEPT_S:
                 return
             del self._kept[digest]
@@ -202,6 +206,7 @@ class Payloads:
 
     def __init__(self, session: str, send: Send, kept: KeptPayloads, most_bytes: int = 0) -> None:
         self.session, self.most_bytes = session, most_bytes
+        self.learner = ""  # at the other end, once it was let in
         self.sender = Sender(send)
         self.small = SmallMessages(send)
         self._send, self._kept = send, kept
@@ -245,7 +250,7 @@ class Payloads:
         self.sender = Sender(self._send)
         for here, arriving in self._queue:
             if arriving is not None:
-                self._kept.put(here.message.payload.digest, arriving)
+                self._kept.put(here.message.payload.digest, arriving, self.learner)
         self._queue.clear()
         self._arriving.clear()
 
@@ -257,12 +262,13 @@ class Payloads:
         described = here.message.payload
         self._announced += 1
         arriving = self._payload(self._announced, described.num_bytes)
-        self._queue.append((here, arriving))
-        kept = self._kept.take(described.digest, described.num_bytes)
+        kept = self._kept.take(described.digest, described.num_bytes, self.learner)
         if kept is not None:
-            arriving.take_over(kept)
+            kept.take_over(arriving)  # the few pieces that have overtaken their message
+            arriving = self._arriving[self._announced] = kept
             present = messages.seal(_NUMBER.pack(self._announced) + arriving.present)
             self._send(PIECES[0], [present])  # if it is lost, all pieces come
+        self._queue.append((here, arriving))
 
     def _take_piece(self, head: Buffer, data: Buffer, num_bytes: int) -> None:
         opened = messages.unseal(head)

@@ -528,10 +528,11 @@ class SyncerChannel:
 
     # --------------------------------------------------------------------------- the rest
 
-    def trust(self, session: str, most_bytes: int) -> None:
-        """It was let into the run: it may send payloads of at most so many bytes."""
+    def trust(self, session: str, most_bytes: int, learner: str = "") -> None:
+        """It was let into the run as that learner: it may send payloads of at most so many bytes."""
         if session in self._sessions:
-            self._sessions[session].payloads.most_bytes = most_bytes
+            payloads = self._sessions[session].payloads
+            payloads.most_bytes, payloads.learner = most_bytes, learner
 
     def odd(self, session: str) -> None:
         """It has sent what no learner sends; after `MOST_ODD` of these it is closed."""

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from tests.fleet import Fleet
+from tests.fleet import Fleet, of_a_large_model
 from tests.fleet_plans import ALL_FAULTS, LEARNER_FAULTS, draw_plan
 
 pytestmark = pytest.mark.property
@@ -101,7 +101,7 @@ def test_many_seeded_fleets(hundred) -> None:
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 60))]
 )
 def test_seeded_fleets_of_a_large_model(seed, monkeypatch) -> None:
-    monkeypatch.setattr("dd_lightning.protocol.rounds.AHEAD_ELEMENTS", 1)
+    of_a_large_model(monkeypatch)
     play(random.Random(seed), ALL_FAULTS)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 import pytest
 
 from dd_lightning.protocol import Refused
-from tests.fleet import Fleet
+from tests.fleet import Fleet, of_a_large_model
 from tests.fleet_learner import Spec
 from tests.scripted_core import ScriptedCore
 
@@ -433,7 +433,7 @@ def test_a_newcomer_takes_the_data_slot_of_a_learner_that_is_gone_for_good() -> 
 
 def large(monkeypatch, specs: list[Spec]) -> Fleet:
     """As of billions of parameters: the syncer has room for few fragments at a time."""
-    monkeypatch.setattr("dd_lightning.protocol.rounds.AHEAD_ELEMENTS", 1)
+    of_a_large_model(monkeypatch)
     played = fleet(specs, fragments=24, sync_every=24)
     played.merge_s, played.codec = 4.0, "int4"
     return played
@@ -453,7 +453,7 @@ def test_the_last_work_on_a_large_model_comes_by_and_by_and_none_is_lost(monkeyp
     played.hooks.append(count)
     finished(played)
     assert "unsent" not in causes(played)
-    assert 0 < max(held) <= 6  # of 24: three rounds at once, and as many to come
+    assert max(held) == 7  # of 24, in four bits
 
 
 def test_a_finished_learner_hands_in_all_of_a_large_model_if_no_round_comes_soon(monkeypatch):

@@ -160,6 +160,18 @@ def test_what_nobody_sends_again_is_forgotten():
     assert kept.take("6", 3 * SIZE) is None
 
 
+def test_what_a_learner_has_given_up_takes_no_memory_beside_its_next_payload():
+    kept = KeptPayloads()
+    for learner, byte in (("0", b"a"), ("1", b"b"), ("0", b"c")):
+        ends = Ends(kept)
+        ends.receiver.learner = learner
+        ends.send(byte * 3 * SIZE)
+        ends.arrive(DATA)
+        ends.go_on()
+        ends.receiver.end()
+    assert [bytes(one.data[:1]) for *_, one in kept._kept.values()] == [b"b", b"c"]
+
+
 def test_a_payload_above_the_limit_takes_no_memory():
     ends = Ends(most_bytes=3 * SIZE)
     ends.send(bytes(3 * SIZE + 1))

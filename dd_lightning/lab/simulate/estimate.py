@@ -25,7 +25,7 @@ from dd_lightning.lab.network import (
     rate_bit_s,
     transfer_s,
 )
-from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
+from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig, room_bytes
 from dd_lightning.transport import PIECE_BYTES, PIECES
 
 # Messages.
@@ -141,7 +141,7 @@ def estimate_run(
     side_by_side_s = gigabytes * (OUTER_STEP_S + len(ways) * CONTRIBUTION_S[codec])  # in threads
     alone_s = TENSOR_S * min((tensors or USUAL_TENSORS) / fragments, whole / TENSOR_BYTES)
     merge_s = alone_s + side_by_side_s / config.merge_threads
-    interval_s, in_flight = _interval(ways, config, step_s)
+    interval_s, in_flight = _interval(ways, config, step_s, size, up)
     interval_s = max(interval_s, merge_s / syncers)
     steady_h = interval_s * fragments / step_s
 
@@ -304,8 +304,11 @@ def slow_start_s(link: Link, num_bytes: float) -> float:
     return waits * rtt_s - transfer_s(link, sent - window)  # which have left meanwhile
 
 
-def _interval(ways: Sequence[Way], config: SyncerConfig, step_s: float) -> tuple[float, int]:
-    """(seconds between two rounds, rounds in flight).
+def _interval(
+    ways: Sequence[Way], config: SyncerConfig, step_s: float, size: float, up: float
+) -> tuple[float, int]:
+    """(seconds between two rounds, rounds in flight), where a fragment has `size` elements and
+    `up` bytes on its way to the syncer.
 
     The interval is that of the schedule, unless the links or the round trips allow only more.
     """
@@ -325,6 +328,8 @@ def _interval(ways: Sequence[Way], config: SyncerConfig, step_s: float) -> tuple
             algorithm.sync_every,
             algorithm.fragments,
         )
+    if algorithm.wait == "never":
+        in_flight = min(in_flight, max(1, int(room_bytes(size, algorithm.max_in_flight) // up)))
     open_s = arrivals[config.quorum - 1] + HALF_STEP * step_s + grace
     return max(planned, uploads[config.quorum - 1], open_s / in_flight), in_flight
 

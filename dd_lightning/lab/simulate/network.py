@@ -613,7 +613,7 @@ class VirtualSyncerChannel:
         state.down += state.carry("down", message, payload)
         return True
 
-    def trust(self, session: str, most_bytes: int) -> None:
+    def trust(self, session: str, most_bytes: int, learner: str = "") -> None:
         """Nobody is a stranger here."""
 
     def odd(self, session: str) -> None:
