@@ -146,7 +146,7 @@ class Merger:
     Bytes per element of Θ: 4 for the masters, 4 for what learners hold, and the outer optimizer's
     state (SGD: 4). Older versions come on top while some learner has them (`Published.forget`), if
     a codec sends deltas or `keep_versions()` is true (a learner's parameters are 16-bit): changes
-    of half a byte under `int4`, of one under `int8`, else 4.
+    of half a byte under `int4`, of one under `int8`, else of two.
 
     Args:
         held: what learners hold of the versions, where that is known already.

@@ -21,6 +21,7 @@ from torch import Tensor
 from dd_lightning.algorithm import (
     CODECS,
     PIECE,
+    BFloat16Codec,
     Codec,
     Difference,
     InPieces,
@@ -159,13 +160,13 @@ def _adding(before: Tensor, changes: Sequence[Opened]) -> Maker:
     return add
 
 
-def _changing(before: Tensor, theta: Tensor, change: Opened) -> Maker:
-    """Writes into `change` how `theta` differs from `before`, and adds that."""
-    write, add = change.writer(Difference(theta, before)), _adding(before, [change])
+def _changing(before: Tensor, theta: Tensor, change: Opened, then: Maker) -> Maker:
+    """Writes into `change` how `theta` differs from `before`, and `then` makes the piece."""
+    write = change.writer(Difference(theta, before))
 
     def make(index: int, new: Tensor) -> None:
         write(index)
-        add(index, new)
+        then(index, new)
 
     return make
 
@@ -183,6 +184,7 @@ class PayloadCodec:
         self, tensors: Sequence[TensorInfo], fragments: Sequence[Sequence[str]], codec: Any
     ) -> None:
         self.codec: Codec = resolve("algorithm.codec", codec, CODECS)
+        self._of_changes = self.codec if self.makes_up else BFloat16Codec()
         self._fragments = fragments
         self._shapes = {tensor.name: tensor.shape for tensor in tensors}
         # not in every payload, and never by the run's codec
@@ -243,7 +245,7 @@ class PayloadCodec:
             TensorPart(name, dtype_name(moves.get(name, tensor).dtype), 0, tensor.numel())
             for name, tensor in values.items()
         ]
-        data, chunks = self._room_for(parts)
+        data, chunks = self._room_for(parts, self.codec)
         for (name, tensor), chunk in zip(values.items(), chunks, strict=True):
             if name not in moves:
                 _copy_bytes(tensor, chunk)
@@ -267,20 +269,25 @@ class PayloadCodec:
         threads: int = 1,
     ) -> tuple[Encoded, Encoded]:
         """What brings `held`, values of a fragment, to `theta`, but for rounding; and the values
-        that it makes. Buffers, and what was frozen when the run began, travel as they are."""
+        that it makes. Buffers, and what was frozen when the run began, travel as they are.
+
+        Under a codec that does not make up for its rounding the values are `theta` itself. The
+        change, in bfloat16, then only serves to find `held` again.
+        """
         before, makers = self.tensors(held), {}
         parts = [TensorPart(name, "float32", 0, theta[name].numel()) for name in sorted(theta)]
-        data, chunks = self._room_for(parts)
+        data, chunks = self._room_for(parts, self._of_changes)
         for name, chunk in zip(sorted(theta), chunks, strict=True):
             tensor = theta[name]
             if name in self._optional:
                 _copy_bytes(tensor.float(), chunk)
                 makers[name] = _copying(tensor)
             else:
-                change = self.codec.open(memoryview(chunk), tensor.shape, torch.float32)
-                makers[name] = _changing(before[name], tensor, change)
+                change = self._of_changes.open(memoryview(chunk), tensor.shape, torch.float32)
+                then = _adding(before[name], [change]) if self.makes_up else _copying(tensor)
+                makers[name] = _changing(before[name], tensor, change, then)
         whole = _made(theta, makers, steps, threads)
-        return described(self.codec.name, CHANGE, parts, data), whole
+        return described(self._of_changes.name, CHANGE, parts, data), whole
 
     def changed(
         self,
@@ -317,11 +324,11 @@ class PayloadCodec:
         self, fragment: int, payload: Payload, data: memoryview | None, count: int = 1
     ) -> list[dict[str, Tensor | Opened]]:
         """The changes of Θ in a payload. Raises PayloadError as `open`."""
-        if (payload.codec, payload.kind) != (self.codec.name, CHANGE):
+        if (payload.codec, payload.kind) != (self._of_changes.name, CHANGE):
             raise PayloadError(CODEC, f"{payload.kind} by codec {payload.codec}, not a change")
         if any(part.dtype != "float32" for part in payload.parts):
             raise PayloadError(CODEC, "a change of something other than float32")
-        return self._opened(self.codec, fragment, payload, data, whole=True, count=count)
+        return self._opened(self._of_changes, fragment, payload, data, whole=True, count=count)
 
     def open(
         self, fragment: int, payload: Payload, data: memoryview | None, *, whole: bool = False
@@ -377,11 +384,12 @@ class PayloadCodec:
                 start += size
         return found
 
-    def _room_for(self, parts: Sequence[TensorPart]) -> tuple[np.ndarray, list[np.ndarray]]:
+    def _room_for(
+        self, parts: Sequence[TensorPart], codec: Codec
+    ) -> tuple[np.ndarray, list[np.ndarray]]:
         """Memory for the bytes of these parts, and the place of each in it."""
         sizes = [
-            self._num_bytes(part, _RAW if part.name in self._optional else self.codec)
-            for part in parts
+            self._num_bytes(part, _RAW if part.name in self._optional else codec) for part in parts
         ]
         data = large_empty(sum(sizes), torch.uint8).numpy()
         return data, np.split(data, np.cumsum(sizes, dtype=np.int64))[:-1]

@@ -3,7 +3,8 @@
 One TCP connection fills a long or lossy path badly, and a cut would lose all that it carried. So
 the bytes of a large payload leave their message. The message alone takes the data connection, which
 keeps the order of messages. The pieces take connections of their own, each the next one that has
-space, and arrive in any order.
+space, and arrive in any order. The other end says now and then how many it has put in their place,
+and only `WINDOW` more are sent: so little waits there while it is busy.
 
 What had arrived of a payload when its session ended is kept for a while. Where the next session
 sends the same bytes again, it is told which pieces are there, and leaves them out.
@@ -37,10 +38,14 @@ from dd_lightning.transport.frames import (
 
 BYTES_PER_CONNECTION = 4 << 20  # of a model, for which one more connection of pieces is opened
 AHEAD = 4  # pieces that a connection may hold before they go to the kernel
+WINDOW = 128  # pieces on their way: enough for 6 Gbit/s over a round trip of 150 ms
+SAID_EVERY = 16  # pieces
 SLACK_BYTES = 64 << 20  # of small payloads on the way at once, beside the two largest
 KEPT_S = 60.0  # what had arrived of a payload, after its session
 MOST_KEPT = 64  # such payloads
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
+_TAKEN = struct.Struct("<cQ")  # its mark, and how many pieces of the session were taken
+_TAKEN_MARK = b"+"  # with which no header begins
 _NUMBER = struct.Struct("<I")  # of an answer: number of the payload; a byte for each piece follows
 
 
@@ -67,6 +72,7 @@ class Sender:
     def __init__(self, send: Send) -> None:
         self._send = send
         self._number = 0
+        self._sent = self._taken = 0  # pieces of the session
         self._data = memoryview(b"")
         self._left: deque[int] = deque()  # offsets of the pieces to come
         self._under_way: dict[bytes, deque[zmq.MessageTracker]] = {}  # by connection
@@ -102,7 +108,7 @@ class Sender:
     def go_on(self, connections: Iterable[bytes]) -> None:
         """Give pieces to the connections in turns, as far as they have space."""
         with_space = deque(connections)
-        while self._left and with_space:
+        while self._left and with_space and self._sent < self._taken + WINDOW:
             connection = with_space.popleft()
             trackers = self._under_way.setdefault(connection, deque())
             while trackers and trackers[0].done:
@@ -114,10 +120,18 @@ class Sender:
             frame, tracker = tracked(self._data[offset : offset + PIECE_BYTES])
             if self._send(connection, [head, frame]):
                 self._left.popleft()
+                self._sent += 1
                 trackers.append(tracker)
                 with_space.append(connection)
         if not self._left:
             self._data = memoryview(b"")  # only what is under way keeps it in memory
+
+    def taken(self, word: Buffer) -> None:
+        """The other end says how many pieces it has taken."""
+        body = messages.unseal(word)
+        if len(body) != _TAKEN.size:
+            raise WrongPieces(f"a number of pieces of {len(body)} bytes")
+        self._taken = _TAKEN.unpack(body)[1]
 
     def leave_out(self, answer: Buffer) -> None:
         """The other end has some pieces already; `answer`: as made by `Payloads.receive`."""
@@ -213,6 +227,7 @@ class Payloads:
         self._queue: deque[tuple[Arrival, ArrivingPayload | None]] = deque()
         self._announced = 0  # payloads in pieces whose message has come
         self._finished = 0  # of them, handed out
+        self._pieces = self._pieces_said = 0  # that have come, and that the other end knows of
         self._arriving: dict[int, ArrivingPayload] = {}  # by number
 
     def receive(
@@ -229,12 +244,16 @@ class Payloads:
             Corrupt, WrongPieces: the session cannot go on.
             ValueError: this message alone is none of ours.
         """
+        if self._pieces >= self._pieces_said + SAID_EVERY:
+            self._say_taken()
         if is_small(connection, frames):
             new = self.small.take(connection, frames)
             if new is None:
                 return []
             return [Arrival(self.session, *decode_frames(decode, CONTROL, new), num_bytes)]
-        if connection == DATA:
+        if connection == DATA and len(frames) == 1 and frames[0].buffer[:1] == _TAKEN_MARK:
+            self.sender.taken(frames[0].buffer)
+        elif connection == DATA:
             message, payload = decode_frames(decode, DATA, frames)
             self._take_message(Arrival(self.session, message, payload, num_bytes))
         elif len(frames) == 1:
@@ -279,6 +298,11 @@ class Payloads:
             arriving = self._payload(number, total)
             arriving.put(offset, data)
             arriving.wire_bytes += num_bytes
+        self._pieces += 1
+
+    def _say_taken(self) -> None:
+        if self._send(DATA, [messages.seal(_TAKEN.pack(_TAKEN_MARK, self._pieces))]):
+            self._pieces_said = self._pieces
 
     def _take_whole(self) -> list[Arrival]:
         whole = []

@@ -529,7 +529,7 @@ class SyncerChannel:
     # --------------------------------------------------------------------------- the rest
 
     def trust(self, session: str, most_bytes: int, learner: str = "") -> None:
-        """It was let into the run as that learner: it may send payloads of at most so many bytes."""
+        """It was let in as that learner: it may send payloads of at most so many bytes."""
         if session in self._sessions:
             payloads = self._sessions[session].payloads
             payloads.most_bytes, payloads.learner = most_bytes, learner

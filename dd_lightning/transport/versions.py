@@ -4,6 +4,8 @@ Under a codec that makes up for its rounding (`int8`, `int4`) learners hold Θ b
 has left out so far. The syncer sends how Θ differs from that, both ends add the same change in the
 same way, and so hold the same bits; what rounding leaves out this time is part of the next change.
 Under any other codec learners hold Θ itself, and get it whole.
+
+Of older versions the syncer keeps only the changes: those that were sent, or else in 16 bits.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ class Published:
 
     Args:
         whole: its values.
-        older: versions before it, oldest first: with the change that followed, or whole.
+        older: versions before it, oldest first, each with the change that followed.
     """
 
     codec: PayloadCodec
@@ -79,12 +81,12 @@ class Published:
             keep: how many older ones are kept at most.
             steps: that `theta` is still to make. Each piece is encoded as soon as it has moved.
         """
-        if self.codec.makes_up:
-            follows, whole = self.codec.change(self.whole, theta, steps, threads)
-            worthwhile = whole.data.nbytes // max(1, follows.data.nbytes)
-            keep = min(keep, max(worthwhile, KEPT_VERSIONS - 1))
-        else:
-            whole, follows = encode_values(theta, steps, threads), self.whole
+        if not keep and not self.codec.makes_up:
+            whole = encode_values(theta, steps, threads)
+            return Published(self.codec, self.fragment, version, whole)
+        follows, whole = self.codec.change(self.whole, theta, steps, threads)
+        worthwhile = whole.data.nbytes // max(1, follows.data.nbytes)
+        keep = min(keep, max(worthwhile, KEPT_VERSIONS - 1))
         older = (*self.older, (self.version, follows))
         older = older[max(0, len(older) - keep) :]
         return Published(self.codec, self.fragment, version, whole, older)
@@ -96,16 +98,14 @@ class Published:
     def at(self, version: Version) -> Mapping[str, Tensor | Source] | None:
         """The parameters of a version; None where it is not kept, or too old to build on.
 
-        Changes are taken back piece by piece where a value is needed, the newest first: the last
-        bit may differ from what the version had.
+        Changes are taken back piece by piece where a value is needed, the newest first. The last
+        bit may differ from what the version had; of changes in 16 bits, their rounding.
         """
         if version == self.version:
             return self.values
         kept = self._since(version)
         if not 0 < len(kept) < KEPT_VERSIONS:
             return None
-        if not self.codec.makes_up:
-            return self.codec.tensors(kept[0])
         changes = [
             self.codec.open_changes(self.fragment, one.payload, one.data)[0]
             for one in reversed(kept)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -24,6 +25,7 @@ from dd_lightning.transport import (
     LearnerChannel,
     Rendezvous,
     SyncerChannel,
+    pieces,
     shut_down,
 )
 from dd_lightning.transport.learner_channel import LOOK_S
@@ -359,6 +361,21 @@ def test_an_upload_that_was_cut_goes_on_where_it_was():
         ready.join(BOUND_S)
         assert event.payload == data
         again.close()
+
+
+def test_an_upload_to_a_busy_syncer_waits_at_the_learner(monkeypatch):
+    monkeypatch.setattr(pieces, "WINDOW", 20)
+    data = memoryview(bytes(64 << 20))
+    with connected() as (syncer, learner):
+        assert learner.send(contribution(data), data)
+        sender = learner._payloads.sender
+        until(learner, lambda _: len(sender._left) <= 64 - 20)
+        learner.poll(0.1)
+        assert len(sender._left) == 64 - 20
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(until, learner, lambda _: learner.can_upload())
+            (event,) = until(syncer, count(Arrival, 1))
+        assert event.payload == data
 
 
 def test_a_download_is_kept_when_the_learner_closes_and_freed_when_nobody_sends_it_again():

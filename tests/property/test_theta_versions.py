@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 import torch
 from hypothesis import given, settings
@@ -89,7 +91,7 @@ class Course:
         self.learners[who], self.heard[who] = ReceivedVersions(), None
 
 
-@pytest.mark.parametrize("codec", ["none", "int8", "int4"])
+@pytest.mark.parametrize("codec", ["none", "bf16", "int8", "int4"])
 @settings(max_examples=60, deadline=None)
 @given(events=st.lists(EVENTS, max_size=40))
 def test_whoever_gets_a_version_holds_the_same_bits(codec, events):
@@ -102,9 +104,10 @@ def test_whoever_gets_a_version_holds_the_same_bits(codec, events):
         for name in () if found is None else ("w", "b"):
             before = torch.empty_like(values[name]).view(-1)
             as_source(found[name]).put(0, before)
-            torch.testing.assert_close(
-                before.view_as(values[name]), values[name], rtol=0.0, atol=1e-5
-            )
+            later = [one[name] for of, one in course.wholes.items() if of >= version]
+            moved = sum((new - old).abs() for old, new in pairwise(later))
+            most = 1e-5 + (0 if course.codec.makes_up else 2**-8 * moved)
+            assert ((before.view_as(values[name]) - values[name]).abs() <= most).all()
 
 
 def test_a_change_of_what_never_came_or_that_makes_something_else_is_refused():

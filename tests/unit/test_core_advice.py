@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.fleet import Fleet, Spec
+from tests.fleet import Fleet, Spec, of_a_large_model
 
 pytestmark = pytest.mark.unit
 
@@ -31,6 +31,16 @@ def test_merges_that_come_too_seldom_are_named_with_the_bandwidth_that_would_do(
     fleet = Fleet(specs, algorithm={"fragments": 4, "sync_every": 8}).run()
     (text,) = said(fleet, "is merged every")
     assert "times the bandwidth" in text
+
+
+@pytest.mark.parametrize("most", ["auto", 4])
+def test_merges_that_wait_for_the_syncer_s_memory_are_named_with_the_setting(monkeypatch, most):
+    of_a_large_model(monkeypatch)
+    specs = [Spec(steps=200, latency=1.0) for _ in range(2)]
+    algorithm = {"fragments": 8, "sync_every": 8, "max_in_flight": most}
+    fleet = Fleet(specs, algorithm=algorithm).run()
+    assert len(said(fleet, "algorithm.max_in_flight=")) == (most == "auto")
+    assert len(said(fleet, "is merged every")) == (most == "auto")
 
 
 def test_a_learner_that_misses_most_rounds_is_named_with_its_cause():

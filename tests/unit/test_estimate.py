@@ -106,10 +106,19 @@ def test_few_bits_go_both_ways():
 
 
 def test_a_slow_link_binds_and_the_advice_says_what_would_help():
-    found = estimate_run(25_000_000, config(), network(), 1.0)
+    found = estimate_run(25_000_000, config(max_in_flight=2), network(), 1.0)
     assert found.binding == "link"
     assert any("codec=int4" in sentence for sentence in found.advice)
     assert any("apply=rebase" in sentence for sentence in found.advice)
+
+
+def test_large_fragments_in_float32_have_one_round_at_a_time_unless_more_are_allowed():
+    one, two = (
+        estimate_run(10**8, config(max_in_flight=most), network(mbit_s=400.0), 1.0)
+        for most in ("auto", 2)
+    )
+    assert (one.in_flight, two.in_flight) == (1, 2) and one.steady_h > 1.9 * two.steady_h
+    assert any("max_in_flight" in sentence for sentence in one.advice)
 
 
 def test_a_machine_with_too_little_memory_binds():
@@ -168,7 +177,7 @@ def test_the_demo_as_it_was_measured(capsys):
 
 def test_the_table_names_what_binds(capsys):
     arguments = ["--parameters", "1e9", "network=three_continents", "learners=3", "--chips", "3000"]
-    assert main(["estimate", *arguments, "algorithm.codec=none"]) == 0
+    assert main(["estimate", *arguments, "algorithm.codec=bf16"]) == 0
     said = capsys.readouterr().out
     assert "binding: link" in said and "cannot take part in every round" in said
     assert "goodput under failures: 99" in said

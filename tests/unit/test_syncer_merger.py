@@ -181,7 +181,8 @@ def test_a_delta_is_anchored_at_the_base_that_was_kept() -> None:
     merged = module.merger.merge(job(0, (1, 2), held), optimizer)
     assert merged.result.staleness == (("1", 1),)
     for name in names:
-        expected = current[name] - ((current[name] - base[name]) + deltas[name])
+        kept = current[name] - (current[name] - base[name]).bfloat16()
+        expected = current[name] - ((current[name] - kept) + deltas[name])
         assert torch.equal(module.state_dict()[name], expected)
 
 
@@ -204,6 +205,20 @@ def test_an_idle_16_bit_learner_moves_nothing() -> None:
     merged = module.merger.merge(job(0, (1, 1), held), module.configure_optimizers())
     assert merged.result.norms == (("0", 0.0),)
     assert all(torch.equal(v, before[n]) for n, v in module.state_dict().items())
+
+
+def test_an_idle_16_bit_learner_that_is_behind_pulls_back_to_its_base_and_no_further() -> None:
+    """Its base is known but for the rounding of a change: a few elements round the other way."""
+    config, random = config_of(fragments=1), torch.Generator().manual_seed(0)
+    base = torch.randn(100_000, generator=random)
+    layout = build_layout((TensorInfo("w", (len(base),)),), config.algorithm)
+    module = module_with(layout, {"w": base}, config, keep_versions=lambda: True)
+    optimizer = module.configure_optimizers()
+    moved = {"w": base + 0.01 * torch.randn(len(base), generator=random)}
+    module.merger.merge(job(0, (1, 1), contribution("0", 0, moved)), optimizer)
+    idle = contribution("1", 0, {"w": base.bfloat16()}, base=(1, 0))
+    module.merger.merge(job(0, (1, 2), idle), optimizer)
+    assert (module.state_dict()["w"] - base).norm() < 0.2 * (base.bfloat16() - base).norm()
 
 
 def test_each_tensor_is_anchored_in_the_dtype_it_came_in() -> None:
@@ -296,21 +311,23 @@ def test_versions_are_kept_only_when_someone_needs_them() -> None:
         assert len(module.merger.published[0].older) == most - 1
 
 
-@pytest.mark.parametrize("codec", ["none", "bf16", "int8", "int4"])
-def test_the_syncer_holds_twelve_bytes_of_a_parameter(codec) -> None:
-    """Once no learner holds an older version."""
+@pytest.mark.parametrize(
+    ("codec", "change"), [("none", 2), ("bf16", 2), ("int8", 1.02), ("int4", 0.52)]
+)
+def test_the_syncer_holds_twelve_bytes_of_a_parameter_and_small_changes(codec, change) -> None:
     shape = (256, 1024)
     algorithm = {"fragments": 1, "codec": codec}
     config = SyncerConfig.load({"learners": 1, "algorithm": algorithm})
     layout = build_layout((TensorInfo("w", shape),), config.algorithm)
-    module = module_with(layout, {"w": torch.zeros(shape)}, config)
+    module = module_with(layout, {"w": torch.zeros(shape)}, config, keep_versions=lambda: True)
     optimizer, published = module.configure_optimizers(), module.merger.published
     for version in range(1, 7):
         values = {"w": published[0].values["w"] + torch.randn(shape)}
         held = contribution("0", 0, values, base=(1, version - 1))
         module.merger.merge(job(0, (1, version), held), optimizer)
-    published[0].forget((1, 6))
     (theta,) = module.theta.parameters()
+    assert 0 < max(one.data.nbytes for _, one in published[0].older) <= change * theta.numel()
+    published[0].forget((1, 6))  # no learner holds an older version any more
     momentum = optimizer.state[theta]["momentum_buffer"]
     versions = [published[0].whole, *(encoded for _, encoded in published[0].older)]
     found = theta.nbytes + momentum.nbytes + sum(one.data.nbytes for one in versions)

@@ -35,9 +35,10 @@ class Ends:
         self.sender = Payloads("s", self._take, KeptPayloads())
         self.receiver = Payloads("s", self._answer, kept or KeptPayloads(), most_bytes)
         self.came = []
+        self.space = 2  # pieces, of a connection
 
     def _take(self, connection, parts):
-        if connection in PIECES and len(self.connections[connection]) >= 2:
+        if connection in PIECES and len(self.connections[connection]) >= self.space:
             return False
         self.connections[connection].append([bytes(part) for part in parts])
         return True
@@ -81,6 +82,23 @@ def test_payloads_come_whole_and_in_order_however_their_pieces_overtake_each_oth
         pass
     assert [bytes(one.payload) for one in ends.came] == sent
     assert ends.receiver._arriving == {}
+
+
+def test_few_pieces_wait_at_an_end_that_is_busy_however_large_the_payload(monkeypatch):
+    count = 3 * pieces.WINDOW
+    monkeypatch.setattr(pieces, "AHEAD", count)
+    ends, payload = Ends(most_bytes=count * SIZE), os.urandom(count * SIZE)
+    ends.space = count
+    ends.send(payload)
+    waiting = []
+    while not ends.came:
+        ends.sender.sender.go_on(PIECES[:3])
+        waiting.append(sum(len(ends.connections[name]) for name in PIECES[:3]))
+        assert ends.go_on()
+        while ends.answers:
+            word = [zmq.Frame(ends.answers.pop(0))]
+            ends.sender.receive(DATA, word, 0, messages.decode_at_learner)
+    assert max(waiting) == pieces.WINDOW and bytes(ends.came[0].payload) == payload
 
 
 def report(step):

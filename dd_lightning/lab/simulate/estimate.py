@@ -54,7 +54,7 @@ SYNCER_BASE_BYTES = 523e6  # its process without a model: torch and Lightning, m
 SYNCER_FIRST_BYTES = 190e6  # what the first merges and checkpoints load, Numba too
 RESTING_BYTES = 12  # of each parameter: Θ, its momentum, and what learners hold
 WORKING_FRAGMENTS = 3  # the new version; Θ and momentum, if a checkpoint still reads them
-OLDER_VERSIONS = 3  # that are kept at most for learners that hold them: whole, or as changes
+OLDER_VERSIONS = 3  # that are kept at most for learners that hold them, as changes
 # Memory of a learner.
 LEARNER_BASE_BYTES = 760e6  # its process without a model
 TRAINING_BYTES = 16  # of each parameter: weight, gradient and AdamW's state
@@ -141,7 +141,10 @@ def estimate_run(
     side_by_side_s = gigabytes * (OUTER_STEP_S + len(ways) * CONTRIBUTION_S[codec])  # in threads
     alone_s = TENSOR_S * min((tensors or USUAL_TENSORS) / fragments, whole / TENSOR_BYTES)
     merge_s = alone_s + side_by_side_s / config.merge_threads
-    interval_s, in_flight = _interval(ways, config, step_s, size, up)
+    room = fragments  # contributions of a learner that the syncer holds at once
+    if algorithm.wait == "never":
+        room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))
+    interval_s, in_flight = _interval(ways, config, step_s, room)
     interval_s = max(interval_s, merge_s / syncers)
     steady_h = interval_s * fragments / step_s
 
@@ -182,7 +185,7 @@ def estimate_run(
     sent_down = sum(row.bytes_down_per_step for row in rows)
     per_step = sent_down + sum(row.bytes_up_per_step for row in rows)
     behind = max(row.latency_steps for row in rows) / steady_h
-    older = (CODEC_BYTES[codec] if codec in BOTH_WAYS else THETA_BYTES) if codec != "none" else 0
+    older = CODEC_BYTES[codec] if codec != "none" else 0
     shared = parameters * (RESTING_BYTES + min(behind, OLDER_VERSIONS) * older)
     shared += in_flight * len(rows) * up  # what goes down is a version or a change that is kept
     needed = SYNCER_BASE_BYTES + SYNCER_FIRST_BYTES + shared / syncers + WORKING_FRAGMENTS * whole
@@ -214,7 +217,17 @@ def estimate_run(
         learner_memory=LEARNER_BASE_BYTES + parameters * learner_bytes + WORKING_FRAGMENTS * whole,
         boundary_share=shares["boundary"],
         binding=max(shares, key=lambda name: shares[name]),
-        advice=tuple(_advice(rows, steady_h, config, needed, memory, shares["syncer CPU"])),
+        advice=tuple(
+            _advice(
+                rows,
+                steady_h,
+                config,
+                needed,
+                memory,
+                shares["syncer CPU"],
+                in_flight == room < fragments,
+            )
+        ),
     )
 
 
@@ -305,10 +318,9 @@ def slow_start_s(link: Link, num_bytes: float) -> float:
 
 
 def _interval(
-    ways: Sequence[Way], config: SyncerConfig, step_s: float, size: float, up: float
+    ways: Sequence[Way], config: SyncerConfig, step_s: float, room: int
 ) -> tuple[float, int]:
-    """(seconds between two rounds, rounds in flight), where a fragment has `size` elements and
-    `up` bytes on its way to the syncer.
+    """(seconds between two rounds, rounds in flight: `room` at most).
 
     The interval is that of the schedule, unless the links or the round trips allow only more.
     """
@@ -328,8 +340,7 @@ def _interval(
             algorithm.sync_every,
             algorithm.fragments,
         )
-    if algorithm.wait == "never":
-        in_flight = min(in_flight, max(1, int(room_bytes(size, algorithm.max_in_flight) // up)))
+    in_flight = min(in_flight, room)
     open_s = arrivals[config.quorum - 1] + HALF_STEP * step_s + grace
     return max(planned, uploads[config.quorum - 1], open_s / in_flight), in_flight
 
@@ -370,6 +381,7 @@ def _advice(
     needed: float,
     memory: float,
     merging: float,
+    lacks_room: bool,
 ) -> list[str]:
     algorithm, codec, said = config.algorithm, str(config.algorithm.codec), []
     if merging > 0.99:
@@ -380,6 +392,11 @@ def _advice(
             f"{algorithm.sync_every}: the links or the round trips do not allow more; raise it to "
             f"{steady_h:.0f}" + (", or take algorithm.codec=int4" if codec != "int4" else "")
         )
+        if lacks_room:
+            said.append(
+                "the syncer holds one float32 fragment's worth of each learner at a time: a larger "
+                "algorithm.max_in_flight lets more rounds overlap, for more memory"
+            )
     for row in rows:
         if row.link_share > 1:
             said.append(
