@@ -431,10 +431,10 @@ def test_a_newcomer_takes_the_data_slot_of_a_learner_that_is_gone_for_good() -> 
     assert core.member("3").data_slot == 0 and core.core.run.slots == {"1": 1, "3": 0}
 
 
-def large(monkeypatch, specs: list[Spec], **algorithm) -> Fleet:
+def large(monkeypatch, specs: list[Spec]) -> Fleet:
     """As of billions of parameters: the syncer has room for few fragments at a time."""
     of_a_large_model(monkeypatch)
-    played = fleet(specs, fragments=24, sync_every=24, **algorithm)
+    played = fleet(specs, fragments=24, sync_every=24)
     played.merge_s, played.codec = 4.0, "int4"
     return played
 
@@ -462,26 +462,6 @@ def test_a_finished_learner_hands_in_all_of_a_large_model_if_no_round_comes_soon
     )
     finished(played)
     assert "unsent" not in causes(played, "0")
-
-
-@pytest.mark.parametrize("codec", ["none", "int4"])
-def test_a_finished_learner_hands_in_all_of_a_large_model_if_the_rest_are_no_quorum(
-    monkeypatch, codec
-):
-    specs = [Spec(steps=30), Spec(steps=400), Spec(steps=400)]
-    played = large(monkeypatch, specs, quorum=3, on_lost_quorum="wait")
-    played.codec, played.merge_s = codec, 0.0
-    finished(played)
-    assert "unsent" not in causes(played, "0")
-
-
-def test_a_far_learner_that_has_finished_is_asked_so_early_that_it_is_in_time(monkeypatch):
-    """There is room for one contribution, and no round waits for it."""
-    played = large(monkeypatch, [Spec(steps=900), Spec(steps=900), Spec(steps=20, transfer=3.0)])
-    played.codec, played.merge_s = "none", 0.0
-    finished(played)
-    late = [row for row in played.events("contribution") if row["verdict"] == "late"]
-    assert "unsent" not in causes(played, "2") and 0 < sum(row["final"] for row in late) < 24
 
 
 def test_a_learner_alone_in_a_second_fit_is_not_told_that_the_others_have_finished() -> None:

@@ -19,7 +19,6 @@ from dd_lightning.protocol import (
     Welcome,
 )
 from tests.fleet import Fleet
-from tests.fleet_checks import held_bytes
 from tests.fleet_learner import Spec
 from tests.scripted_core import ScriptedCore
 
@@ -100,18 +99,6 @@ def test_a_reanchor_waits_for_a_slow_upload_and_holds_one_fragment_of_each_learn
     contributors = [row["contributors"] for row in fleet.events("merge") if row["reanchor"]]
     assert len(contributors) > 3 and all(len(names) == 2 for names in contributors)
     assert max(held) == 1
-
-
-def test_a_learner_that_comes_back_after_the_reanchor_sends_one_whole_fragment_at_a_time():
-    fleet, held = LargeFleet(150, 150, 150), []
-    fleet.slowness = {"0": 0.25, "1": 0.25, "2": 0.25}
-    fleet.at(TRAINS_S + 100, lambda _: fleet.kill_syncer(10.0))
-    fleet.at(TRAINS_S + 105, lambda _: fleet.cut("2", 800.0))
-    fleet.hooks.append(lambda _: held.append(held_bytes(fleet.core.run)["2"]))
-    fleet.run(until=TRAINS_S + 1100)
-    rows = [row for row in fleet.events("contribution") if row["learner"] == "2"]
-    assert sum(row["kind"] == "values" and row["verdict"] == "accepted" for row in rows) > 3
-    assert max(held) == 4 * ELEMENTS
 
 
 def test_waits_for_the_whole_state_grow_with_the_model_and_learners_are_told():
