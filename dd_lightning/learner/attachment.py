@@ -33,6 +33,7 @@ from dd_lightning.protocol import (
     Pull,
     Released,
     StateLink,
+    Stay,
     SyncerConfig,
     TakeCut,
     Verdict,
@@ -65,6 +66,7 @@ class Attachment:
         self.start_step = self.join.start_step  # of a newcomer's schedule
         self.finish_reason = ""  # told to finish, and why
         self.is_released = False
+        self.stay_s = 0.0  # when it was last told that more of its last work will be asked for
         self.cuts = CutOrders(self.say)
         self._core: LearnerCore | None = None  # once admitted
         self._own: dict[int, Mapping[str, Tensor]] | None = None  # while Θ is in their place
@@ -142,6 +144,8 @@ class Attachment:
             self.cuts.heard(message)
         elif isinstance(message, FinishNow):
             self.finish_reason = message.reason or "told to finish"
+        elif isinstance(message, Stay):
+            self.stay_s = delivery.arrived_s
         elif isinstance(message, Released):
             self.is_released = True
             reach("learner.released")

@@ -296,7 +296,9 @@ class LearnerSession:
     # ------------------------------------------------------------------ end
 
     def finish(self, reason: str) -> None:
-        """Hand in what no merge has yet; until `timeouts.flush` after the last that left."""
+        """Hand in what no merge has yet; until `timeouts.flush` after the last that left, or after
+        the syncer has last said that it has no room for the rest yet.
+        """
         reach("learner.finished")
         for one in self.syncers:
             one.core.finish()
@@ -306,10 +308,12 @@ class LearnerSession:
             held = one.core.join_state(self.data_position)
             one.comm.call(one.link.finish, held, reason, self.now())
         reach("learner.finish_said")
-        sent, deadline = -1, 0.0
+        sent, sent_s = -1, 0.0
         while not self._may_go:
             if (count := self.traffic["contributions"]) > sent:
-                sent, deadline = count, self.now() + self.config.timeouts.flush
+                sent, sent_s = count, self.now()
+            since_s = max(sent_s, *(one.stay_s for one in self.syncers))
+            deadline = since_s + self.config.timeouts.flush
             if self.now() >= deadline:
                 warnings.warn(
                     f"the syncer did not confirm the last contributions within timeouts.flush = "

@@ -106,6 +106,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "Refused",
             "Rejoin",
             "Released",
+            "Stay",
             "RoundKey",
             "STOPPED_EARLY",
             "SendInitial",

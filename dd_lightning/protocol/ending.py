@@ -5,7 +5,9 @@ nothing that no merge has, and a checkpoint holds that merge. Without this, a ru
 lose a tenth of its tokens at its end. When it has handed in nothing new for `timeouts.flush` it may
 go, and what it still holds is lost (`unsent`).
 
-Fragments are asked for in the order of their rounds, as far as the syncer has room (`room.py`).
+Fragments are asked for in the order of their rounds, as far as the syncer has room (`room.py`). A
+learner that waits long for that, since rounds are rare or others pause, gets rounds of its own. The
+others train on meanwhile, and get these versions after they have contributed what they did.
 """
 
 from __future__ import annotations
@@ -67,6 +69,7 @@ class RunEnding:
         for member in self.run.in_state(FINISHING):
             self._offer_withheld(member)
             self._ask(member, now)
+            self._count_wait(member, now)
         self._open_last_rounds(now)
         self._release(now)
 
@@ -81,7 +84,7 @@ class RunEnding:
     def came(member: Member, fragment: int, now: float) -> None:
         """A contribution has come. For a finished learner `timeouts.flush` begins anew."""
         final = member.finals.get(fragment)
-        if final is not None and not final.has_come:
+        if final is not None and (member.has_waited or not final.has_come):
             final.has_come, member.handed_in_s = True, now
 
     @staticmethod
@@ -97,9 +100,8 @@ class RunEnding:
         """Ask for each fragment that is in no open round of it and not yet handed in."""
         run, book = self.run, self.run.book
         step = median_step(run.live) or 0.0
-        member.hurries |= now >= member.handed_in_s + run.config.timeouts.flush / 2
-        is_full = False
-        for fragment in self._in_turn(member):
+        is_full = False  # for one fragment, and so for all after it
+        for fragment in sorted(member.finals, key=book.next_number_of):
             final = member.finals[fragment]
             final.waits = False
             if final.done or self._handed_in(member.learner, fragment):
@@ -128,22 +130,28 @@ class RunEnding:
                 final=True,
                 values=final.needs_values or not is_kept,
             )
-            has_work = member.account.pending(fragment) > 0
-            size = self.rounds.room.expected(fragment, pull.values) if has_work else 0
-            stands = final.pull is not None and final.pull.round == number
-            if size > (final.promised if stands else 0):
-                is_full = is_full or not self.rounds.room.has_place(member, number, size)
-                final.waits = is_full
+            is_repeat = final.pull and (final.pull.round, final.pull.values) == (
+                number,
+                pull.values,
+            )
+            if member.account.pending(fragment) and not is_repeat:
+                is_full = final.waits = is_full or not self._has_place(member, pull)
             if not final.waits:
-                final.pull, final.asked_s, final.promised = pull, now, size
+                final.pull, final.asked_s = pull, now
                 run.say(member.session, pull)
 
-    def _in_turn(self, member: Member) -> list[int]:
-        """Fragments in the order of their rounds. While others train, rounds do not wait for a
-        finished learner: one that has come too late begins further ahead."""
-        order = sorted(member.finals, key=self.run.book.next_number_of)
-        lead = min(member.late_finals, len(order) - 1) if self.run.training else 0
-        return order[lead:] + order[:lead]
+    def _has_place(self, member: Member, pull: Pull) -> bool:
+        if member.has_waited and self.run.config.algorithm.wait == "overlap":
+            return True  # it can get no rounds of its own
+        return self.rounds.room.has_place(member, pull.round, pull.values)
+
+    def _count_wait(self, member: Member, now: float) -> None:
+        """`timeouts.flush` stands still for a learner that has sent all that it was asked for, and
+        waits for room. Rounds make that, within their own bounds."""
+        if member.waits_for_room and now >= member.handed_in_s + self.run.config.timeouts.flush / 2:
+            member.has_waited = True
+            if not self.rounds.room.awaits(member):
+                member.handed_in_s = now
 
     def contributed(self, member: Member, message: Contributed, now: float) -> bool:
         """It has answered a final pull before this word: if the answer is not here, it was lost.
@@ -197,25 +205,30 @@ class RunEnding:
         member.account.saw(message.odometer)
 
     def _open_last_rounds(self, now: float) -> None:
-        """Nobody is left to train: merge what finished learners have handed in, in round order.
+        """Nobody is left to train, or a finished learner has waited long: merge what was handed in,
+        in round order.
 
         A fragment for which nothing was handed in gets a cancelled round, so that numbers and
-        fragment order go on without a gap. One whose place later ones have taken is left for the
-        next time round."""
+        fragment order go on without a gap."""
         run, book = self.run, self.run.book
-        while self._anything_handed_in() and run.quiet(now) and run.initialized:
-            fragment = book.fragment_of(book.next_round)
-            missing = [
-                member.finals[fragment]
-                for member in run.in_state(FINISHING)
-                if not self._handed_in(member.learner, fragment)
-            ]
-            if book.busy(fragment) or any(
-                not final.done and (book.in_flight or not final.waits) for final in missing
-            ):
+        while self._anything_handed_in() and run.initialized:
+            is_quiet, fragment = run.quiet(now), book.fragment_of(book.next_round)
+            if not (is_quiet or run.merges_last_work_first) or book.busy(fragment):
                 return
+            if any(self._is_to_come(member, fragment) for member in run.in_state(FINISHING)):
+                return
+            if not is_quiet and not book.due(run.clock.value):
+                book.offset -= book.sync_every  # the next round takes over the time of this one
             round_ = self.rounds.open(now, [], last=True)
             self.rounds.close_if_ready(round_, now)
+
+    def _is_to_come(self, member: Member, fragment: int) -> bool:
+        """Whether the last round of that fragment waits for this learner. Not if later fragments
+        fill its room, as they are merged only after that round: its turn comes again."""
+        final = member.finals[fragment]
+        if final.done or member.released or self._handed_in(member.learner, fragment):
+            return False
+        return not final.waits or self.run.book.in_flight > 0
 
     # ------------------------------------------------------------------ release
 

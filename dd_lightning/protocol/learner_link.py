@@ -43,6 +43,7 @@ from dd_lightning.protocol.messages import (
     Released,
     RoundKey,
     SendInitial,
+    Stay,
     Verdict,
     Version,
     Welcome,
@@ -293,7 +294,7 @@ class LearnerLink:
             self._drop_closed(message.fragment, message.key)
         elif isinstance(message, Released):
             self._drop(ENDED)
-        elif not isinstance(message, SendInitial | FinishNow):
+        elif not isinstance(message, SendInitial | FinishNow | Stay):
             plugins = [one for one in self._plugins if isinstance(message, one.messages)]
             return any([plugin.receive(message) for plugin in plugins])
         return True

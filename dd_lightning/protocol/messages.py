@@ -413,6 +413,10 @@ class FinishNow(OfGeneration):
     reason: str
 
 
+class Stay(OfGeneration):
+    """To a finished learner: more of its work is asked for as soon as the syncer has room."""
+
+
 class Released(OfGeneration):
     """Everything handed in is merged and on disk: the learner may go."""
 
@@ -599,6 +603,7 @@ TO_LEARNER = (
     | Verdict
     | Closed
     | FinishNow
+    | Stay
     | Released
     | DonateState
     | StateChunk

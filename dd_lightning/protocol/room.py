@@ -1,8 +1,8 @@
 """How much of one learner's work the syncer holds at once: as much as one fragment in float32.
 
 A contribution takes its place from the pull that asks for it until its merge is done. Seven of four
-bits fit. One that travels whole, as after a restart of the syncer, is alone. A pull for which there
-is no place waits, and so do the later ones of that learner; the other learners go on.
+bits fit. One that travels whole, as after a restart of the syncer, is alone. A round opens only
+when every learner that trains has a place in it: rounds are rarer then, and nobody is left out.
 """
 
 from __future__ import annotations
@@ -28,71 +28,86 @@ class Room:
 
     def __init__(self, run: RunState) -> None:
         self.run = run
-        self._widths: dict[str, float] = {}  # bytes of an element in the last payload of each kind
+        # bytes of an element, as they came last
+        self._of_deltas: float | None = None
+        self._of_values: dict[str, float] = {}  # by learner: each has its own dtype
 
-    def saw(self, header: ContributionHeader) -> None:
+    def saw(self, member: Member, header: ContributionHeader) -> None:
         """A contribution has come: the next ones are like it."""
         elements = self.run.elements[header.fragment]
-        if 2 * elements >= max(1, *self.run.elements):  # of a small one, buffers may be the most
-            self._widths[header.payload.kind] = header.payload.num_bytes / elements
+        if 2 * elements < max(1, *self.run.elements):
+            return  # of a small fragment, buffers may be the most
+        if header.payload.kind == "delta":
+            self._of_deltas = header.payload.num_bytes / elements
+        else:
+            self._of_values[member.learner] = header.payload.num_bytes / elements
 
-    def expected(self, fragment: int, as_values: bool) -> float:
-        """Bytes of a contribution that is asked for now."""
-        width = self._widths.get("values", WHOLE_BYTES)
-        if not as_values:
-            width = self._widths.get("delta", width)
-        return width * self.run.elements[fragment]
+    @property
+    def is_enough_for_all(self) -> bool:
+        """Whether rounds need not look: the model is small, or learners that wait send unasked, as
+        many as `algorithm.overlap` steps bring."""
+        is_small = WHOLE_BYTES * sum(self.run.elements) <= self._bytes
+        return is_small or self.run.config.algorithm.wait == "overlap"
 
-    def holds(self, fragment: int, as_values: bool) -> int:
-        """How many such contributions of a learner fit; one always does."""
-        return max(1, int(self._bytes // max(1, self.expected(fragment, as_values))))
+    @property
+    def contributions(self) -> float:
+        """How many of the usual size fit."""
+        width = self._of_deltas or max(self._of_values.values(), default=WHOLE_BYTES)
+        return self._bytes // max(1, width * max(self.run.elements))
+
+    def has_place(self, member: Member, number: int, as_values: bool) -> bool:
+        """For a contribution to the round with that number. One alone always has."""
+        others = sum(size for of_round, size, _ in self._taken(member) if of_round != number)
+        return not others or others + self._expected(member, number, as_values) <= self._bytes
 
     def promise(self, round_: Round, member: Member, as_values: bool) -> bool:
-        """Keep a place for its contribution to that round; False if there is none. Learners that
-        wait send theirs unasked, as many as `algorithm.overlap` steps bring."""
-        learner, num_bytes = member.learner, self.expected(round_.fragment, as_values)
-        if num_bytes <= round_.promised.get(learner, -1):
+        """Keep a place for its contribution to that round; False if there is none."""
+        if round_.promised.get(member.learner) == as_values or self.is_enough_for_all:
             return True
-        if self.run.config.algorithm.wait == "never":
-            earlier = [one for one in self.run.book.open.values() if one.number < round_.number]
-            if any(learner in one.unanswered and one.unanswered[learner].waits for one in earlier):
-                return False
-            if not self.has_place(member, round_.number, num_bytes):
-                return False
-        round_.promised[learner] = num_bytes
+        round_.promised.pop(member.learner, None)  # for a difference that was of no use
+        if not self.has_place(member, round_.number, as_values):
+            return False
+        round_.promised[member.learner] = as_values
         return True
 
-    def has_place(self, member: Member, number: int, num_bytes: float) -> bool:
-        """For a contribution to the round with that number."""
-        others = sum(size for of_round, size in self._taken(member) if of_round != number)
-        return not others or others + num_bytes <= self._bytes
+    def awaits(self, member: Member) -> bool:
+        """Whether something is still to come that the learner was asked for."""
+        return any(size and not is_here for _, size, is_here in self._taken(member))
 
     @property
     def _bytes(self) -> float:
         return room_bytes(max(self.run.elements), self.run.config.algorithm.max_in_flight)
 
-    def _taken(self, member: Member) -> Iterator[tuple[int, float]]:
-        """(round, bytes) of all that is here or may still come. What comes after its round has
-        closed is dropped at once, before any that was asked for later."""
-        run, learner = self.run, member.learner
-        for round_ in run.book.all():
-            held = round_.contributions.get(learner) or round_.finals.get(learner)
-            if held is not None:
-                yield round_.number, held.header.payload.num_bytes
-            elif round_.closed_s is None:
-                yield round_.number, round_.promised.get(learner, 0)
-        for fragment, inbox in run.final_inbox.items():
-            if learner in inbox:
-                yield run.book.next_number_of(fragment), inbox[learner].header.payload.num_bytes
-        for number, early in run.early.items():
-            if learner in early:
-                yield number, early[learner].header.payload.num_bytes
+    def _expected(self, member: Member, number: int, as_values: bool) -> float:
+        width = self._of_values.get(member.learner, WHOLE_BYTES)
+        if not as_values and self._of_deltas is not None:
+            width = self._of_deltas
+        return width * self.run.elements[self.run.book.fragment_of(number)]
+
+    def _taken(self, member: Member) -> Iterator[tuple[int, float, bool]]:
+        """(round, bytes, whether it is here) of all that is here or may still come. What comes
+        after its round has closed is dropped at once, before any that was asked for later."""
+        run, book, learner = self.run, self.run.book, member.learner
+        here = {
+            round_.number: held
+            for round_ in book.all()
+            if (held := round_.contributions.get(learner) or round_.finals.get(learner))
+        }
+        here |= {
+            book.next_number_of(f): of[learner]
+            for f, of in run.final_inbox.items()
+            if learner in of
+        }
+        here |= {number: of[learner] for number, of in run.early.items() if learner in of}
+        for number, held in here.items():
+            yield number, held.header.payload.num_bytes, True
+        opened = {round_.number: round_ for round_ in book.open.values()}
+        asked = {n: one.promised[learner] for n, one in opened.items() if learner in one.promised}
         for fragment, final in member.finals.items():
-            if final.pull is None or final.done or learner in run.final_inbox.get(fragment, ()):
+            pull = final.pull
+            if pull is None or final.done or not member.account.pending(fragment):
                 continue
-            round_ = run.book.open.get(fragment)
-            is_open = round_ is not None and round_.number == final.pull.round
-            if final.pull.round >= run.book.next_round or (
-                is_open and not round_.involves(learner)
-            ):
-                yield final.pull.round, final.promised
+            if pull.round >= book.next_round or pull.round in opened:
+                asked[pull.round] = pull.values
+        for number in asked.keys() - here.keys():
+            yield number, self._expected(member, number, asked[number]), False

@@ -30,9 +30,10 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import (
-    FINISHING,
     JOINING,
     LOST,
+    PAUSED,
+    TRAINING,
     Member,
     RefusalRows,
     Round,
@@ -74,17 +75,9 @@ class Rounds:
     # ------------------------------------------------------------------ when a round opens
 
     def open_due(self, now: float) -> None:
-        """Send the pulls that have a place by now; open every round that may open, in order."""
-        run, book = self.run, self.run.book
-        for round_ in book.open.values():
-            for learner, asked in round_.unanswered.items():
-                if asked.waits:
-                    asked.sent_s = now
-                    self._send_pull(round_, run.members[learner])
+        """Open every round that may open now, in order."""
         while self._next_is_due(now):
-            if not book.due(run.clock.value):  # one in between: the next keeps its time
-                book.offset -= book.sync_every
-            self.open(now, run.training, last=self._lacks_quorum)
+            self.open(now, self.run.training)
 
     def _next_is_due(self, now: float) -> bool:
         run, book = self.run, self.run.book
@@ -96,27 +89,35 @@ class Rounds:
             run.started = True
             run.write_row("start", epoch=run.epoch, training=[m.learner for m in run.training])
         book.skip_lag(run.clock.value)
-        may_be_early = run.config.algorithm.wait == "never"  # else learners keep the time too
+        training, fragment = run.training, book.fragment_of(book.next_round)
+        waits_for_quorum = run.config.algorithm.on_lost_quorum == "wait"
         return (
-            bool(run.training)
-            and (book.due(run.clock.value) or (may_be_early and self._hurries))
-            and not book.busy(book.fragment_of(book.next_round))
+            bool(training)
+            and book.due(run.clock.value)
+            and not book.busy(fragment)
             and book.in_flight < self.most_in_flight
-            and (not self._lacks_quorum or self._hurries)
+            and not (waits_for_quorum and len(training) < run.config.quorum)
+            and not run.merges_last_work_first
+            and self._has_room()
         )
 
-    @property
-    def _lacks_quorum(self) -> bool:
-        config = self.run.config
-        return config.algorithm.on_lost_quorum == "wait" and len(self.run.training) < config.quorum
-
-    @property
-    def _hurries(self) -> bool:
-        """Whether the rest of a finished learner's work may be lost before rounds make room."""
-        return any(
-            member.hurries and not member.released and any(f.waits for f in member.finals.values())
-            for member in self.run.in_state(FINISHING)
+    def _has_room(self) -> bool:
+        """Whether all who train could contribute to the next round now, and no open one still
+        needs a place."""
+        book = self.run.book
+        if self.room.is_enough_for_all:
+            return True
+        if any(one.unanswered.keys() - one.promised.keys() for one in book.open.values()):
+            return False
+        number, fragment = book.next_round, book.fragment_of(book.next_round)
+        return all(
+            self.room.has_place(member, number, self._lacks_base(member, fragment))
+            for member in self.run.training
         )
+
+    def _lacks_base(self, member: Member, fragment: int) -> bool:
+        """Whether it is to contribute what it holds, and no difference from that can be merged."""
+        return fragment in member.held_pull and not self._keeps(fragment, member.versions[fragment])
 
     def _may_start(self, now: float) -> bool:
         """Whether the run's first round may open: enough learners train, or `timeouts.start` is
@@ -171,16 +172,7 @@ class Rounds:
 
     @property
     def most_in_flight(self) -> int:
-        """How many rounds may be open or merging now: those wanted, if there is room for them."""
-        run = self.run
-        if run.config.algorithm.wait == "overlap":
-            return self.wanted_in_flight
-        fragment = run.book.fragment_of(run.book.next_round)
-        return min(self.wanted_in_flight, self.room.holds(fragment, fragment in run.reanchor))
-
-    @property
-    def wanted_in_flight(self) -> int:
-        """`algorithm.max_in_flight`, or as many as keep the schedule on the links at hand."""
+        """How many rounds may be open or merging now (`algorithm.max_in_flight`)."""
         run = self.run
         configured = run.config.algorithm.max_in_flight
         fragments = len(run.versions)
@@ -272,7 +264,7 @@ class Rounds:
         return held is not None and held.header.generation == member.generation
 
     def _send_pull(self, round_: Round, member: Member, lost: int = 0) -> None:
-        """Or let it wait for a place. `lost`: as in `Pull`."""
+        """Where its answer has no place, a repeat will do it. `lost`: as in `Pull`."""
         fragment = round_.fragment
         values = (member.learner, member.generation) in round_.needs_values
         held = fragment in member.held_pull and not values
@@ -283,13 +275,10 @@ class Rounds:
             fragment=fragment,
             base=HELD if held else self.run.versions[fragment],
             merged_upto=member.account.merged_upto[fragment],
-            values=values or (held and not self._keeps(fragment, member.versions[fragment])),
+            values=values or self._lacks_base(member, fragment),
             lost=lost,
         )
-        has_place = self.room.promise(round_, member, pull.values)
-        if asked := round_.unanswered.get(member.learner):
-            asked.waits = not has_place
-        if has_place:
+        if self.room.promise(round_, member, pull.values):
             self.run.say(member.session, pull)
 
     def ask_again(self, member: Member, now: float) -> None:
@@ -324,7 +313,7 @@ class Rounds:
         if reason is not None:
             self.refuse(member, header, reason, now)
             return
-        self.room.saw(header)
+        self.room.saw(member, header)
         algorithm = run.config.algorithm
         held = replace(
             contribution,
@@ -454,7 +443,6 @@ class Rounds:
         quorum_s = self.quorum_times.get(header.key)
         if quorum_s is not None:
             member.lateness.add(max(0.0, now - quorum_s))
-        member.late_finals += header.final
         self._record_contribution(held, "late")
         self._say_closed(member, header.fragment, (self.run.epoch, header.round))
 
@@ -603,8 +591,6 @@ class Rounds:
             account.merge(fragment, key, header.odometer, header.tokens, run.book_loss)
             steps = run.contains[fragment]
             steps[held.learner] = max(steps.get(held.learner, 0), header.step)
-            if header.final:
-                run.members[held.learner].handed_in_s = now
             self._record_contribution(held, "accepted", staleness.get(held.learner))
         if used:
             run.merges += 1
@@ -633,6 +619,10 @@ class Rounds:
         run = self.run
         never_waits = run.config.algorithm.wait == "never"
         for member in run.live:
+            if self._was_left_out(member, round_):
+                member.withheld.add(fragment)
+                member.held_pull.add(fragment)
+                continue
             # Of a round that was opened before the learner re-attached, the roster names an
             # earlier generation, and it closed before this one could contribute.
             asked = member.learner in round_.roster
@@ -645,6 +635,15 @@ class Rounds:
                 member.withheld.discard(fragment)
                 member.held_pull.discard(fragment)
             member.outbox.offer(fragment)
+
+    @staticmethod
+    def _was_left_out(member: Member, round_: Round) -> bool:
+        """Whether the new version would overwrite work that we did not ask for: for want of room,
+        or in a round for finished learners alone."""
+        if round_.was_asked(member.learner) or not member.account.pending(round_.fragment):
+            return False
+        final = member.finals.get(round_.fragment)
+        return final.waits if final else round_.last and member.state in (TRAINING, PAUSED)
 
     def delivered(self, fragment: int, version: int, now: float) -> None:
         """A fragment has arrived at a learner. How long a merge takes to reach as many learners as
@@ -668,7 +667,8 @@ class Rounds:
             return
         if message.version > member.versions[message.fragment]:
             member.versions[message.fragment] = message.version
-            member.held_pull.discard(message.fragment)
+            if message.fragment not in member.withheld:
+                member.held_pull.discard(message.fragment)
             done = (message.step, message.fragment, message.version)
             run.record_apply(member, member.generation, done)
             self._forget_older(message.fragment)

@@ -54,7 +54,6 @@ class SentPull:
     generation: int
     first_s: float
     sent_s: float
-    waits: bool = False  # for a place in its `Room`: the pull is still to be sent
 
 
 @dataclass(slots=True)
@@ -72,7 +71,7 @@ class Round:
     roster: tuple[str, ...] = ()  # the learners asked when it opened
     awaiting: set[str] = field(default_factory=set)  # learners that are to come back first
     unanswered: dict[str, SentPull] = field(default_factory=dict)  # asked, still to contribute
-    promised: dict[str, float] = field(default_factory=dict)  # bytes asked for, by learner
+    promised: dict[str, bool] = field(default_factory=dict)  # who has a place; whether for values
     # (learner, generation) of those who sent a difference whose base is not kept
     needs_values: set[tuple[str, int]] = field(default_factory=set)
     contributions: dict[str, Contribution] = field(default_factory=dict)  # by learner
@@ -262,7 +261,6 @@ class Final:
 
     pull: Pull | None = None  # the question that stands
     asked_s: float = 0.0
-    promised: float = 0.0  # bytes that it asks for
     waits: bool = False  # for a place in the learner's `Room`
     has_come: bool = False  # a contribution, whether it was merged or not
     needs_values: bool = False  # a difference has come whose base is not kept
@@ -326,9 +324,8 @@ class Member:
     join_row_waits: bool = False  # where its state comes from is decided later
     # its end
     finals: dict[int, Final] = field(default_factory=dict)
-    handed_in_s: float = 0.0  # when it did its last step, or one more fragment came or was merged
-    late_finals: int = 0  # that came after their round
-    hurries: bool = False  # its last work has waited so long that rounds open before their time
+    handed_in_s: float = 0.0  # when it did its last step, or handed in one more fragment since
+    has_waited: bool = False  # for room, half of `timeouts.flush` long
     told_to_finish: str = ""  # and why
     released: bool = False
     stats_s: float = 0.0
@@ -342,6 +339,11 @@ class Member:
     def has_handed_in(self) -> bool:
         """Whether it has finished, and nothing that it could still hand in is outstanding."""
         return bool(self.finals) and all(final.done for final in self.finals.values())
+
+    @property
+    def waits_for_room(self) -> bool:
+        """Whether it has finished, and is not asked for all of its last work yet."""
+        return not self.released and any(final.waits for final in self.finals.values())
 
     @property
     def clock(self) -> int | None:
@@ -718,6 +720,19 @@ class RunState:
     def handed_in(self) -> set[str]:
         """Learners that have done their last step and hold nothing that Θ lacks."""
         return {m.learner for m in self.in_state(FINISHING) if m.has_handed_in}
+
+    @property
+    def merges_last_work_first(self) -> bool:
+        """Whether a finished learner has waited for room so long that it gets rounds of its own.
+        Where learners wait, they count the rounds too, and none can be put in between."""
+        return self.config.algorithm.wait == "never" and any(
+            member.has_waited
+            and not member.released
+            and not final.done
+            and member.account.pending(fragment)
+            for member in self.in_state(FINISHING)
+            for fragment, final in member.finals.items()
+        )
 
     def is_held_back(self, round_: Round) -> bool:
         """Whether a plug-in keeps the round from closing."""

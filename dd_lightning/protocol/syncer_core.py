@@ -36,6 +36,7 @@ from dd_lightning.protocol.messages import (
     Received,
     Rejoin,
     Released,
+    Stay,
     TensorInfo,
 )
 from dd_lightning.protocol.rounds import Rounds
@@ -345,6 +346,8 @@ class SyncerCore:
             member.rtt_ms = message.rtt_ms
         if message.ping:
             run.say(member.session, Pong(generation=member.generation, ping=message.ping))
+            if member.waits_for_room:  # not at each report, since it is answered by one
+                run.say(member.session, Stay(generation=member.generation))
         if message.step > member.step and member.state != FINISHING:
             for seconds in message.step_seconds:
                 member.steps.add(seconds)
@@ -438,7 +441,7 @@ class SyncerCore:
         run = self.run
         if not run.initialized:
             return
-        most = self.rounds.wanted_in_flight + 1
+        most = self.rounds.most_in_flight + 1
         for member in run.live:
             while (fragment := member.outbox.next(most)) is not None:
                 if fragment in member.withheld:

@@ -38,9 +38,10 @@ LEAST_SHARE = 0.9  # of the most that it has carried: less may show only that we
 PROBE, MOST_PROBE = 0.01, 0.25  # more for each round trip that finds room on the path
 FIRST_RATE = 6e6  # bytes/s of all connections, before anything is known of the path
 RISES = 1.09  # times in a round trip, from there on; much slower, and BBR would end its own search
+MISTAKEN = 1.2  # times the rate at which the beginning ended: the queue there was not ours
 LEAST_RATE = 10_000  # bytes/s of a connection
 NOT_OURS = 16  # round trips for which a queue has stayed though we sent less
-MOST_WEIGHT = 3  # of one of them in which it was far longer than we let ours be
+MOST_WEIGHT = 3  # a round trip with a queue of 3 · QUEUE counts for 2 of them, and so on up to this
 LEAVE_S = 10.0  # then the path is shared as TCP shares it, for so long
 
 
@@ -132,8 +133,8 @@ class Pace:
         self.is_busy = False  # at the last look, bytes waited in the kernel or were under way
         self._before: Sequence[TcpInfo] = ()  # the last look
         self._looks: deque[tuple[float, int]] = deque()  # of a round trip: when, bytes since
-        self._carried = 0.0  # bytes/s; 0: not known, and nothing is held back
-        self._first = FIRST_RATE  # the limit until that is known for the first time
+        self._carried = 0.0  # bytes/s; 0: not known
+        self._first = FIRST_RATE  # the limit meanwhile; endless once the beginning is over
         self._most = 0.0  # that it has been since it was not known
         self._queue = 0.0  # round trips
         self._is_long = False  # longer than `QUEUE`
@@ -190,19 +191,19 @@ class Pace:
         was_long, self._is_long = self._is_long, self._queue > QUEUE
         weight = min(max(1, self._queue / QUEUE - 1), MOST_WEIGHT) if self._is_long else -1
         self._stood = max(0.0, self._stood + weight * LOOK_S / trip_s)
-        if not self._is_long:
+        if self._stood >= NOT_OURS or self._carried > MISTAKEN * self._first:
+            self._carried = self._most = self._stood = 0.0
+            self._first, self._is_long, self.due_s = math.inf, False, now + LEAVE_S
+            self._looks.clear()
+        elif not self._is_long:
             if self._looks[0][0] <= now - trip_s:
                 self._seek(self._rate(len(self._looks) - 1), trip_s)
         elif not was_long:
             self._probe = 0.0
-        elif self._stood < NOT_OURS:
+        else:
             self._most = max(self._most, self._carried)
             rate = max(self._rate(1), LEAST_SHARE * self._most)
             self._carried += (FOLLOWS if self._carried else 1) * (rate - self._carried)
-        else:
-            self._carried = self._most = self._stood = 0.0
-            self._first, self._is_long, self.due_s = math.inf, False, now + LEAVE_S
-            self._looks.clear()
 
     def _seek(self, rate: float, trip_s: float) -> None:
         """The queue is short, and `rate` has come through in the last round trip."""

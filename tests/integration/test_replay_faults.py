@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import warnings
+from itertools import pairwise
 
 import pytest
 
@@ -75,6 +77,25 @@ def joins_of(folder):
 def test_whatever_died_it_is_replayed_bit_for_bit(capsys, simulate, settings, expected):
     folder, summary = simulate(*LONG, *settings)
     assert expected in joins_of(folder)
+    code, found = replayed(capsys, folder)
+    assert (code, found["equal"], found["merges"]) == (0, True, summary["rounds"]), found
+
+
+@pytest.mark.parametrize("codec", ["none", pytest.param("bf16", marks=pytest.mark.slow)])
+def test_a_learner_that_waits_for_room_longer_than_its_patience_hands_in_all(
+    capsys, monkeypatch, simulate, codec
+):
+    """It is told to stay, gets rounds of its own, and all of that is replayed."""
+    monkeypatch.setattr("dd_lightning.protocol.room.LEAST_ELEMENTS", 1)
+    settings = ["trainer.max_steps=8", "algorithm.sync_every=6", "algorithm.fragments=6"]
+    steps = ["simulate.step_s=100", "simulate.speeds=[1, 0.3]", "timeouts.finish=1e4"]
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "the syncer did not confirm")
+        folder, summary = simulate(*settings, *steps, *SMALL, f"algorithm.codec={codec}")
+    tape = list(read_tape(folder / "tape.jsonl"))
+    assert "unsent" not in {row["cause"] for row in tape if row["event"] == "lost"}
+    is_last = [row["last"] for row in tape if row["event"] == "merge"]
+    assert (True, False) in pairwise(is_last)
     code, found = replayed(capsys, folder)
     assert (code, found["equal"], found["merges"]) == (0, True, summary["rounds"]), found
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -43,10 +44,11 @@ def test_a_pull_for_a_whole_fragment_waits_until_the_learner_s_others_are_merged
     core = after_a_first_round("0", "1").opened(3)
     contribute(core, "0", 2)
     contribute(core, "0", 3, base=FORGOTTEN)
-    core.advance(10.0, beats=("0", "1"))
+    core.advance(10.0, beats=("0", "1"), stepping=True)
     assert asked_whole(core, "0") == []
     contribute(core, "1", 2)
-    assert asked_whole(core, "0") == [3]
+    core.advance(5.0, beats=("0", "1"), stepping=True)
+    assert set(asked_whole(core, "0")) == {3}
 
 
 def test_last_rounds_pass_over_a_fragment_whose_place_a_later_one_has_taken() -> None:
@@ -64,32 +66,57 @@ def test_last_rounds_pass_over_a_fragment_whose_place_a_later_one_has_taken() ->
     assert [merge.round for merge in core.merges][-2:] == [second, first + 2]
 
 
+def loses_no_more(specs: list[Spec], codec: str, fault=lambda fleet: None, **algorithm) -> Fleet:
+    """Than with room for the whole model. The fleet's checks see to the room after every event."""
+    lost = []
+    for least in (10**9, 1):
+        with mock.patch("dd_lightning.protocol.room.LEAST_ELEMENTS", least):
+            fleet = Fleet(specs, algorithm={"fragments": 12, "sync_every": 12} | algorithm)
+            fleet.codec, fleet.merge_s = codec, 0.3
+            fault(fleet)
+            fleet.run().finish()
+        lost.append(sum(row["tokens"] for row in fleet.events("lost") if row["cause"] != "overlap"))
+    assert lost[1] <= lost[0] + 5 * Spec().tokens
+    return fleet
+
+
 @pytest.mark.parametrize("codec", ["none", "int4"])
-def test_rare_rounds_open_early_for_a_finished_learner_and_later_ones_keep_their_time(codec):
+def test_a_learner_that_is_back_with_whole_fragments_is_in_time_for_each(codec) -> None:
+    specs = [Spec(steps=110, latency=0.5, transfer=0.3) for _ in range(3)]
+    fleet = loses_no_more(specs, codec, lambda f: f.at(30, lambda _: f.cut("2", 60)))
+    assert any(row["kind"] == "values" for row in fleet.events("contribution"))
+
+
+@pytest.mark.parametrize("codec", ["none", "bf16"])
+def test_last_work_that_waits_for_room_is_not_overwritten(codec) -> None:
+    specs = [Spec(steps=steps, latency=0.1, transfer=0.5) for steps in (30, 70, 70)]
+    loses_no_more(specs, codec, fragments=24, sync_every=24)
+
+
+@pytest.mark.parametrize("wait", ["never", "overlap"])
+@pytest.mark.parametrize("codec", ["none", "int4"])
+def test_rare_rounds_cost_nobody_its_work_and_later_ones_keep_their_time(codec, wait) -> None:
     specs = [Spec(steps=steps, step_s=10.0) for steps in (25, 80, 80)]
-    fleet = Fleet(specs, algorithm={"fragments": 12, "sync_every": 120})  # a round in 100 s
-    fleet.codec = codec
-    fleet.run().finish()
-    assert "unsent" not in {row["cause"] for row in fleet.events("lost")}
+    fleet = loses_no_more(specs, codec, sync_every=120, wait=wait)  # a round in 100 s
     opened = [row["t_s"] for row in fleet.events("round_open") if row["roster"]]
-    assert len(opened) > 8
+    assert len(opened) >= 7
     assert max(later - earlier for earlier, later in pairwise(opened)) < 111
 
 
-@pytest.mark.parametrize("codec", ["none", "int4"])
-def test_a_finished_learner_hands_in_all_although_the_rest_are_no_quorum(codec) -> None:
-    specs = [Spec(steps=30), Spec(steps=200), Spec(steps=200)]
-    fleet = Fleet(specs, algorithm={"quorum": 3, "on_lost_quorum": "wait"})
-    fleet.codec = codec
-    fleet.run().finish()
-    assert "unsent" not in {row["cause"] for row in fleet.events("lost")}
+@pytest.mark.parametrize(
+    ("fault", "algorithm"),
+    [
+        (lambda f: f.at(29, lambda _: f.pause("1", 300)), {}),
+        (lambda f: None, {"quorum": 2, "on_lost_quorum": "wait"}),
+    ],
+    ids=["the other validates", "the other is no quorum"],
+)
+def test_a_finished_learner_gets_rounds_of_its_own_where_no_others_come(fault, algorithm) -> None:
+    fleet = loses_no_more([Spec(steps=30), Spec(steps=200)], "int4", fault, **algorithm)
+    (left_s,) = [row["t_s"] for row in fleet.events("leave") if row["learner"] == "0"]
+    assert left_s < 30 + fleet.config.timeouts.flush
 
 
-def test_a_far_learner_that_has_finished_is_asked_so_early_that_it_is_in_time() -> None:
-    """There is room for one contribution, and no round waits for it."""
-    specs = [Spec(steps=300), Spec(steps=300), Spec(steps=20, transfer=3.0)]
-    fleet = Fleet(specs, algorithm={"fragments": 12, "sync_every": 12})
-    fleet.run().finish()
-    assert "unsent" not in {row["cause"] for row in fleet.events("lost")}
-    late = [row for row in fleet.events("contribution") if row["verdict"] == "late"]
-    assert 0 < sum(row["final"] for row in late) < 12
+def test_a_finished_learner_is_told_to_stay_through_steps_longer_than_its_patience() -> None:
+    fleet = loses_no_more([Spec(steps=steps, step_s=100.0) for steps in (3, 6, 6)], "none")
+    assert fleet.counts["Stay"]

@@ -75,7 +75,7 @@ def test_a_new_connection_finds_its_path_within_seconds_and_without_a_long_queue
 @pytest.mark.parametrize("delay_s", [0.012, 0.05])
 @pytest.mark.parametrize("share", [0.2, 0.5, 0.66])
 def test_delays_of_others_that_end_the_beginning_too_early_keep_nobody_slow(share, delay_s) -> None:
-    seen = on_a_path(90.0, [6e8], lambda now: delay_s * (now % 0.3 < 0.3 * share))[7000:]
+    seen = on_a_path(30.0, [6e8], lambda now: delay_s * (now % 0.3 < 0.3 * share))[1000:]
     assert sum(min(limit, 6e8) for _, limit in seen) / len(seen) > 0.8 * 6e8
 
 
