@@ -118,5 +118,5 @@ def test_a_finished_learner_gets_rounds_of_its_own_where_no_others_come(fault, a
 
 
 def test_a_finished_learner_is_told_to_stay_through_steps_longer_than_its_patience() -> None:
-    fleet = loses_no_more([Spec(steps=steps, step_s=100.0) for steps in (3, 6, 6)], "none")
+    fleet = loses_no_more([Spec(steps=14, step_s=30.0), Spec(steps=4, step_s=200.0)], "none")
     assert fleet.counts["Stay"]
