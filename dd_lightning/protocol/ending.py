@@ -213,7 +213,7 @@ class RunEnding:
         run, book = self.run, self.run.book
         while self._anything_handed_in() and run.initialized:
             is_quiet, fragment = run.quiet(now), book.fragment_of(book.next_round)
-            if not (is_quiet or run.merges_last_work_first) or book.busy(fragment):
+            if not (is_quiet or self.rounds.room.is_clogged) or book.busy(fragment):
                 return
             if any(self._is_to_come(member, fragment) for member in run.in_state(FINISHING)):
                 return

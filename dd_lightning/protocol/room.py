@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dd_lightning.protocol.messages import ContributionHeader
-from dd_lightning.protocol.run_state import Member, Round, RunState
+from dd_lightning.protocol.run_state import FINISHING, Member, Round, RunState
 
 WHOLE_BYTES = 4  # of an element
 LEAST_ELEMENTS = 1 << 22  # for so many there is always room: 16 MB
@@ -54,6 +54,22 @@ class Room:
         """How many of the usual size fit."""
         width = self._of_deltas or max(self._of_values.values(), default=WHOLE_BYTES)
         return self._bytes // max(1, width * max(self.run.elements))
+
+    @property
+    def is_clogged(self) -> bool:
+        """Whether last work is to be merged in rounds of its own, before any other: a finished
+        learner has waited long for room, or a new process finds it taken by the one before."""
+        if self.is_enough_for_all:
+            return False
+        run = self.run
+        return any(
+            member.learner in inbox for inbox in run.final_inbox.values() for member in run.training
+        ) or any(
+            not final.done and member.account.pending(fragment)
+            for member in run.in_state(FINISHING)
+            if member.has_waited and not member.released
+            for fragment, final in member.finals.items()
+        )
 
     def has_place(self, member: Member, number: int, as_values: bool) -> bool:
         """For a contribution to the round with that number. One alone always has."""

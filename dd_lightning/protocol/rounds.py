@@ -97,7 +97,6 @@ class Rounds:
             and not book.busy(fragment)
             and book.in_flight < self.most_in_flight
             and not (waits_for_quorum and len(training) < run.config.quorum)
-            and not run.merges_last_work_first
             and self._has_room()
         )
 
@@ -107,6 +106,8 @@ class Rounds:
         book = self.run.book
         if self.room.is_enough_for_all:
             return True
+        if self.room.is_clogged:
+            return False
         if any(one.unanswered.keys() - one.promised.keys() for one in book.open.values()):
             return False
         number, fragment = book.next_round, book.fragment_of(book.next_round)
@@ -410,7 +411,8 @@ class Rounds:
             member.lateness.add(now - round_.quorum_s)
         target = round_.finals if header.final else round_.contributions
         target[member.learner] = held
-        member.held_pull.discard(round_.fragment)
+        if round_.fragment not in member.withheld:
+            member.held_pull.discard(round_.fragment)
         member.rejected_in_a_row = member.given_up = 0
         self.close_if_ready(round_, now)
 
@@ -477,6 +479,8 @@ class Rounds:
         run.say(member.session, verdict)
         if reload:
             member.rejected_in_a_row = 0
+            member.withheld.clear()
+            member.held_pull.clear()
             for fragment in range(len(run.versions)):
                 member.outbox.offer(fragment)
         final = member.finals.get(header.fragment)

@@ -721,19 +721,6 @@ class RunState:
         """Learners that have done their last step and hold nothing that Θ lacks."""
         return {m.learner for m in self.in_state(FINISHING) if m.has_handed_in}
 
-    @property
-    def merges_last_work_first(self) -> bool:
-        """Whether a finished learner has waited for room so long that it gets rounds of its own.
-        Where learners wait, they count the rounds too, and none can be put in between."""
-        return self.config.algorithm.wait == "never" and any(
-            member.has_waited
-            and not member.released
-            and not final.done
-            and member.account.pending(fragment)
-            for member in self.in_state(FINISHING)
-            for fragment, final in member.finals.items()
-        )
-
     def is_held_back(self, round_: Round) -> bool:
         """Whether a plug-in keeps the round from closing."""
         return any(plugin.holds_back(round_) for plugin in self.plugins)

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from dd_lightning.protocol import NON_FINITE
 from dd_lightning.protocol import messages as msg
 from tests.fleet import Fleet, Spec, of_a_large_model
 from tests.scripted_core import TOKENS, ScriptedCore
@@ -64,6 +65,36 @@ def test_last_rounds_pass_over_a_fragment_whose_place_a_later_one_has_taken() ->
     assert asked_whole(core, "0") == [first + 2]
     contribute(core, "0", first + 2, VALUES, final=True)
     assert [merge.round for merge in core.merges][-2:] == [second, first + 2]
+
+
+def test_a_withheld_fragment_is_asked_for_as_it_is_held_also_after_a_cancelled_round() -> None:
+    core = ScriptedCore(2, quorum="all", on_lost_quorum="wait").started("0", "1")
+    core.member("0").withheld, core.member("0").held_pull = {0}, {0}
+    contribute(core.opened(1), "0", 1, VALUES)
+    core.core.disconnected("1", core.now)
+    core.join("1", number=2)
+    core.step("1")
+    core.opened(2)
+    for learner in ("0", "1"):
+        contribute(core, learner, 2, VALUES)
+    assert [row["round"] for row in core.events("round_cancelled")] == [1]
+    assert core.opened(3).sent("0", msg.Pull)[-1].base == msg.HELD
+
+
+def test_a_learner_that_is_to_reload_gets_what_was_withheld() -> None:
+    core = ScriptedCore(1).started("0")
+    core.member("0").withheld = {0, 1}
+    for _ in range(3):
+        core.core.refuse_payload("0", core.contribution("0", 1), NON_FINITE, core.now)
+    assert not core.member("0").withheld and core.member("0").outbox.waiting
+
+
+def test_the_last_work_of_a_killed_process_is_merged_before_the_next_one_needs_the_room() -> None:
+    fleet = Fleet([Spec(steps=45), Spec(steps=100)], algorithm={"fragments": 4, "sync_every": 80})
+    fleet.at(50, lambda _: fleet.kill("0", 1.0, 30))
+    fleet.run(until=58)
+    assert [row["contributors"] for row in fleet.events("merge") if row["last"]] == [["0"]]
+    fleet.run().finish()
 
 
 def loses_no_more(specs: list[Spec], codec: str, fault=lambda fleet: None, **algorithm) -> Fleet:
