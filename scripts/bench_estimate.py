@@ -164,8 +164,8 @@ def main() -> int:
     arguments = parser.parse_intermixed_args()
     size = [f"{key}={value}" for key, value in zip(SIZE_KEYS, SIZES[arguments.size], strict=True)]
     overrides = [*OVERRIDES, *size, *arguments.overrides]
-    asked = [sys.executable, "-m", "dd_lightning.cli", "estimate", "--json", *overrides]
-    estimated = json.loads(subprocess.check_output(asked))
+    asked = [sys.executable, "-m", "dd_lightning.cli", "estimate", "--json", "--measure"]
+    estimated = json.loads(subprocess.check_output([*asked, *overrides]))
     with tempfile.TemporaryDirectory() as temporary:
         resident = run(overrides, arguments.folder or Path(temporary) / "run")
         found = compared(resident, estimated)

@@ -25,7 +25,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "newest_checkpoint",
             "read_started",
         ],
-        "module": ["Bell", "Merger", "RoundStream", "SyncerModule", "Theta"],
+        "module": ["Bell", "Merged", "Merger", "RoundStream", "SyncerModule", "Theta"],
         "run": ["SyncerRun", "make_trainer"],
         "runtime": ["Listening", "SyncerRuntime"],
         "server": ["SendQueue", "SyncerServer"],

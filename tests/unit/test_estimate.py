@@ -13,9 +13,10 @@ from dd_lightning.lab.simulate import (
     HEADER_BYTES_UP,
     REPORT_BYTES,
     estimate_run,
+    merge_time,
     slow_start_s,
 )
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol import SyncerConfig, TensorInfo
 
 pytestmark = pytest.mark.unit
 MEGABYTE_A_SECOND = 8 * 1500 / 1448  # Mbit/s, with what packets add
@@ -173,6 +174,17 @@ def test_the_demo_as_it_was_measured(capsys):
     assert found["effective_h"] == pytest.approx(22.9, rel=0.1)
     assert found["learners"][1]["rho_s"] == pytest.approx(0.0736, rel=0.15)
     assert found["learners"][2]["rho_s"] == pytest.approx(0.1497, rel=0.15)
+
+
+def test_a_merge_is_timed_on_this_machine_with_a_large_fragment_made_smaller(monkeypatch, capsys):
+    monkeypatch.setattr(merge_time, "PAUSE_S", 0.0)
+    monkeypatch.setattr(merge_time, "MOST_ELEMENTS", 1 << 19)
+    monkeypatch.setattr(merge_time, "median", lambda seconds: 0.01 if min(seconds) > 0 else None)
+    tensors = [TensorInfo(name, (2048, 1024)) for name in "ab"]
+    found = merge_time.measure_merge_s(tensors, config(2, fragments=2, codec="bf16"))
+    assert found == pytest.approx(4 * 0.01)
+    assert main(["estimate", "--parameters", "400", "--measure", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["merge_s"] == pytest.approx(0.01)
 
 
 def test_the_table_names_what_binds(capsys):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import sys
 from dataclasses import asdict
 from typing import Any
@@ -11,12 +12,13 @@ from typing import Any
 from dd_lightning.commands import OneLineParser
 from dd_lightning.lab.simulate import (
     DEFAULT_MEMORY_BYTES,
+    USUAL_TENSORS,
     Estimate,
     FleetParameters,
     estimate_run,
     simulate_fleet,
 )
-from dd_lightning.protocol import AlgorithmConfig, TensorInfo, build_layout
+from dd_lightning.protocol import TensorInfo, build_layout
 
 CONFIG_MODULE = "dd_lightning.conf"
 ENDLESS = -1  # as trainer.max_steps
@@ -44,7 +46,17 @@ def main(argv: list[str] | None = None) -> int:
     settings = check_settings(values)
     parameters, tensors = given, None
     if given is None:
-        parameters, tensors = _trainable(settings.values, settings.syncer.algorithm)
+        trained = _trainable(settings.values)
+        layout = build_layout(trained, settings.syncer.algorithm)
+        parameters, tensors = sum(layout.elements()), len(layout.tensors)
+    else:
+        shape = (math.ceil(given / USUAL_TENSORS),)
+        trained = [TensorInfo(f"w{index}", shape) for index in range(USUAL_TENSORS)]
+    merge_s = None
+    if arguments.measure:
+        from dd_lightning.lab.simulate import measure_merge_s
+
+        merge_s = measure_merge_s(trained, settings.syncer)
     step_s = _step_s(settings.values) if arguments.step_s is None else arguments.step_s
     steps = settings.values["trainer"]["max_steps"] if arguments.steps is None else arguments.steps
     found = estimate_run(
@@ -57,6 +69,7 @@ def main(argv: list[str] | None = None) -> int:
         arguments.device or ("cpu" if given is None else "gpu"),
         arguments.shards,
         tensors,
+        merge_s,
     )
     goodput = None
     if arguments.chips is not None:
@@ -92,14 +105,12 @@ def _compose(overrides: list[str]) -> dict[str, Any]:
     return values
 
 
-def _trainable(values: dict[str, Any], algorithm: AlgorithmConfig) -> tuple[int, int]:
-    """Trainable elements of the task's module, and its tensors once the large ones are cut."""
+def _trainable(values: dict[str, Any]) -> list[TensorInfo]:
+    """Of the task's module."""
     from dd_lightning.lab.launch import build_module
 
     named = build_module(values).named_parameters()
-    trained = [TensorInfo(name, tuple(p.shape)) for name, p in named if p.requires_grad]
-    layout = build_layout(trained, algorithm)
-    return sum(layout.elements()), len(layout.tensors)
+    return [TensorInfo(name, tuple(p.shape)) for name, p in named if p.requires_grad]
 
 
 def _step_s(values: dict[str, Any]) -> float:
@@ -171,6 +182,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--chips", type=int, help="of the whole fleet: adds the goodput under failures")
     add("--mtbi-years", type=float, help="between failures of a chip; default: "
         f"{FleetParameters().mtbi_years:g}")  # fmt: skip
+    add("--measure", action="store_true", help="time some merges on this machine, which should be "
+        "like the syncer's: 20 s, and up to 4 GB")  # fmt: skip
     add("--json", action="store_true")
     add("overrides", nargs="*", help="as for launch: network=us_eu learners=8 algorithm=paper ...")
     return parser

@@ -114,6 +114,7 @@ def estimate_run(
     device: str = "cpu",
     syncers: int = 1,
     tensors: int | None = None,
+    measured_merge_s: float | None = None,
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -126,6 +127,7 @@ def estimate_run(
         device: where learners train, a key of `COPY_BYTES_S`.
         syncers: that share the model.
         tensors: of the model, where they are known.
+        measured_merge_s: of one fragment on the syncer's machine, in place of our constants.
 
     Raises:
         ValueError: no parameter, step or learner, or a codec without a known size.
@@ -141,6 +143,9 @@ def estimate_run(
     side_by_side_s = gigabytes * (OUTER_STEP_S + len(ways) * CONTRIBUTION_S[codec])  # in threads
     alone_s = TENSOR_S * min((tensors or USUAL_TENSORS) / fragments, whole / TENSOR_BYTES)
     merge_s = alone_s + side_by_side_s / config.merge_threads
+    if measured_merge_s is not None:
+        slower, merge_s = measured_merge_s / merge_s, measured_merge_s
+        alone_s, side_by_side_s = slower * alone_s, slower * side_by_side_s
     room = fragments  # contributions of a learner that the syncer holds at once
     if algorithm.wait == "never":
         room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))
