@@ -130,10 +130,8 @@ class RunEnding:
                 final=True,
                 values=final.needs_values or not is_kept,
             )
-            is_repeat = final.pull and (final.pull.round, final.pull.values) == (
-                number,
-                pull.values,
-            )
+            before = final.pull
+            is_repeat = before and before.round == number and before.values == pull.values
             if member.account.pending(fragment) and not is_repeat:
                 is_full = final.waits = is_full or not self._has_place(member, pull)
             if not final.waits:
@@ -147,7 +145,7 @@ class RunEnding:
 
     def _count_wait(self, member: Member, now: float) -> None:
         """`timeouts.flush` stands still for a learner that has sent all that it was asked for, and
-        waits for room. Rounds make that, within their own bounds."""
+        waits for room. That wait ends with the rounds, which have bounds of their own."""
         if member.waits_for_room and now >= member.handed_in_s + self.run.config.timeouts.flush / 2:
             member.has_waited = True
             if not self.rounds.room.awaits(member):

@@ -1,8 +1,8 @@
 """How much of one learner's work the syncer holds at once: as much as one fragment in float32.
 
-A contribution takes its place from the pull that asks for it until its merge is done. Seven of four
-bits fit. One that travels whole, as after a restart of the syncer, is alone. A round opens only
-when every learner that trains has a place in it: rounds are rarer then, and nobody is left out.
+A contribution takes its place from the pull that asks for it until its merge is done. Under `int4`
+seven fit. One in float32, as after a restart of the syncer, fills the room alone. A round opens
+only when all who train have a place in it: rounds may be rarer, but nobody is left out.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ class Room:
 
     @property
     def is_enough_for_all(self) -> bool:
-        """Whether rounds need not look: the model is small, or learners that wait send unasked, as
-        many as `algorithm.overlap` steps bring."""
+        """Whether rounds open whatever the room: the whole model fits, or learners send without
+        being asked (`wait: overlap`), so that the syncer cannot hold them back."""
         is_small = WHOLE_BYTES * sum(self.run.elements) <= self._bytes
         return is_small or self.run.config.algorithm.wait == "overlap"
 
     @property
-    def contributions(self) -> float:
-        """How many of the usual size fit."""
+    def num_fitting(self) -> float:
+        """How many contributions of the usual size fit."""
         width = self._of_deltas or max(self._of_values.values(), default=WHOLE_BYTES)
         return self._bytes // max(1, width * max(self.run.elements))
 
@@ -72,7 +72,7 @@ class Room:
         )
 
     def has_place(self, member: Member, number: int, as_values: bool) -> bool:
-        """For a contribution to the round with that number. One alone always has."""
+        """Whether its contribution to the round with that number fits. One alone always does."""
         others = sum(size for of_round, size, _ in self._taken(member) if of_round != number)
         return not others or others + self._expected(member, number, as_values) <= self._bytes
 

@@ -265,7 +265,7 @@ class Rounds:
         return held is not None and held.header.generation == member.generation
 
     def _send_pull(self, round_: Round, member: Member, lost: int = 0) -> None:
-        """Where its answer has no place, a repeat will do it. `lost`: as in `Pull`."""
+        """Sends nothing while the answer has no place; `tick` tries again. `lost`: as in `Pull`."""
         fragment = round_.fragment
         values = (member.learner, member.generation) in round_.needs_values
         held = fragment in member.held_pull and not values

@@ -185,10 +185,14 @@ class SmallMessages:
         return frames
 
 
+def is_marked(connection: bytes, frames: list[zmq.Frame], mark: bytes) -> bool:
+    """Whether this is a frame of the data connection that begins with `mark`, as no header does."""
+    return connection == DATA and len(frames) == 1 and frames[0].buffer[:1] == mark
+
+
 def is_small(connection: bytes, frames: list[zmq.Frame]) -> bool:
     """Whether this is a message of the control connection, or a copy of one."""
-    is_copy = connection == DATA and len(frames) == 1 and frames[0].buffer[:1] == _COPY_MARK
-    return is_copy or connection == CONTROL
+    return connection == CONTROL or is_marked(connection, frames, _COPY_MARK)
 
 
 def split_identity(identity: bytes) -> tuple[bytes, str] | None:

@@ -33,6 +33,7 @@ from dd_lightning.transport.frames import (
     SmallMessages,
     decode_frames,
     is_cut,
+    is_marked,
     is_small,
 )
 
@@ -192,8 +193,8 @@ class KeptPayloads:
         self.forget_old()
 
     def take(self, digest: str, num_bytes: int, learner: str = "") -> ArrivingPayload | None:
-        """The payload with that checksum and size, if some of it is here. A learner sends first
-        what it still has to, so all else of it is forgotten."""
+        """The payload with that checksum and size, if some of it is here. Whatever else is kept of
+        that learner is forgotten: it sends first the upload that it wants to go on with."""
         self.forget_old()
         *_, found = self._kept.pop(digest, (None,))
         for other in [key for key, (_, of, _) in self._kept.items() if learner and of == learner]:
@@ -251,7 +252,7 @@ class Payloads:
             if new is None:
                 return []
             return [Arrival(self.session, *decode_frames(decode, CONTROL, new), num_bytes)]
-        if connection == DATA and len(frames) == 1 and frames[0].buffer[:1] == _TAKEN_MARK:
+        if is_marked(connection, frames, _TAKEN_MARK):
             self.sender.taken(frames[0].buffer)
         elif connection == DATA:
             message, payload = decode_frames(decode, DATA, frames)

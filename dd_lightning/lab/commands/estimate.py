@@ -52,11 +52,12 @@ def main(argv: list[str] | None = None) -> int:
     else:
         shape = (math.ceil(given / USUAL_TENSORS),)
         trained = [TensorInfo(f"w{index}", shape) for index in range(USUAL_TENSORS)]
-    merge_s = None
-    if arguments.measure:
+
+    def measure() -> float:
         from dd_lightning.lab.simulate import measure_merge_s
 
-        merge_s = measure_merge_s(trained, settings.syncer)
+        return measure_merge_s(trained, settings.syncer)
+
     step_s = _step_s(settings.values) if arguments.step_s is None else arguments.step_s
     steps = settings.values["trainer"]["max_steps"] if arguments.steps is None else arguments.steps
     found = estimate_run(
@@ -69,7 +70,7 @@ def main(argv: list[str] | None = None) -> int:
         arguments.device or ("cpu" if given is None else "gpu"),
         arguments.shards,
         tensors,
-        merge_s,
+        measure if arguments.measure else None,
     )
     goodput = None
     if arguments.chips is not None:

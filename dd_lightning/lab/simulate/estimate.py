@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import median
 
@@ -114,7 +114,7 @@ def estimate_run(
     device: str = "cpu",
     syncers: int = 1,
     tensors: int | None = None,
-    measured_merge_s: float | None = None,
+    measure: Callable[[], float] | None = None,
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -127,7 +127,7 @@ def estimate_run(
         device: where learners train, a key of `COPY_BYTES_S`.
         syncers: that share the model.
         tensors: of the model, where they are known.
-        measured_merge_s: of one fragment on the syncer's machine, in place of our constants.
+        measure: times the merge of one fragment, in place of our constants.
 
     Raises:
         ValueError: no parameter, step or learner, or a codec without a known size.
@@ -143,9 +143,9 @@ def estimate_run(
     side_by_side_s = gigabytes * (OUTER_STEP_S + len(ways) * CONTRIBUTION_S[codec])  # in threads
     alone_s = TENSOR_S * min((tensors or USUAL_TENSORS) / fragments, whole / TENSOR_BYTES)
     merge_s = alone_s + side_by_side_s / config.merge_threads
-    if measured_merge_s is not None:
-        slower, merge_s = measured_merge_s / merge_s, measured_merge_s
-        alone_s, side_by_side_s = slower * alone_s, slower * side_by_side_s
+    if measure is not None:
+        slower = measure() / merge_s
+        merge_s, alone_s, side_by_side_s = (slower * s for s in (merge_s, alone_s, side_by_side_s))
     room = fragments  # contributions of a learner that the syncer holds at once
     if algorithm.wait == "never":
         room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))
