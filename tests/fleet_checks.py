@@ -32,7 +32,7 @@ def check_core(fleet: Any) -> None:
         most += run.config.timeouts.cut if held_back(round_) else 0
         assert age <= most + 1e-6, f"round {round_.key} is open for {age} s"
     check_bounded(fleet)
-    if run.elements and run.config.algorithm.wait == "never":
+    if run.elements:
         most = room_bytes(max(run.elements), run.config.algorithm.max_in_flight)
         assert max(held_bytes(run).values(), default=0) <= most, held_bytes(run)
 

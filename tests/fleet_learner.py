@@ -212,6 +212,8 @@ class Life:
             self.core.on_pull(message, now)
         elif isinstance(message, msg.Closed):
             self.core.on_closed(message.fragment, message.round)
+        elif isinstance(message, msg.RoomUpTo):
+            self.core.schedule.allow(message.round)
         elif isinstance(message, msg.Verdict):
             if message.reload:
                 self.core.reload()
@@ -265,7 +267,7 @@ class Life:
             self.waited = 0
             self.link.report(self.core.join_state(), now)
             self.next_step(now)
-        elif self.core.loaded:
+        elif self.core.loaded and not self.waited:
             self.link.report(self.core.join_state(), now)
         self.pump(now)
 

@@ -32,6 +32,7 @@ from dd_lightning.protocol import (
     Outgoing,
     Pull,
     Released,
+    RoomUpTo,
     StateLink,
     Stay,
     SyncerConfig,
@@ -109,6 +110,7 @@ class Attachment:
                 falls_back=config.part[1] > 1,
                 buffers=self.values.buffers,
                 step=self.join.step,
+                is_replayed=self.comm.is_replayed,
             )
             if self.join.step == 0:
                 self.start_step = welcome.start_step
@@ -138,6 +140,8 @@ class Attachment:
             core.on_pull(message, delivery.arrived_s)
         elif isinstance(message, Closed):
             core.on_closed(message.fragment, message.round)
+        elif isinstance(message, RoomUpTo):
+            core.schedule.allow(message.round)
         elif isinstance(message, Verdict):
             self._refused(message)
         elif isinstance(message, TakeCut | CutOver):

@@ -135,6 +135,8 @@ class Comm(ABC):
         clock: seconds, monotonic; the training side uses the same.
     """
 
+    is_replayed = False  # its messages come from the tape of a run
+
     def __init__(
         self, link: LearnerLink, tensors: tuple[TensorInfo, ...], clock: Callable[[], float]
     ) -> None:

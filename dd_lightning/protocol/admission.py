@@ -12,6 +12,7 @@ from dd_lightning.protocol.accounts import Account
 from dd_lightning.protocol.layout import Layout, build_layout, first_transfer_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, SendInitial, Welcome
+from dd_lightning.protocol.room import keeps_places
 from dd_lightning.protocol.run_state import (
     FINISHING,
     GONE,
@@ -392,6 +393,7 @@ class Admission:
             start_step=member.start_step,
             peer_address=member.peer_address,
             reload=member.reload,
+            waits_for_room=keeps_places(run),
         )
         run.say(member.session, Welcome(**fields | member.welcome))
         if hands_in and self._has_some_initial:
@@ -410,6 +412,8 @@ class Admission:
             return
         was_finishing = member.state == FINISHING
         member.state = state
+        for given in run.early.values():  # no round takes what an ended generation sent ahead
+            given.pop(member.learner, None)
         run.record_join(member)
         fields = dict(learner=member.learner, generation=member.generation, cause=cause)
         if state == GONE:

@@ -95,6 +95,7 @@ def restore_cut(
 
     core.step, core.odometer, core.epoch = record["step"], record["odometer"], welcome.epoch
     schedule = core.schedule
+    schedule.attach(welcome, core.step)
     schedule.clock_base, schedule.offset, schedule.next_round, schedule.patient = record["schedule"]
     for state, row in zip(core.fragments, record["fragments"], strict=True):
         state.version, state.closed = moved(row["version"]), moved(row["closed"])

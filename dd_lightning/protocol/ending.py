@@ -133,15 +133,11 @@ class RunEnding:
             before = final.pull
             is_repeat = before and before.round == number and before.values == pull.values
             if member.account.pending(fragment) and not is_repeat:
-                is_full = final.waits = is_full or not self._has_place(member, pull)
+                has_place = self.rounds.room.has_place(member, number, pull.values)
+                is_full = final.waits = is_full or not has_place
             if not final.waits:
                 final.pull, final.asked_s = pull, now
                 run.say(member.session, pull)
-
-    def _has_place(self, member: Member, pull: Pull) -> bool:
-        if member.has_waited and self.run.config.algorithm.wait == "overlap":
-            return True  # it can get no rounds of its own
-        return self.rounds.room.has_place(member, pull.round, pull.values)
 
     def _count_wait(self, member: Member, now: float) -> None:
         """`timeouts.flush` stands still for a learner that has sent all that it was asked for, and

@@ -11,6 +11,7 @@ rules.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
@@ -146,13 +147,21 @@ class FragmentState:
         """Whether the syncer lacks our last contribution, and none is on its way."""
         return self.lost >= self.times
 
+    @property
+    def unsent(self) -> RoundKey | None:
+        """The round of our last contribution, if that has never left and may still count."""
+        last = self.last_sent
+        has_stayed = last is not None and self.times == self.lost == 0
+        return last.header.key if last and has_stayed and last.header.key > self.closed else None
+
     def pull_is_void(self, pull: Pull) -> bool:
-        """Its round is closed or overtaken by a later one, or its base by a newer apply."""
-        return (
-            self.closed >= pull.key
-            or (self.last_sent is not None and self.last_sent.header.key > pull.key)
-            or (pull.base != HELD and self.version > pull.base)
-        )
+        """Its round is closed, or its base is overtaken by a newer apply."""
+        return self.closed >= pull.key or (pull.base != HELD and self.version > pull.base)
+
+    def is_ahead_of(self, pull: Pull) -> bool:
+        """Whether we could answer it, but for a contribution to a later round."""
+        last = self.last_sent
+        return last is not None and last.header.key > pull.key and not self.pull_is_void(pull)
 
     def may_yet_be_merged(self, before: RoundKey) -> bool:
         """Whether our last contribution went to an earlier round of this epoch that may be open."""
@@ -169,7 +178,8 @@ class OwnSchedule:
     """`wait: overlap`: the learner contributes at its own step of each round, without being asked.
 
     Its clock counts its steps from the run's clock at its admission. `next_round` is the first
-    round whose step is still to come.
+    round whose step is still to come. Of a large model a contribution leaves only when the syncer
+    has room for it, and the learner waits for that.
     """
 
     num_fragments: int
@@ -180,11 +190,17 @@ class OwnSchedule:
     next_round: int | None = None  # None: not admitted yet
     wait_began_s: float | None = None
     patient: bool = True  # False once a wait has run into its bound, until something arrives
+    room_upto: float = math.inf  # the last round that the syncer has room for
 
-    def attach(self, clock: int, step: int, offset: int, next_round: int) -> None:
+    def attach(self, welcome: Welcome, step: int) -> None:
         """Admitted: our clock goes on from the run's."""
-        self.clock_base, self.offset, self.next_round = clock - step, offset, next_round
-        self.patient = True
+        self.clock_base, self.offset = welcome.clock - step, welcome.offset
+        self.next_round, self.patient = welcome.next_round, True
+        self.room_upto = 0 if welcome.waits_for_room else math.inf
+
+    def allow(self, number: int) -> None:
+        """The syncer has room for all rounds up to that one."""
+        self.room_upto = max(self.room_upto, number)
 
     def due_rounds(self, step: int) -> Iterator[int]:
         """The rounds whose step has come, each once, in order."""
@@ -238,6 +254,7 @@ class LearnerCore:
     finishing: bool = False
     is_late: bool = False  # apply=auto: more than H/5 steps would have been lost once
     answers_early: bool = False  # wait=overlap: pulls before its own step of their round too
+    is_replayed: bool = False  # every pull was answered once, and is to be again
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
     fragments: list[FragmentState] = field(init=False)
@@ -254,7 +271,7 @@ class LearnerCore:
     def attach(self, welcome: Welcome) -> None:
         """Admitted, perhaps again."""
         self._enter(welcome.epoch)
-        self.schedule.attach(welcome.clock, self.step, welcome.offset, welcome.next_round)
+        self.schedule.attach(welcome, self.step)
         for state, merged_upto in zip(self.fragments, welcome.merged_upto, strict=True):
             state.reload = False  # whoever promised it is gone; it is promised again if need be
             state.times, state.lost = 0, -1  # it may have arrived before the connection closed
@@ -393,11 +410,12 @@ class LearnerCore:
 
     def must_wait(self, now: float) -> bool:
         """`wait: overlap`: whether a round that we contributed to `overlap` steps ago is still to
-        be applied. Bounded by `round_timeout_s`."""
+        be applied, or a contribution still waits for room. Bounded by `round_timeout_s`."""
         overdue = [
             state
             for state in self.fragments
-            if state.awaited is not None and self.step - state.awaited[1] >= self.algorithm.overlap
+            if state.awaited is not None
+            and (state.unsent or self.step - state.awaited[1] >= self.algorithm.overlap)
         ]
         if not overdue:
             self.schedule.wait_began_s = None
@@ -436,6 +454,7 @@ class LearnerCore:
         out = self._apply_arrived(None if free or self.algorithm.wait == "overlap" else most)
         out += self._contribute_unasked()
         out += self._answer_pulls(now, None if free else most)
+        out += self._send_what_has_room()
         return out
 
     def _apply_arrived(self, limit: int | None) -> list[Outgoing]:
@@ -558,9 +577,22 @@ class LearnerCore:
                 as_values = False
                 if state.pull is not None and state.pull.pull.key == key:  # asked already
                     as_values, state.pull = state.pull.pull.values, None
-                out.append(self._contribution(index, key, unasked=True, as_values=as_values))
+                    self.schedule.allow(number)
+                made = self._contribution(index, key, unasked=True, as_values=as_values)
                 state.awaited = (key, self.step)
+                if number <= self.schedule.room_upto:
+                    out.append(made)
+                else:
+                    state.times = 0  # so a pull finds it lost, and gets it
         return out
+
+    def _send_what_has_room(self) -> list[Outgoing]:
+        """`wait: overlap`: contributions that have waited for room, oldest round first."""
+        allowed = (self.epoch, self.schedule.room_upto)
+        waiting = [(key, i) for i, state in enumerate(self.fragments) if (key := state.unsent)]
+        return [
+            self._sent_before(self.fragments[i]) for key, i in sorted(waiting) if key <= allowed
+        ]
 
     def _answer_pulls(self, now: float, limit: int | None) -> list[Outgoing]:
         """Answers to the pulls that can be answered now; `limit` counts new copies.
@@ -578,8 +610,10 @@ class LearnerCore:
             assert pending is not None
             pull = pending.pull
             state.settle(pull.merged_upto, self.step, self.odometer)
+            if state.is_ahead_of(pull) and (state.unsent or self.is_replayed):
+                state.last_sent = state.awaited = None  # this round takes its work instead
             last = state.last_sent
-            if state.pull_is_void(pull):
+            if state.pull_is_void(pull) or state.is_ahead_of(pull):
                 state.pull = None
             elif last is not None and last.header.key == key:
                 # One difference and never values beside it: we could not tell which was merged.

@@ -41,6 +41,7 @@ from dd_lightning.protocol.messages import (
     Refused,
     Rejoin,
     Released,
+    RoomUpTo,
     RoundKey,
     SendInitial,
     Stay,
@@ -294,7 +295,7 @@ class LearnerLink:
             self._drop_closed(message.fragment, message.key)
         elif isinstance(message, Released):
             self._drop(ENDED)
-        elif not isinstance(message, SendInitial | FinishNow | Stay):
+        elif not isinstance(message, SendInitial | FinishNow | RoomUpTo | Stay):
             plugins = [one for one in self._plugins if isinstance(message, one.messages)]
             return any([plugin.receive(message) for plugin in plugins])
         return True

@@ -19,7 +19,7 @@ import xxhash
 if TYPE_CHECKING:
     from torch import Tensor
 
-PROTOCOL_VERSION = 9
+PROTOCOL_VERSION = 10
 
 HELD = "held"
 """`Pull.base` of a first pull after a re-attach: answer with whatever the learner holds."""
@@ -343,6 +343,7 @@ class Welcome(Message):
     reload: bool = False  # it lived on beside a restored run: take Θ as it is
     frozen: tuple[str, ...] = ()  # names that travel once a learner has trained them
     initialized: bool = False  # the first weights are there: other syncers may be joined at once
+    waits_for_room: bool = False  # it sends nothing unasked before `RoomUpTo` allows it
 
 
 class Refused(Message):
@@ -411,6 +412,12 @@ class FinishNow(OfGeneration):
     """Stop training at the next boundary, then hand in (budget reached, straggler, shutdown)."""
 
     reason: str
+
+
+class RoomUpTo(OfGeneration):
+    """`wait: overlap`: the syncer has room for contributions to all rounds up to this one."""
+
+    round: Count
 
 
 class Stay(OfGeneration):
@@ -603,6 +610,7 @@ TO_LEARNER = (
     | Verdict
     | Closed
     | FinishNow
+    | RoomUpTo
     | Stay
     | Released
     | DonateState

@@ -3,13 +3,16 @@
 A contribution takes its place from the pull that asks for it until its merge is done. Under `int4`
 seven fit. One in float32, as after a restart of the syncer, fills the room alone. A round opens
 only when all who train have a place in it: rounds may be rarer, but nobody is left out.
+
+Under `wait: overlap` learners send without a pull. Their places are kept ahead of time, in the
+order of the rounds, and `RoomUpTo` tells them how far that has got.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dd_lightning.protocol.messages import ContributionHeader
+from dd_lightning.protocol.messages import ContributionHeader, RoomUpTo
 from dd_lightning.protocol.run_state import FINISHING, Member, Round, RunState
 
 WHOLE_BYTES = 4  # of an element
@@ -21,6 +24,17 @@ def room_bytes(elements: float, max_in_flight: int | str) -> float:
     `algorithm.max_in_flight` has room for as many."""
     fragments = max_in_flight if isinstance(max_in_flight, int) else 1
     return WHOLE_BYTES * max(fragments * elements, LEAST_ELEMENTS)
+
+
+def is_small(run: RunState) -> bool:
+    """Whether the whole model fits into the room, so that nobody ever waits for it."""
+    most = room_bytes(max(run.elements, default=0), run.config.algorithm.max_in_flight)
+    return WHOLE_BYTES * sum(run.elements) <= most
+
+
+def keeps_places(run: RunState) -> bool:
+    """Whether learners send unasked, and there is no room for all that they could send."""
+    return run.config.algorithm.wait == "overlap" and not is_small(run)
 
 
 class Room:
@@ -43,13 +57,6 @@ class Room:
             self._of_values[member.learner] = header.payload.num_bytes / elements
 
     @property
-    def is_enough_for_all(self) -> bool:
-        """Whether rounds open whatever the room: the whole model fits, or learners send without
-        being asked (`wait: overlap`), so that the syncer cannot hold them back."""
-        is_small = WHOLE_BYTES * sum(self.run.elements) <= self._bytes
-        return is_small or self.run.config.algorithm.wait == "overlap"
-
-    @property
     def num_fitting(self) -> float:
         """How many contributions of the usual size fit."""
         width = self._of_deltas or max(self._of_values.values(), default=WHOLE_BYTES)
@@ -58,10 +65,11 @@ class Room:
     @property
     def is_clogged(self) -> bool:
         """Whether last work is to be merged in rounds of its own, before any other: a finished
-        learner has waited long for room, or a new process finds it taken by the one before."""
-        if self.is_enough_for_all:
-            return False
+        learner has waited long for room, or a new process finds it taken by the one before.
+        Never under `wait: overlap`, where learners tell the number of a round by their steps."""
         run = self.run
+        if is_small(run) or keeps_places(run):
+            return False
         return any(
             member.learner in inbox for inbox in run.final_inbox.values() for member in run.training
         ) or any(
@@ -78,13 +86,46 @@ class Room:
 
     def promise(self, round_: Round, member: Member, as_values: bool) -> bool:
         """Keep a place for its contribution to that round; False if there is none."""
-        if round_.promised.get(member.learner) == as_values or self.is_enough_for_all:
+        if round_.promised.get(member.learner) == as_values or is_small(self.run):
             return True
+        if keeps_places(self.run) and round_.number > member.room_upto:
+            return False  # earlier rounds come first
         round_.promised.pop(member.learner, None)  # for a difference that was of no use
         if not self.has_place(member, round_.number, as_values):
             return False
         round_.promised[member.learner] = as_values
         return True
+
+    def keep_places(self, member: Member) -> None:
+        """`wait: overlap`: for its next contributions, one of each fragment at most."""
+        book, before = self.run.book, member.room_upto
+        opened = {round_.number for round_ in book.open.values()}
+        first = min(opened, default=book.next_round)
+        member.places = {n: whole for n, whole in member.places.items() if n >= first}
+        for number in range(max(first, before + 1), book.next_round + book.fragments):
+            if number in opened or number >= book.next_round:
+                whole = self._may_come_whole(member, number)
+                is_taken = member.learner in self.run.final_inbox.get(book.fragment_of(number), {})
+                if (is_taken and number not in opened) or not self.has_place(member, number, whole):
+                    break
+                member.places[number] = whole
+            member.room_upto = number
+        if member.room_upto > before:
+            self.tell(member)
+
+    def tell(self, member: Member) -> None:
+        """Say how far it may send unasked."""
+        allowed = RoomUpTo(generation=member.generation, round=member.room_upto)
+        self.run.say(member.session, allowed)
+
+    def _may_come_whole(self, member: Member, number: int) -> bool:
+        """A difference is sure to do only from the version that this very round will change."""
+        run, fragment = self.run, self.run.book.fragment_of(number)
+        return (
+            fragment in run.reanchor
+            or member.versions[fragment] != run.versions[fragment]
+            or any(round_.number != number for round_ in run.book.of(fragment))
+        )
 
     def awaits(self, member: Member) -> bool:
         """Whether something is still to come that the learner was asked for."""
@@ -118,12 +159,18 @@ class Room:
         for number, held in here.items():
             yield number, held.header.payload.num_bytes, True
         opened = {round_.number: round_ for round_ in book.open.values()}
-        asked = {n: one.promised[learner] for n, one in opened.items() if learner in one.promised}
+        asked = {
+            number: whole
+            for number, whole in member.places.items()
+            if (number >= book.next_round or number in opened)
+            and not ((final := member.finals.get(book.fragment_of(number))) and final.done)
+        }
+        asked |= {n: one.promised[learner] for n, one in opened.items() if learner in one.promised}
         for fragment, final in member.finals.items():
             pull = final.pull
             if pull is None or final.done or not member.account.pending(fragment):
                 continue
             if pull.round >= book.next_round or pull.round in opened:
-                asked[pull.round] = pull.values
+                asked[pull.round] = pull.values or asked.get(pull.round, False)
         for number in asked.keys() - here.keys():
             yield number, self._expected(member, number, asked[number]), False

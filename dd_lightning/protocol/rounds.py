@@ -28,7 +28,7 @@ from dd_lightning.protocol.messages import (
     Verdict,
     Version,
 )
-from dd_lightning.protocol.room import Room
+from dd_lightning.protocol.room import Room, is_small, keeps_places
 from dd_lightning.protocol.run_state import (
     JOINING,
     LOST,
@@ -76,8 +76,23 @@ class Rounds:
 
     def open_due(self, now: float) -> None:
         """Open every round that may open now, in order."""
+        self._keep_places(now)
         while self._next_is_due(now):
             self.open(now, self.run.training)
+            self._keep_places(now)
+
+    def _keep_places(self, now: float) -> None:
+        """`wait: overlap`: give away free room, and send the pulls that waited for it."""
+        run = self.run
+        if not run.initialized or not keeps_places(run):
+            return
+        for member in run.in_state(JOINING, TRAINING, PAUSED):
+            self.room.keep_places(member)
+            for round_ in list(run.book.open.values()):
+                if member.learner in round_.finals:  # its process before has taken the place
+                    self.strike(round_, member.learner, now)
+                elif member.learner in round_.unanswered.keys() - round_.promised.keys():
+                    self._send_pull(round_, member)
 
     def _next_is_due(self, now: float) -> bool:
         run, book = self.run, self.run.book
@@ -104,14 +119,14 @@ class Rounds:
         """Whether all who train could contribute to the next round now, and no open one still
         needs a place."""
         book = self.run.book
-        if self.room.is_enough_for_all:
+        if is_small(self.run):
             return True
         if self.room.is_clogged:
             return False
         if any(one.unanswered.keys() - one.promised.keys() for one in book.open.values()):
             return False
         number, fragment = book.next_round, book.fragment_of(book.next_round)
-        return all(
+        return keeps_places(self.run) or all(
             self.room.has_place(member, number, self._lacks_base(member, fragment))
             for member in self.run.training
         )

@@ -313,6 +313,8 @@ class Member:
         default_factory=set
     )  # fragments whose next Pull takes whatever version it has
     withheld: set[int] = field(default_factory=set)  # not sent until it could contribute
+    room_upto: int = 0  # `wait: overlap`: it may send unasked up to this round
+    places: dict[int, bool] = field(default_factory=dict)  # kept for these; whether for values
     first_round: int = 0  # the first that may have this generation in its roster
     reload: bool = False  # is told to take Θ as it is
     data_position: int = 0  # where its data goes on, told at its join

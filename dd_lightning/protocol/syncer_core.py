@@ -348,6 +348,8 @@ class SyncerCore:
             run.say(member.session, Pong(generation=member.generation, ping=message.ping))
             if member.waits_for_room:  # not at each report, since it is answered by one
                 run.say(member.session, Stay(generation=member.generation))
+            elif member.room_upto and member.waiting:
+                self.rounds.room.tell(member)
         if message.step > member.step and member.state != FINISHING:
             for seconds in message.step_seconds:
                 member.steps.add(seconds)

@@ -184,6 +184,31 @@ def test_a_learner_that_waits_knows_what_it_knew_in_the_run(capsys, simulate, se
     assert (code, found["equal"]) == (0, True), found
 
 
+@pytest.mark.parametrize(
+    "settings",
+    [
+        pytest.param([*STREAMING, *SYNCER], id="whole fragments after a restart"),
+        pytest.param(
+            [
+                *STREAMING,
+                "algorithm.codec=none",
+                "simulate.joins={1: 4.5}",
+                "timeouts.heartbeat=1",
+                "timeouts.lease=3",
+                "timeouts.reanchor=3",
+                "timeouts.round=3",
+            ],
+            id="it gave up waiting and ran ahead",
+        ),
+    ],
+)
+def test_a_learner_that_waited_for_room_is_replayed(capsys, simulate, monkeypatch, settings):
+    monkeypatch.setattr("dd_lightning.protocol.room.LEAST_ELEMENTS", 1)
+    folder, _ = simulate("trainer.max_steps=40", "chaos.min_left_s=0", *SMALL, *settings)
+    code, found = replayed(capsys, folder)
+    assert (code, found["equal"]) == (0, True), found
+
+
 def test_two_lives_of_a_learner_are_merged_in_one_round(capsys, simulate):
     folder, _ = simulate(
         "trainer.max_steps=40",

@@ -146,9 +146,7 @@ def estimate_run(
     if measure is not None:
         slower = measure() / merge_s
         merge_s, alone_s, side_by_side_s = (slower * s for s in (merge_s, alone_s, side_by_side_s))
-    room = fragments  # contributions of a learner that the syncer holds at once
-    if algorithm.wait == "never":
-        room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))
+    room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))  # for so many of a learner
     interval_s, in_flight = _interval(ways, config, step_s, room)
     interval_s = max(interval_s, merge_s / syncers)
     steady_h = interval_s * fragments / step_s

@@ -45,6 +45,7 @@ from dd_lightning.protocol import (
     Closed,
     Contributed,
     Contribution,
+    ContributionHeader,
     FinishNow,
     Fragment,
     Initial,
@@ -312,6 +313,8 @@ class ReplayComm(Comm):
     The learner parks until the replay has computed what the next message contains.
     """
 
+    is_replayed = True
+
     def __init__(
         self, life: ReplayLife, link: LearnerLink, tensors: tuple[TensorInfo, ...]
     ) -> None:
@@ -325,6 +328,7 @@ class ReplayComm(Comm):
         # Late ones too: under `wait: overlap` a learner contributes nothing more of a fragment
         # unasked while it does not know what became of its last contribution.
         self._pulls = sorted([*script.contributions, *script.late], key=lambda taped: taped.step)
+        self._steps = {taped.key: taped.step for taped in reversed(self._pulls)}
         self._awaits_state = script.waits_for_state
         self._epoch = script.joins[0].epoch  # of the last join that was answered
         # what the learner is still to do
@@ -390,6 +394,10 @@ class ReplayComm(Comm):
         header = contribution.header
         if isinstance(header, Initial):
             self._syncer.take_initial(contribution.values)
+        elif isinstance(header, ContributionHeader) and header.step < self._steps.get(
+            header.key, 0
+        ):
+            return  # the learner was ahead of the rounds, and this copy never left it
         elif header.key in self._asked:
             self._asked.remove(header.key)
             self._life.contributions[header.key] = contribution
