@@ -657,12 +657,14 @@ class Rounds:
 
     @staticmethod
     def _was_left_out(member: Member, round_: Round) -> bool:
-        """Whether the new version would overwrite work that we did not ask for: for want of room,
-        or in a round for finished learners alone."""
-        if round_.was_asked(member.learner) or not member.account.pending(round_.fragment):
+        """Whether the new version would overwrite work that this round did not wait for: the last
+        of a finished learner, or that of one who trains, in a round for finished learners alone."""
+        if not member.account.pending(round_.fragment):
             return False
-        final = member.finals.get(round_.fragment)
-        return final.waits if final else round_.last and member.state in (TRAINING, PAUSED)
+        if final := member.finals.get(round_.fragment):
+            return not final.done and not round_.holds(member.learner, member.generation)
+        trains = member.state in (TRAINING, PAUSED)
+        return round_.last and trains and not round_.was_asked(member.learner)
 
     def delivered(self, fragment: int, version: int, now: float) -> None:
         """A fragment has arrived at a learner. How long a merge takes to reach as many learners as

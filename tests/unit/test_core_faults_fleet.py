@@ -173,6 +173,17 @@ def test_a_final_while_a_round_is_open() -> None:
     assert causes(played) == {"overlap"}
 
 
+@pytest.mark.parametrize("steps", [23, 24, 25])
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_a_learner_that_finishes_while_a_round_asks_it_loses_nothing(steps, quorum) -> None:
+    specs = [Spec(steps=steps, latency=0.9, transfer=0.4), Spec(steps=50, latency=0.1)]
+    played = fleet(specs, fragments=4, sync_every=12, quorum=quorum)
+    finished(played)
+    end_s = next(e["t_s"] for e in played.events("state") if e["state"] == "finishing")
+    lost = [e for e in played.events("lost") if e["learner"] == "0" and e["t_s"] >= end_s]
+    assert {e["cause"] for e in lost} <= {"overlap"}
+
+
 def test_nothing_is_left_behind_at_the_end_of_a_short_run() -> None:
     """[without the final hand-in 11% of a 100-step run's tokens are never merged]"""
     played = fleet([Spec(steps=100, latency=0.0) for _ in range(3)], fragments=8, sync_every=24)
