@@ -73,6 +73,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "SendToSyncer",
             "UnacknowledgedApplies",
         ],
+        "members": ["FragmentOffers", "Member", "RunClock"],
         "messages": [
             "Answer",
             "Applied",
@@ -135,17 +136,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
         "read_settings": ["check_keys", "did_you_mean", "read_struct"],
         "room": ["room_bytes"],
         "rounds": ["KEPT_CHANGES", "KEPT_VERSIONS", "MOST_ROWS"],
-        "run_state": [
-            "FragmentOffers",
-            "MINUTE_S",
-            "Member",
-            "Round",
-            "RoundBook",
-            "RunClock",
-            "RunState",
-            "SentPull",
-            "SyncerPlugin",
-        ],
+        "run_state": ["MINUTE_S", "Round", "RoundBook", "RunState", "SentPull", "SyncerPlugin"],
         "syncer_core": ["SyncerCore"],
     },
 )

@@ -11,17 +11,10 @@ import math
 from dd_lightning.protocol.accounts import Account
 from dd_lightning.protocol.layout import Layout, build_layout, first_transfer_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
+from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
 from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, SendInitial, Welcome
 from dd_lightning.protocol.room import keeps_places
-from dd_lightning.protocol.run_state import (
-    FINISHING,
-    GONE,
-    LOST,
-    FragmentOffers,
-    Member,
-    RefusalRows,
-    RunState,
-)
+from dd_lightning.protocol.run_state import RefusalRows, RunState
 
 MOST_IDS = 64  # learner ids whose refusals are counted apart
 OTHERS = "(others)"  # all further ids together

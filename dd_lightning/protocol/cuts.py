@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from dd_lightning.protocol.actions import CutDone, CutFailed, WriteCheckpoint
 from dd_lightning.protocol.learner_core import FragmentState, JoinState, LearnerCore
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
+from dd_lightning.protocol.members import FINISHING, Member, median_step
 from dd_lightning.protocol.messages import (
     Contribution,
     ContributionHeader,
@@ -37,13 +38,7 @@ from dd_lightning.protocol.messages import (
     TakeCut,
     Welcome,
 )
-from dd_lightning.protocol.run_state import (
-    FINISHING,
-    Member,
-    Round,
-    SyncerPlugin,
-    median_step,
-)
+from dd_lightning.protocol.run_state import Round, SyncerPlugin
 
 if TYPE_CHECKING:
     from dd_lightning.protocol.syncer_core import SyncerCore

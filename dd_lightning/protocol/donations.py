@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from dd_lightning.protocol.actions import RelayState
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
+from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import (
     DonateState,
     Inner,
@@ -38,15 +39,7 @@ from dd_lightning.protocol.messages import (
     Welcome,
     checksum,
 )
-from dd_lightning.protocol.run_state import (
-    FINISHING,
-    JOINING,
-    PAUSED,
-    TRAINING,
-    Member,
-    SyncerPlugin,
-    median_step,
-)
+from dd_lightning.protocol.run_state import SyncerPlugin
 
 # --------------------------------------------------------------------- the pieces
 

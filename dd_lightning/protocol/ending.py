@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from dd_lightning.protocol.actions import MOVED, Done, WriteCheckpoint
 from dd_lightning.protocol.config import STAY_UNTIL_STOPPED_S
+from dd_lightning.protocol.members import FINISHING, JOINING, Final, Member, median_step
 from dd_lightning.protocol.messages import (
     HELD,
     Contributed,
@@ -27,15 +28,8 @@ from dd_lightning.protocol.messages import (
     Released,
 )
 from dd_lightning.protocol.rounds import Rounds
-from dd_lightning.protocol.run_state import (
-    FINISHING,
-    JOINING,
-    Final,
-    Member,
-    Round,
-    RunState,
-    median_step,
-)
+from dd_lightning.protocol.run_state import Round, RunState
+from dd_lightning.protocol.schedule import Schedule
 
 DISK = "checkpoint"  # key of the warning that one was not written
 RETRY_S = (1.0, 60.0)  # first and longest pause before it is tried again
@@ -44,9 +38,8 @@ RETRY_S = (1.0, 60.0)  # first and longest pause before it is tried again
 class RunEnding:
     """Last contributions, release of learners, checkpoints, and the run's end."""
 
-    def __init__(self, run: RunState, rounds: Rounds) -> None:
-        self.run = run
-        self.rounds = rounds
+    def __init__(self, run: RunState, rounds: Rounds, schedule: Schedule) -> None:
+        self.run, self.rounds, self.schedule = run, rounds, schedule
         self.want_checkpoint = False
         self.checkpoint_out = False  # handed out, not yet reported
         is_restored = run.restored_training is not None
@@ -369,11 +362,11 @@ class RunEnding:
             return self._nobody_came_back(now)
         if run.live or run.expects_rejoin(now) or self._awaits_known(now):
             return None
-        if now < self.rounds.first_joins_by():
+        if now < self.schedule.first_joins_by():
             run.warn_once(
                 "absent",
                 f"every learner that came has finished; {len(run.slots)} of "
-                f"{self.rounds.planned_learners} have joined. The run waits for the others until "
+                f"{self.schedule.planned_learners} have joined. The run waits for the others until "
                 f"timeouts.start = {run.config.timeouts.start:g} s after the first began to train",
             )
             return None
@@ -387,7 +380,7 @@ class RunEnding:
         if run.restored_training is None:
             return False
         missing = run.slots.keys() - run.finished_learners - run.members.keys()
-        return bool(missing or not run.started) and now < self.rounds.reanchor_by(now)
+        return bool(missing or not run.started) and now < self.schedule.reanchor_by(now)
 
     def _outcome(self) -> tuple[str, str]:
         """Of a run that nobody trains."""
@@ -463,9 +456,9 @@ class RunEnding:
         run, timeouts = self.run, self.run.config.timeouts
         step = median_step(run.live) or 0.0
         times = [lost + run.rejoin_s for lost in run.lost_at.values()]
-        times.append(self.rounds.first_joins_by())
+        times.append(self.schedule.first_joins_by())
         if run.restored_training is not None:
-            times.append(self.rounds.reanchor_by(now))
+            times.append(self.schedule.reanchor_by(now))
         if self.alone_s is not None:
             times.append(self.alone_s + timeouts.finish)
         if self.want_checkpoint and self.failures:

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dd_lightning.protocol.members import FINISHING, Member
 from dd_lightning.protocol.messages import ContributionHeader, RoomUpTo
-from dd_lightning.protocol.run_state import FINISHING, Member, Round, RunState
+from dd_lightning.protocol.run_state import Round, RunState
 
 WHOLE_BYTES = 4  # of an element
 LEAST_ELEMENTS = 1 << 22  # for so many there is always room: 16 MB

@@ -1,21 +1,21 @@
-"""Rounds: when one opens, whom it asks, which contributions count, when it closes, what it changes.
+"""Rounds: whom one asks, which contributions count, when it closes, what it changes.
 
-A round merges one fragment. It opens when the run's clock has reached its step; the learners that
-train then are its roster, and each is asked (a `Pull`). Once the quorum has contributed a grace
-window runs for the others. Then the round closes, the driver merges, and `merged` books the result
-and offers the new version to every learner. `README.md` beside this package has the rules.
+A round merges one fragment. The learners that train when it opens (`schedule.py`) are its roster,
+and each is asked (a `Pull`). Once the quorum has contributed a grace window runs for the others.
+Then the round closes, the driver merges, and `merged` books the result and offers the new version
+to every learner. `README.md` beside this package has the rules.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from dd_lightning.algorithm import contribution_weight, in_flight_bound
+from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol.actions import Forget, Merge, MergeResult
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.learner_core import NON_FINITE
+from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import (
     HELD,
     Applied,
@@ -28,20 +28,8 @@ from dd_lightning.protocol.messages import (
     Verdict,
     Version,
 )
-from dd_lightning.protocol.room import Room, is_small, keeps_places
-from dd_lightning.protocol.run_state import (
-    JOINING,
-    LOST,
-    PAUSED,
-    TRAINING,
-    Member,
-    RefusalRows,
-    Round,
-    RunState,
-    SentPull,
-    median_rho,
-    median_step,
-)
+from dd_lightning.protocol.room import Room
+from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 
 KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
 KEPT_CHANGES = 7  # for a learner that catches up: of 4 bits each, they are smaller than the whole
@@ -69,143 +57,8 @@ class Rounds:
         # losses still to book: (incarnation, fragment, tokens settled up to) to the member and the
         # cut id that its message carried
         self.waiting_applies: dict[tuple[str, int, int], tuple[Member, str]] = {}
-        self.first_training_s: float | None = None
-        self.epoch_began_s: float | None = None  # `now` counts from the run's first start
 
-    # ------------------------------------------------------------------ when a round opens
-
-    def open_due(self, now: float) -> None:
-        """Open every round that may open now, in order."""
-        self._keep_places(now)
-        while self._next_is_due(now):
-            self.open(now, self.run.training)
-            self._keep_places(now)
-
-    def _keep_places(self, now: float) -> None:
-        """`wait: overlap`: give away free room, and send the pulls that waited for it."""
-        run = self.run
-        if not run.initialized or not keeps_places(run):
-            return
-        for member in run.in_state(JOINING, TRAINING, PAUSED):
-            self.room.keep_places(member)
-            for round_ in list(run.book.open.values()):
-                if member.learner in round_.finals:  # its process before has taken the place
-                    self.strike(round_, member.learner, now)
-                elif member.learner in round_.unanswered.keys() - round_.promised.keys():
-                    self._send_pull(round_, member)
-
-    def _next_is_due(self, now: float) -> bool:
-        run, book = self.run, self.run.book
-        if not run.initialized:
-            return False
-        if not run.started:
-            if not self._may_start(now):
-                return False
-            run.started = True
-            run.write_row("start", epoch=run.epoch, training=[m.learner for m in run.training])
-        book.skip_lag(run.clock.value)
-        training, fragment = run.training, book.fragment_of(book.next_round)
-        waits_for_quorum = run.config.algorithm.on_lost_quorum == "wait"
-        return (
-            bool(training)
-            and book.due(run.clock.value)
-            and not book.busy(fragment)
-            and book.in_flight < self.most_in_flight
-            and not (waits_for_quorum and len(training) < run.config.quorum)
-            and self._has_room()
-        )
-
-    def _has_room(self) -> bool:
-        """Whether all who train could contribute to the next round now, and no open one still
-        needs a place."""
-        book = self.run.book
-        if is_small(self.run):
-            return True
-        if self.room.is_clogged:
-            return False
-        if any(one.unanswered.keys() - one.promised.keys() for one in book.open.values()):
-            return False
-        number, fragment = book.next_round, book.fragment_of(book.next_round)
-        return keeps_places(self.run) or all(
-            self.room.has_place(member, number, self._lacks_base(member, fragment))
-            for member in self.run.training
-        )
-
-    def _lacks_base(self, member: Member, fragment: int) -> bool:
-        """Whether it is to contribute what it holds, and no difference from that can be merged."""
-        return fragment in member.held_pull and not self._keeps(fragment, member.versions[fragment])
-
-    def _may_start(self, now: float) -> bool:
-        """Whether the run's first round may open: enough learners train, or `timeouts.start` is
-        over. In a resumed run: as many are back as trained at the checkpoint, or the time is up."""
-        run = self.run
-        for plugin in run.plugins:
-            if (answer := plugin.may_start()) is not None:
-                return answer
-        training = run.training
-        if training and self.first_training_s is None:
-            self.first_training_s = now
-        if run.restored_training is not None:
-            back = [member for member in run.live if member.state != JOINING]
-            return len(back) >= run.restored_training or now >= self._all_are_back_by(now)
-        if len(training) >= run.config.min_learners:
-            return True
-        began_s = self.first_training_s
-        if not training or began_s is None or now < began_s + run.config.timeouts.start:
-            return False
-        run.warn_once(
-            "start",
-            f"rounds start with {len(training)} of min_learners="
-            f"{run.config.min_learners} learners after timeouts.start",
-        )
-        return True
-
-    def _all_are_back_by(self, now: float) -> float:
-        """Until when the first round of a resumed run waits for those who trained: what it merges
-        replaces what they did meanwhile. The others need as long for a step as the first."""
-        first_s = math.inf if self.first_training_s is None else self.first_training_s
-        return max(self.reanchor_by(now), first_s + (median_step(self.run.training) or 0.0))
-
-    @property
-    def planned_learners(self) -> int:
-        """How many are to come; more may."""
-        return max(self.run.config.min_learners, self.run.config.learners or 0)
-
-    def first_joins_by(self) -> float:
-        """Until when planned learners may come for the first time, though all others have finished:
-        a short run is over before a slow machine has joined. In the past if none is missing."""
-        run = self.run
-        began_s = self.epoch_began_s if self.first_training_s is None else self.first_training_s
-        if began_s is None or len(run.slots) >= self.planned_learners or run.has_met_budget:
-            return -math.inf
-        return began_s + run.config.timeouts.start
-
-    def reanchor_by(self, now: float) -> float:
-        """Until when a resumed epoch waits for those who trained; counted from its first event."""
-        if self.epoch_began_s is None:
-            self.epoch_began_s = now
-        return self.epoch_began_s + self.run.config.timeouts.reanchor
-
-    @property
-    def most_in_flight(self) -> int:
-        """How many rounds may be open or merging now (`algorithm.max_in_flight`)."""
-        run = self.run
-        configured = run.config.algorithm.max_in_flight
-        fragments = len(run.versions)
-        if isinstance(configured, int):
-            return min(configured, fragments)
-        if run.config.algorithm.wait == "overlap":
-            return fragments  # no learner runs more than `overlap` steps ahead
-        training = run.training
-        transfers = sorted(member.transfer_s for member in training)
-        return in_flight_bound(
-            median_rho(training),
-            median_step(training),
-            run.grace.spent.value or 0.0,
-            transfers[len(transfers) // 2] if transfers else 0.0,
-            run.config.algorithm.sync_every,
-            fragments,
-        )
+    # ------------------------------------------------------------------ whom a round asks
 
     def open(self, now: float, asked: Sequence[Member], last: bool = False) -> Round:
         """Open the next round and ask these members."""
@@ -272,14 +125,18 @@ class Rounds:
         first_s = now if since_s is None else since_s
         round_.unanswered[member.learner] = SentPull(member.generation, first_s, now)
         if not self._is_early(round_.number, member):
-            self._send_pull(round_, member)
+            self.send_pull(round_, member)
+
+    def lacks_base(self, member: Member, fragment: int) -> bool:
+        """Whether it is to contribute what it holds, and no difference from that can be merged."""
+        return fragment in member.held_pull and not self._keeps(fragment, member.versions[fragment])
 
     def _is_early(self, number: int, member: Member) -> bool:
         """Whether the member's contribution to that round has come before the round opened."""
         held = self.run.early.get(number, {}).get(member.learner)
         return held is not None and held.header.generation == member.generation
 
-    def _send_pull(self, round_: Round, member: Member, lost: int = 0) -> None:
+    def send_pull(self, round_: Round, member: Member, lost: int = 0) -> None:
         """Sends nothing while the answer has no place; `tick` tries again. `lost`: as in `Pull`."""
         fragment = round_.fragment
         values = (member.learner, member.generation) in round_.needs_values
@@ -291,7 +148,7 @@ class Rounds:
             fragment=fragment,
             base=HELD if held else self.run.versions[fragment],
             merged_upto=member.account.merged_upto[fragment],
-            values=values or self._lacks_base(member, fragment),
+            values=values or self.lacks_base(member, fragment),
             lost=lost,
         )
         if self.room.promise(round_, member, pull.values):
@@ -304,7 +161,7 @@ class Rounds:
             asked = round_.unanswered.get(member.learner)
             if asked is not None:
                 asked.generation, asked.sent_s = member.generation, now
-                self._send_pull(round_, member)
+                self.send_pull(round_, member)
 
     def _strike_those_ahead(self, round_: Round, now: float) -> None:
         """`wait: overlap`: a learner that has contributed to a later round of this fragment answers
@@ -371,7 +228,7 @@ class Rounds:
         merging = run.book.merging.get(key)
         if round_ is not None and round_.number == message.round:
             if member.learner in round_.unanswered:
-                self._send_pull(round_, member, lost=message.times)
+                self.send_pull(round_, member, lost=message.times)
             elif not round_.involves(member.learner):
                 self._say_closed(member, fragment, key)
         elif message.round < run.book.next_round:
@@ -414,7 +271,7 @@ class Rounds:
         assert isinstance(header, ContributionHeader)
         if self._needs_values(header):
             round_.needs_values.add((member.learner, member.generation))
-            self._send_pull(round_, member)
+            self.send_pull(round_, member)
             return
         asked = round_.unanswered.pop(member.learner, None)
         if asked is not None and not header.unasked:
@@ -770,7 +627,7 @@ class Rounds:
                         break  # too few are left for the quorum: it was cancelled
                 elif now >= asked.sent_s + self.pull_timeout(member, step):
                     asked.sent_s = now
-                    self._send_pull(round_, member)
+                    self.send_pull(round_, member)
             self.close_if_ready(round_, now)
             deadline = round_.deadline
             if round_.closed_s is None and deadline is not None and now >= deadline:
@@ -802,9 +659,9 @@ class Rounds:
             for round_ in self.run.book.open.values()
         )
 
-    def deadlines(self, now: float) -> list[float]:
+    def deadlines(self) -> list[float]:
         """When `tick` has something to do."""
-        run, timeouts = self.run, self.run.config.timeouts
+        run = self.run
         step = median_step(run.training) or 0.0
         times = self.refused.deadlines()
         for round_ in run.book.open.values():
@@ -814,11 +671,6 @@ class Rounds:
                 member = run.members[learner]
                 times.append(asked.first_s + self.patience_s(round_, member))
                 times.append(asked.sent_s + self.pull_timeout(member, step))
-        if run.initialized and not run.started:
-            if run.restored_training is not None:
-                times.append(self._all_are_back_by(now))
-            elif self.first_training_s is not None:
-                times.append(self.first_training_s + timeouts.start)
         return times
 
     # ------------------------------------------------------------------ rows of the tape

@@ -15,9 +15,10 @@ from typing import Any
 from dd_lightning.algorithm import MovingAverage, quantile, split_name
 from dd_lightning.protocol.accounts import element_weighted
 from dd_lightning.protocol.config import LATE_SHARE
+from dd_lightning.protocol.members import LOST, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
-from dd_lightning.protocol.rounds import Rounds
-from dd_lightning.protocol.run_state import LOST, TRAINING, Member, Round, RunState, median_step
+from dd_lightning.protocol.run_state import Round, RunState
+from dd_lightning.protocol.schedule import Schedule
 
 SLOW_FACTOR = 1.5  # a step so much above the median names the step, else the link
 SPARSE_FACTOR = 1.25  # effective H above so many H
@@ -30,8 +31,8 @@ RATE_MERGES = 256  # at most
 class Advice:
     """Watches contributions, merges and applies; speaks through `RunState.warn_once`."""
 
-    def __init__(self, run: RunState, rounds: Rounds) -> None:
-        self.run, self.rounds = run, rounds
+    def __init__(self, run: RunState, schedule: Schedule) -> None:
+        self.run, self.schedule = run, schedule
         self.snapshots: dict[tuple[str, int], tuple[RoundKey, int]] = {}  # to round and step
         self.latency = MovingAverage()  # snapshot to apply, in steps
         self.began: tuple[int, int] | None = None  # run clock and merges at the first merge seen
@@ -93,7 +94,7 @@ class Advice:
         step_s = median_step(run.training) or 0.0
         if effective > SPARSE_FACTOR * every and step_s * every > QUICK_S and not run.reanchor:
             remedy = f"give the links {effective / every:.1f} times the bandwidth"
-            if self.rounds.room.num_fitting < (wanted := self.rounds.most_in_flight):
+            if self.schedule.room.num_fitting < (wanted := self.schedule.most_in_flight):
                 remedy = f"allow the syncer more memory with algorithm.max_in_flight={wanted}"
             run.warn_once(
                 "effective_h",
@@ -165,7 +166,7 @@ def version_gap(member: Member, run: RunState) -> int:
 
 
 def run_status(
-    run: RunState, rounds: Rounds, advice: Advice, is_ending: bool, now: float
+    run: RunState, schedule: Schedule, advice: Advice, is_ending: bool, now: float
 ) -> dict[str, Any]:
     """A snapshot for the live table, `status.json` and operators: plain JSON values. The server
     adds what it alone knows, such as bytes and its checkpoint."""
@@ -182,7 +183,7 @@ def run_status(
         "next_round": run.book.next_round,
         "open_rounds": len(run.book.open),
         "rounds": [_round(round_, now) for round_ in run.book.all()],
-        "max_in_flight": rounds.most_in_flight if run.versions else 1,
+        "max_in_flight": schedule.most_in_flight if run.versions else 1,
         "quorum": run.config.quorum,
         "grace_s": run.grace.spent.value,
         "merges": run.merges,

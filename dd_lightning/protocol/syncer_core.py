@@ -2,8 +2,8 @@
 
 No clock, socket, thread or tensor. Whoever drives it (server, simulation, test) passes `now`
 in seconds since the run's start, never falling, and carries out `take()` in order. Joins are
-handled in `admission.py`, rounds in `rounds.py`, the end of a run in `ending.py`. Consistent cuts
-and donated optimizer state are plug-ins: `cuts.py`, `donations.py`.
+handled in `admission.py`, rounds in `schedule.py` and `rounds.py`, the end of a run in `ending.py`.
+Consistent cuts and donated optimizer state are plug-ins: `cuts.py`, `donations.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from dd_lightning.protocol.admission import Admission
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.layout import first_transfer_s, restored_layout
+from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import (
     STOPPED_EARLY,
     Applied,
@@ -40,17 +41,8 @@ from dd_lightning.protocol.messages import (
     TensorInfo,
 )
 from dd_lightning.protocol.rounds import Rounds
-from dd_lightning.protocol.run_state import (
-    FINISHING,
-    GONE,
-    JOINING,
-    LOST,
-    PAUSED,
-    TRAINING,
-    Member,
-    RunState,
-    SyncerPlugin,
-)
+from dd_lightning.protocol.run_state import RunState, SyncerPlugin
+from dd_lightning.protocol.schedule import Schedule
 from dd_lightning.protocol.status import Advice, learner_stats, run_status
 
 STATS_EVERY_S = 2.0
@@ -88,8 +80,9 @@ class SyncerCore:
             self.run.restore(restored, restored_layout(tensors, config.algorithm, config.part))
         self.admission = Admission(self.run)
         self.rounds = Rounds(self.run)
-        self.ending = RunEnding(self.run, self.rounds)
-        self.advice = Advice(self.run, self.rounds)
+        self.schedule = Schedule(self.run, self.rounds)
+        self.ending = RunEnding(self.run, self.rounds, self.schedule)
+        self.advice = Advice(self.run, self.schedule)
         self.restored_from = ""  # the cut that the run goes on from, for the tape
         self._handlers: dict[type[Message], Callable[[Member, Any, Any, float], None]] = {
             Initial: self._initial,
@@ -256,7 +249,7 @@ class SyncerCore:
         all that has arrived by then before that tick."""
         if self.rounds.grace_is_over(now):
             return now
-        times = self.rounds.deadlines(now) + self.ending.deadlines(now)
+        times = self.rounds.deadlines() + self.schedule.deadlines(now) + self.ending.deadlines(now)
         times += self.admission.refused.deadlines()
         if self.admission.initial_deadline is not None:
             times.append(self.admission.initial_deadline)
@@ -279,7 +272,9 @@ class SyncerCore:
 
     def status(self, now: float) -> dict[str, Any]:
         """For the live table, `status.json` and operators."""
-        return run_status(self.run, self.rounds, self.advice, self.ending.decided is not None, now)
+        return run_status(
+            self.run, self.schedule, self.advice, self.ending.decided is not None, now
+        )
 
     # ------------------------------------------------------------------ messages
 
@@ -421,7 +416,7 @@ class SyncerCore:
         run = self.run
         run.clock.update(run.training)
         if self.ending.decided is None:
-            self.rounds.open_due(now)
+            self.schedule.open_due(now)
             self.ending.advance(now)
         for plugin in run.plugins:
             plugin.after_event(now)
@@ -443,7 +438,7 @@ class SyncerCore:
         run = self.run
         if not run.initialized:
             return
-        most = self.rounds.most_in_flight + 1
+        most = self.schedule.most_in_flight + 1
         for member in run.live:
             while (fragment := member.outbox.next(most)) is not None:
                 if fragment in member.withheld:

@@ -116,7 +116,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 
 def test_the_simulator_decides_nothing_of_the_protocol() -> None:
     decides = {"protocol.rounds", "protocol.accounts", "protocol.learner_core", "algorithm.merge"}
-    decides |= {"algorithm.grace"}
+    decides |= {"protocol.schedule", "algorithm.grace"}
     for part in ("network", "processes", "learner", "run"):
         imported = IMPORTS[f"dd_lightning.lab.simulate.{part}"]
         assert not imported & {f"dd_lightning.{name}" for name in decides}, part

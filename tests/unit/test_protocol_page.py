@@ -12,8 +12,14 @@ import pytest
 
 import dd_lightning
 from dd_lightning.algorithm import GraceEstimator, Lateness, contribution_weight
-from dd_lightning.protocol import AlgorithmConfig, RoundBook, SyncerConfig, Timeouts, messages
-from dd_lightning.protocol import run_state as members
+from dd_lightning.protocol import (
+    AlgorithmConfig,
+    RoundBook,
+    SyncerConfig,
+    Timeouts,
+    members,
+    messages,
+)
 from tests.pages import DOCS
 
 pytestmark = pytest.mark.unit

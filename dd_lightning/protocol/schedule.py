@@ -1,0 +1,163 @@
+"""When a round opens.
+
+The first waits until enough learners train. Each opens when the run's clock has reached its step,
+no other round of its fragment is under way, not too many are in all, and the syncer has room.
+"""
+
+from __future__ import annotations
+
+import math
+
+from dd_lightning.algorithm import in_flight_bound
+from dd_lightning.protocol.members import JOINING, PAUSED, TRAINING, median_rho, median_step
+from dd_lightning.protocol.room import is_small, keeps_places
+from dd_lightning.protocol.rounds import Rounds
+from dd_lightning.protocol.run_state import RunState
+
+
+class Schedule:
+    """Opens the rounds of one epoch, but for the last ones (`ending.py`)."""
+
+    def __init__(self, run: RunState, rounds: Rounds) -> None:
+        self.run, self.rounds, self.room = run, rounds, rounds.room
+        self.first_training_s: float | None = None
+        self.epoch_began_s: float | None = None  # `now` counts from the run's first start
+
+    def open_due(self, now: float) -> None:
+        """Open every round that may open now, in order."""
+        self._keep_places(now)
+        while self._next_is_due(now):
+            self.rounds.open(now, self.run.training)
+            self._keep_places(now)
+
+    def _keep_places(self, now: float) -> None:
+        """`wait: overlap`: give away free room, and send the pulls that waited for it."""
+        run = self.run
+        if not run.initialized or not keeps_places(run):
+            return
+        for member in run.in_state(JOINING, TRAINING, PAUSED):
+            self.room.keep_places(member)
+            for round_ in list(run.book.open.values()):
+                if member.learner in round_.finals:  # its process before has taken the place
+                    self.rounds.strike(round_, member.learner, now)
+                elif member.learner in round_.unanswered.keys() - round_.promised.keys():
+                    self.rounds.send_pull(round_, member)
+
+    def _next_is_due(self, now: float) -> bool:
+        run, book = self.run, self.run.book
+        if not run.initialized:
+            return False
+        if not run.started:
+            if not self._may_start(now):
+                return False
+            run.started = True
+            run.write_row("start", epoch=run.epoch, training=[m.learner for m in run.training])
+        book.skip_lag(run.clock.value)
+        training, fragment = run.training, book.fragment_of(book.next_round)
+        waits_for_quorum = run.config.algorithm.on_lost_quorum == "wait"
+        return (
+            bool(training)
+            and book.due(run.clock.value)
+            and not book.busy(fragment)
+            and book.in_flight < self.most_in_flight
+            and not (waits_for_quorum and len(training) < run.config.quorum)
+            and self._has_room()
+        )
+
+    def _has_room(self) -> bool:
+        """Whether all who train could contribute to the next round now, and no open one still
+        needs a place."""
+        book = self.run.book
+        if is_small(self.run):
+            return True
+        if self.room.is_clogged:
+            return False
+        if any(one.unanswered.keys() - one.promised.keys() for one in book.open.values()):
+            return False
+        number, fragment = book.next_round, book.fragment_of(book.next_round)
+        return keeps_places(self.run) or all(
+            self.room.has_place(member, number, self.rounds.lacks_base(member, fragment))
+            for member in self.run.training
+        )
+
+    def _may_start(self, now: float) -> bool:
+        """Whether the run's first round may open: enough learners train, or `timeouts.start` is
+        over. In a resumed run: as many are back as trained at the checkpoint, or the time is up."""
+        run = self.run
+        for plugin in run.plugins:
+            if (answer := plugin.may_start()) is not None:
+                return answer
+        training = run.training
+        if training and self.first_training_s is None:
+            self.first_training_s = now
+        if run.restored_training is not None:
+            back = [member for member in run.live if member.state != JOINING]
+            return len(back) >= run.restored_training or now >= self._all_are_back_by(now)
+        if len(training) >= run.config.min_learners:
+            return True
+        began_s = self.first_training_s
+        if not training or began_s is None or now < began_s + run.config.timeouts.start:
+            return False
+        run.warn_once(
+            "start",
+            f"rounds start with {len(training)} of min_learners="
+            f"{run.config.min_learners} learners after timeouts.start",
+        )
+        return True
+
+    def _all_are_back_by(self, now: float) -> float:
+        """Until when the first round of a resumed run waits for those who trained: what it merges
+        replaces what they did meanwhile. The others need as long for a step as the first."""
+        first_s = math.inf if self.first_training_s is None else self.first_training_s
+        return max(self.reanchor_by(now), first_s + (median_step(self.run.training) or 0.0))
+
+    @property
+    def planned_learners(self) -> int:
+        """How many are to come; more may."""
+        return max(self.run.config.min_learners, self.run.config.learners or 0)
+
+    def first_joins_by(self) -> float:
+        """Until when planned learners may come for the first time, though all others have finished:
+        a short run is over before a slow machine has joined. In the past if none is missing."""
+        run = self.run
+        began_s = self.epoch_began_s if self.first_training_s is None else self.first_training_s
+        if began_s is None or len(run.slots) >= self.planned_learners or run.has_met_budget:
+            return -math.inf
+        return began_s + run.config.timeouts.start
+
+    def reanchor_by(self, now: float) -> float:
+        """Until when a resumed epoch waits for those who trained; counted from its first event."""
+        if self.epoch_began_s is None:
+            self.epoch_began_s = now
+        return self.epoch_began_s + self.run.config.timeouts.reanchor
+
+    @property
+    def most_in_flight(self) -> int:
+        """How many rounds may be open or merging now (`algorithm.max_in_flight`)."""
+        run = self.run
+        configured = run.config.algorithm.max_in_flight
+        fragments = len(run.versions)
+        if isinstance(configured, int):
+            return min(configured, fragments)
+        if run.config.algorithm.wait == "overlap":
+            return fragments  # no learner runs more than `overlap` steps ahead
+        training = run.training
+        transfers = sorted(member.transfer_s for member in training)
+        return in_flight_bound(
+            median_rho(training),
+            median_step(training),
+            run.grace.spent.value or 0.0,
+            transfers[len(transfers) // 2] if transfers else 0.0,
+            run.config.algorithm.sync_every,
+            fragments,
+        )
+
+    def deadlines(self, now: float) -> list[float]:
+        """When the first round stops waiting for learners."""
+        run = self.run
+        if not run.initialized or run.started:
+            return []
+        if run.restored_training is not None:
+            return [self._all_are_back_by(now)]
+        began_s = self.first_training_s
+        return [] if began_s is None else [began_s + run.config.timeouts.start]
