@@ -200,6 +200,7 @@ class Admission:
             now,
             peer_address=peer_address,
             step=message.step,
+            offset=run.book.offset,
             reported_s=now,
             stepped_s=now,
             outbox=FragmentOffers(arrived=dict(enumerate(message.received))),

@@ -257,7 +257,8 @@ class Cuts(SyncerPlugin):
         steps_to_go = 0
         if at_clock is not None:
             steps_to_go = at_clock - min((m.clock or 0) for m in run.live)
-        patience_s = self._hold_s + 2 * steps_to_go * (median_step(run.training) or 0.0)
+        step_s = 2 * (median_step(run.training) or 0.0) + run.config.timeouts.round  # it may wait
+        patience_s = self._hold_s + steps_to_go * step_s
         parts = {m.learner: CutPart(m, now) for m in run.live}
         self.in_progress = CutInProgress(cut, now, now + patience_s, at_clock, parts)
         for member in run.live:

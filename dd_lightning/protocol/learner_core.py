@@ -254,7 +254,6 @@ class LearnerCore:
     finishing: bool = False
     is_late: bool = False  # apply=auto: more than H/5 steps would have been lost once
     answers_early: bool = False  # wait=overlap: pulls before its own step of their round too
-    is_replayed: bool = False  # every pull was answered once, and is to be again
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
     fragments: list[FragmentState] = field(init=False)
@@ -610,7 +609,7 @@ class LearnerCore:
             assert pending is not None
             pull = pending.pull
             state.settle(pull.merged_upto, self.step, self.odometer)
-            if state.is_ahead_of(pull) and (state.unsent or self.is_replayed):
+            if state.is_ahead_of(pull) and state.unsent:
                 state.last_sent = state.awaited = None  # this round takes its work instead
             last = state.last_sent
             if state.pull_is_void(pull) or state.is_ahead_of(pull):

@@ -113,6 +113,7 @@ class Member:
     # its steps
     step: int = 0
     clock_base: int | None = None  # schedule clock = clock_base + step; None before a first step
+    offset: int = 0  # of the rounds against the clock, as its welcome said
     reported_s: float = 0.0
     stepped_s: float = 0.0
     first_step_s: float | None = None  # when the first step of this process began

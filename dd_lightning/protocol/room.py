@@ -5,7 +5,8 @@ seven fit. One in float32, as after a restart of the syncer, fills the room alon
 only when all who train have a place in it: rounds may be rarer, but nobody is left out.
 
 Under `wait: overlap` learners send without a pull. Their places are kept ahead of time, in the
-order of the rounds, and `RoomUpTo` tells them how far that has got.
+order of the rounds, and `RoomUpTo` tells them how far that has got. There one round may be open
+that not all have a place in yet.
 """
 
 from __future__ import annotations

@@ -387,6 +387,8 @@ class Rounds:
         if round_.empty or round_.unreachable:
             del self.run.book.open[round_.fragment]
             self._record_cancelled(round_)
+            for learner in (*round_.unanswered, *round_.contributions):  # they may be waiting
+                self._say_closed(self.run.members[learner], round_.fragment, round_.key)
             self.book_losses()
         elif round_.has_quorum:
             if round_.quorum_s is None:

@@ -159,10 +159,10 @@ class RoundBook:
         """Whether the next round's time has come."""
         return clock * self.fragments >= self.next_round * self.sync_every + self.offset
 
-    def skip_lag(self, clock: int) -> None:
-        """More than H steps behind, as after an outage: go on from now, without a burst."""
+    def skip_lag(self, clock: int, usual: int = 0) -> None:
+        """Over H steps more behind than `usual`, as after an outage: go on from now, no burst."""
         lag = clock * self.fragments - (self.next_round * self.sync_every + self.offset)
-        if lag > self.sync_every * self.fragments:
+        if lag > (self.sync_every + usual) * self.fragments:
             self.offset += lag
 
     def busy(self, fragment: int) -> bool:

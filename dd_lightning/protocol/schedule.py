@@ -10,6 +10,7 @@ import math
 
 from dd_lightning.algorithm import in_flight_bound
 from dd_lightning.protocol.members import JOINING, PAUSED, TRAINING, median_rho, median_step
+from dd_lightning.protocol.messages import Rejoin
 from dd_lightning.protocol.room import is_small, keeps_places
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
@@ -29,6 +30,16 @@ class Schedule:
         while self._next_is_due(now):
             self.rounds.open(now, self.run.training)
             self._keep_places(now)
+            self._set_clocks()
+
+    def _set_clocks(self) -> None:
+        """`wait: overlap`: once the schedule has moved on, learners would wait for each round long
+        before it opens. They join again, and their welcome has the new schedule."""
+        run = self.run
+        if run.config.algorithm.wait == "overlap":
+            for member in run.in_state(TRAINING, PAUSED):
+                if member.offset != run.book.offset:
+                    run.say(member.session, Rejoin(generation=member.generation))
 
     def _keep_places(self, now: float) -> None:
         """`wait: overlap`: give away free room, and send the pulls that waited for it."""
@@ -52,9 +63,10 @@ class Schedule:
                 return False
             run.started = True
             run.write_row("start", epoch=run.epoch, training=[m.learner for m in run.training])
-        book.skip_lag(run.clock.value)
+        algorithm = run.config.algorithm
+        book.skip_lag(run.clock.value, algorithm.overlap if algorithm.wait == "overlap" else 0)
         training, fragment = run.training, book.fragment_of(book.next_round)
-        waits_for_quorum = run.config.algorithm.on_lost_quorum == "wait"
+        waits_for_quorum = algorithm.on_lost_quorum == "wait"
         return (
             bool(training)
             and book.due(run.clock.value)
@@ -65,8 +77,8 @@ class Schedule:
         )
 
     def _has_room(self) -> bool:
-        """Whether all who train could contribute to the next round now, and no open one still
-        needs a place."""
+        """Whether no open round still needs a place, and all who train could contribute to the next
+        one now. Where places are kept ahead, the next may open before all have theirs."""
         book = self.run.book
         if is_small(self.run):
             return True

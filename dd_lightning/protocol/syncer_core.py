@@ -358,6 +358,8 @@ class SyncerCore:
             if member.first_step_s is None:
                 member.first_step_s = max(0.0, now - sum(message.step_seconds))
             self._move(member, TRAINING, now)
+        if member.waiting:
+            member.stepped_s = now  # its next step begins only now
         member.waiting = message.state == "waiting"
         if message.state == "paused":
             self._move(member, PAUSED, now)

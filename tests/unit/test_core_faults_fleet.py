@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from dd_lightning.protocol import Refused
+from dd_lightning.protocol import Closed, Refused
 from tests.fleet import Fleet, of_a_large_model
 from tests.fleet_learner import Spec
 from tests.scripted_core import ScriptedCore
@@ -275,6 +275,25 @@ def test_unasked_contributions_ahead_of_the_syncer_are_handed_in(apply) -> None:
     played = fleet(specs, fragments=6, sync_every=2, overlap=2, wait="overlap", apply=apply)
     finished(played)
     assert "unsent" not in causes(played)
+
+
+def test_waiting_learners_follow_a_schedule_that_has_moved_on() -> None:
+    """Both give up waiting for a third and train on, long before the first round."""
+    algorithm = {"fragments": 4, "sync_every": 8, "wait": "overlap", "min_learners": "all"}
+    specs = [Spec(steps=100), Spec(steps=100), Spec(steps=50, start=95.0)]
+    played = Fleet(specs, algorithm=algorithm, timeouts={"start": 200.0})
+    played.run().finish()
+    merged = [e["t_s"] for e in played.events("merge") if not e["last"]]
+    assert len(merged) > 25
+    assert max(later - earlier for earlier, later in itertools.pairwise(merged)) < 10
+
+
+def test_who_has_contributed_to_a_cancelled_round_is_told() -> None:
+    core = ScriptedCore(2, quorum="all", on_lost_quorum="wait").started("0", "1").opened(1)
+    core.receive("0", core.contribution("0", 1))
+    core.core.disconnected("1", core.now)
+    core.carry_out()
+    assert [closed.round for closed in core.sent("0", Closed)] == [(1, 1)]
 
 
 def test_a_resumed_run_whose_other_learners_never_return_ends() -> None:

@@ -241,6 +241,21 @@ def test_a_synchronous_round_does_not_wait_for_a_learner_whose_last_life_is_in_i
     assert third["contributors"] == ["0", "1"] and third["t_s"] - third["opened_s"] < 5
 
 
+def test_a_long_wait_for_room_is_no_pause() -> None:
+    fleet = Fleet(SLOW_LINKS, algorithm={"fragments": 12, "sync_every": 12} | STREAMING)
+    fleet.merge_s = 11.0
+    fleet.run().finish()
+    assert "paused" not in {row["state"] for row in fleet.events("state")} and not lost(fleet)
+
+
+def test_a_cut_is_taken_of_a_synchronous_run_that_mostly_waits() -> None:
+    specs = [Spec(steps=24, transfer=8.0, down=1.0) for _ in range(2)]
+    fleet = Fleet(specs, algorithm={"fragments": 4, "sync_every": 4} | STREAMING)
+    fleet.at(80, lambda now: fleet.cut_taker.request(now))
+    fleet.run().finish()
+    assert [row["state"] for row in fleet.events("cut")][-1] == "done"
+
+
 def synchronous(*learners: str) -> ScriptedCore:
     """Round 1 is merged, so the size of a difference is known; nobody has applied it yet."""
     core = ScriptedCore(len(learners), quorum="all", max_in_flight="auto", wait="overlap")
