@@ -110,7 +110,6 @@ class Attachment:
                 falls_back=config.part[1] > 1,
                 buffers=self.values.buffers,
                 step=self.join.step,
-                is_replayed=self.comm.is_replayed,
             )
             if self.join.step == 0:
                 self.start_step = welcome.start_step

@@ -135,8 +135,6 @@ class Comm(ABC):
         clock: seconds, monotonic; the training side uses the same.
     """
 
-    is_replayed = False  # its messages come from the tape of a run
-
     def __init__(
         self, link: LearnerLink, tensors: tuple[TensorInfo, ...], clock: Callable[[], float]
     ) -> None:
@@ -180,6 +178,10 @@ class Comm(ABC):
     def has_news(self) -> bool:
         """Whether `next(0.0)` would return a delivery or raise."""
         return bool(self.failed) or not self.inbox.is_empty
+
+    def has_more_at(self, step: int) -> bool:
+        """Of a replay: whether the learner stood still after that step, and is not done there."""
+        return False
 
     @property
     def codec(self) -> PayloadCodec:

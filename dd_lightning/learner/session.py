@@ -217,6 +217,8 @@ class LearnerSession:
         self.boundary_s = self.now() - begun  # its report goes out with the next one
         if waits:
             self._wait_for_round()
+        while self._first.comm.has_more_at(self.core.step):
+            self._wait_and_answer(self._first, self.now() + SLICE_S)
         self._give_state()
 
     def _give_state(self) -> None:

@@ -108,6 +108,7 @@ def plan(*faults):
 
 WAIT = "algorithm.wait=overlap"
 SMALL = ["task.data.batch_size=1", "task.module.gpt.width=16"]
+FAR = ["network=us_eu", "algorithm.codec=none", "simulate.restart_s=0.3"]
 SLOW_ROUNDS = ["trainer.max_steps=40", "algorithm.sync_every=24", "algorithm.fragments=6"]
 
 
@@ -187,10 +188,15 @@ def test_a_learner_that_waits_knows_what_it_knew_in_the_run(capsys, simulate, se
 @pytest.mark.parametrize(
     "settings",
     [
-        pytest.param([*STREAMING, *SYNCER], id="whole fragments after a restart"),
+        pytest.param(
+            [*STREAMING, *SYNCER, "trainer.max_steps=40"],
+            id="whole fragments after a restart",
+            marks=pytest.mark.slow,
+        ),
         pytest.param(
             [
                 *STREAMING,
+                "trainer.max_steps=40",
                 "algorithm.codec=none",
                 "simulate.joins={1: 4.5}",
                 "timeouts.heartbeat=1",
@@ -200,11 +206,37 @@ def test_a_learner_that_waits_knows_what_it_knew_in_the_run(capsys, simulate, se
             ],
             id="it gave up waiting and ran ahead",
         ),
+        pytest.param(
+            [*FAR, "algorithm=streaming", "algorithm.sync_every=12", "simulate.speeds=[1,0.8]"],
+            id="it applied while it waited",
+        ),
+        pytest.param(
+            [*FAR, "algorithm=streaming", "algorithm.fragments=6", "algorithm.overlap=4"],
+            id="it answered pulls while it waited",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            [*FAR, "trainer.max_steps=23", *plan("kind: kill_syncer, target: syncer, at_s: 1.65")],
+            id="finished, it applied two versions of one fragment",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            [
+                *FAR,
+                WAIT,
+                "algorithm.fragments=6",
+                "algorithm.sync_every=12",
+                "simulate.speeds=[1,0.8]",
+                *plan("kind: partition, target: 0, at_s: 1.97, seconds: 2"),
+            ],
+            id="finished, it joined again",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_a_learner_that_waited_for_room_is_replayed(capsys, simulate, monkeypatch, settings):
     monkeypatch.setattr("dd_lightning.protocol.room.LEAST_ELEMENTS", 1)
-    folder, _ = simulate("trainer.max_steps=40", "chaos.min_left_s=0", *SMALL, *settings)
+    folder, _ = simulate("chaos.min_left_s=0", *SMALL, *settings)
     code, found = replayed(capsys, folder)
     assert (code, found["equal"]) == (0, True), found
 

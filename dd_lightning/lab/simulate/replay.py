@@ -9,9 +9,6 @@ for bit; where they are not, the first difference is named.
 
 from __future__ import annotations
 
-import copy
-import itertools
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,22 +19,16 @@ from lightning.pytorch.callbacks import Callback
 from msgspec import structs
 from torch import Tensor
 
-from dd_lightning.algorithm import (
-    build_outer_optimizer,
-    contribution_weight,
-    join_rows,
-)
 from dd_lightning.lab.launch import Settings, train
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,
     LifeScript,
     MergeStep,
-    Restart,
     Script,
     TapedApply,
     TapedContribution,
-    TapedJoin,
 )
+from dd_lightning.lab.simulate.replay_syncer import ReplaySyncer
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
 from dd_lightning.learner import Comm, Delivery, InnerState, raw_bytes
 from dd_lightning.protocol import (
@@ -45,29 +36,20 @@ from dd_lightning.protocol import (
     Closed,
     Contributed,
     Contribution,
-    ContributionHeader,
     FinishNow,
     Fragment,
     Initial,
-    Layout,
     LearnerLink,
-    Merge,
     MergeResult,
     Message,
-    Pull,
     Released,
     RoundKey,
     StateOver,
     StateSource,
-    SyncerConfig,
     TensorInfo,
     Version,
-    Welcome,
-    build_layout,
 )
-from dd_lightning.syncer import Merger, Theta
-from dd_lightning.theta import parameters_sha256
-from dd_lightning.transport import Encoded, PayloadCodec, encode_values
+from dd_lightning.transport import PayloadCodec
 
 TURNS = 3  # that a learner may take without coming nearer to what is asked of it
 ALL_CHUNKS = 1 << 62
@@ -89,221 +71,6 @@ class Differs(Exception):
 
 
 # -------------------------------------------------------------------------------------------------
-# The syncer.
-
-
-class ReplaySyncer:
-    """Θ under the run's own rules, and what the syncer would say to each life.
-
-    Θ begins when the first learner has handed in version 0. The guard (`max_norm_ratio`) is off,
-    since the tape's contributors do not include those that it refused. A version's bytes are kept
-    until the last apply that needs them.
-    """
-
-    def __init__(self, script: Script, config: SyncerConfig) -> None:
-        self.has_theta = False
-        self.made_by: dict[tuple[int, Version], RoundKey] = {}
-        self.versions: list[Version] = []
-        self.config = config
-        self._fingerprint = script.layout["fingerprint"]
-        self._algorithm = structs.replace(config.algorithm, max_norm_ratio=None)
-        self._epoch = next(iter(script.lives.values())).joins[0].epoch
-        self._layout: Layout | None = None  # once a learner has joined, as the codec
-        self.codec: PayloadCodec
-        self._initial: dict[str, Tensor] = {}  # what has come of version 0
-        self._merger: Merger  # from version 0 on, as the optimizer
-        self._optimizer: Any
-        # the last round that merged a contribution, by incarnation and fragment
-        self._merged: dict[tuple[str, int], RoundKey] = {}
-        # by fragment and version: its bytes, and `_merged` as it was then
-        self._published: dict[tuple[int, Version], tuple[Encoded, dict[Any, RoundKey]]] = {}
-        self._applies = Counter(
-            (apply.fragment, apply.version)
-            for life in script.lives.values()
-            for apply in life.applies
-        )
-        # A checkpoint is a state between two merges; the last that fits is the one gone back to.
-        # Of each its values, the optimizer's state, and `_merged`.
-        self._targets = {step.merges for step in script.course if isinstance(step, Restart)}
-        self._kept: dict[tuple[int, ...], tuple[dict[str, Tensor], Any, dict[Any, RoundKey]]] = {}
-
-    # What it says.
-
-    def welcome(
-        self, script: LifeScript, join: TapedJoin, tensors: tuple[TensorInfo, ...]
-    ) -> Welcome | None:
-        """The answer to a join; None while the syncer has not been started for it."""
-        layout = self._layout or self._build_layout(tensors)
-        if self.has_theta and self._epoch < join.epoch:
-            return None
-        row, incarnation = join.row, script.incarnation
-        return Welcome(
-            frozen=layout.frozen,
-            learner=script.learner,
-            number=0,
-            generation=row["generation"],
-            epoch=join.epoch,
-            run_id=self.config.run_id or "replay",
-            config=self.config.to_dict(),
-            fragments=layout.fragments,
-            averaged=tuple(sorted(layout.averaged)),
-            fingerprint=layout.fingerprint,
-            send_initial=not self.has_theta,
-            clock=row["clock"],
-            offset=row["offset"],
-            next_round=row["next_round"],
-            # by the tape: the learner may hear this before the replay has played those merges
-            merged_upto=tuple(
-                join.merged.get(index, self._merged.get((incarnation, index)))
-                for index in range(layout.num_fragments)
-            ),
-            data_slot=row["data_slot"],
-            num_data_slots=self.config.num_data_slots,
-            data_position=row["data_position"],
-            start_step=row["start_step"],
-            peer_address="",
-            donated=join is script.joins[0] and script.waits_for_state,
-        )
-
-    def fragment(
-        self, script: LifeScript, apply: TapedApply
-    ) -> tuple[Fragment, Mapping[str, Any]] | None:
-        """The version that an apply took over, with its tensors; None while it is not merged."""
-        place = (apply.fragment, apply.version)
-        if place not in self._published:
-            return None
-        published, merged = self._published[place]
-        self._applies[place] -= 1
-        if not self._applies[place]:
-            del self._published[place]
-        message = Fragment(
-            generation=apply.generation,
-            fragment=apply.fragment,
-            version=apply.version,
-            round=self.made_by[place],
-            merged_upto=merged.get((script.incarnation, apply.fragment)),
-            payload=published.payload,
-        )
-        return message, published.tensors(self._layout.shapes)
-
-    def pull(self, taped: TapedContribution) -> Pull:
-        """The question that a contribution answered."""
-        return Pull(
-            generation=taped.generation,
-            epoch=taped.key[0],
-            round=taped.key[1],
-            fragment=taped.fragment,
-            base=tuple(taped.row["base_version"]),
-            merged_upto=self._merged.get((taped.incarnation, taped.fragment)),
-            final=taped.final,
-            values=taped.row["kind"] == "values",
-        )
-
-    def round_of(self, fragment: int, version: Version) -> RoundKey:
-        """The round that made a version."""
-        return self.made_by.get((fragment, version), (version[0], 0))
-
-    # What it is given.
-
-    def take_initial(self, values: Mapping[str, Any]) -> None:
-        """A fragment of version 0; with the last one Θ begins."""
-        self._initial |= encode_values(values).tensors(self._layout.shapes)
-        if len(self._initial) == sum(map(len, self._layout.fragments)):
-            self._set_theta(self._initial, [(self._epoch, 0)] * self._layout.num_fragments)
-            self.has_theta = True
-            self._keep()
-
-    def receive(self, script: LifeScript, contribution: Contribution) -> Contribution:
-        """A contribution after its way to the syncer, with the weight that it has here."""
-        encoded, rule = self.codec.encode(contribution), self._algorithm
-        header = contribution.header
-        return Contribution(
-            structs.replace(header, payload=encoded.payload),
-            self.codec.open(header.fragment, encoded.payload, encoded.data),
-            learner=script.learner,
-            incarnation=script.incarnation,
-            weight=contribution_weight(header.tokens, header.steps, rule.sync_every, rule.weights),
-        )
-
-    def merge(self, step: MergeStep, taken: tuple[Contribution, ...]) -> MergeResult | None:
-        """Merge them; None where nobody contributed: Θ stays as it is, under the new version."""
-        result = None
-        if taken:
-            job = Merge(*step.key, step.fragment, step.version, taken, step.reanchor)
-            result = self._merger.merge(job, self._optimizer).result
-        for one in taken:
-            self._merged[one.incarnation, step.fragment] = step.key
-        self._publish(step.fragment, step.version, step.key)
-        self._keep()
-        return result
-
-    def restart(self, restart: Restart) -> None:
-        """Go back to the checkpoint with these merges, in a new epoch.
-
-        Raises:
-            CannotReplay: the run was never in such a state.
-        """
-        if restart.merges not in self._kept:
-            raise CannotReplay(
-                f"epoch {restart.epoch} went on from a checkpoint with merges {restart.merges}, "
-                "at which the tape's merges never were"
-            )
-        values, optimizer, merged = self._kept[restart.merges]
-        self._epoch = restart.epoch
-        self._merged = dict(merged)
-        self._set_theta(values, [(restart.epoch, n) for n in restart.merges])
-        self._optimizer.load_state_dict(copy.deepcopy(optimizer))
-
-    # Θ.
-
-    @property
-    def theta(self) -> dict[str, Tensor]:
-        """Θ now, as a module has it, buffers too."""
-        return join_rows(self._values(), itertools.chain(*self._layout.fragments))
-
-    def _values(self) -> dict[str, Tensor]:
-        return {name: tensor.detach() for name, tensor in self._merger.theta.by_name.items()}
-
-    def sha256(self) -> str:
-        """Of Θ's parameters, as the summary has it."""
-        return parameters_sha256(dict(self._merger.theta.root.named_parameters()))
-
-    def _build_layout(self, tensors: tuple[TensorInfo, ...]) -> Layout:
-        layout = build_layout(tensors, self.config.algorithm)
-        if layout.fingerprint != self._fingerprint:
-            raise CannotReplay(
-                f"the model has layout {layout.fingerprint}, the tape's run had "
-                f"{self._fingerprint}: another version of the task or of its data"
-            )
-        self._layout = layout
-        self.codec = PayloadCodec(layout.tensors, layout.fragments, self._algorithm.codec)
-        return layout
-
-    def _set_theta(self, values: Mapping[str, Tensor], versions: list[Version]) -> None:
-        theta = Theta(self._layout, values)
-        self.versions = list(versions)
-        self._merger = Merger(theta, self._algorithm, versions, lambda: True)
-        self._optimizer = build_outer_optimizer(theta.root.parameters(), self._algorithm.outer)
-        for fragment, version in enumerate(versions):
-            self._publish(fragment, version, (version[0], 0))
-
-    def _publish(self, fragment: int, version: Version, key: RoundKey) -> None:
-        self.versions[fragment] = version
-        self.made_by[fragment, version] = key
-        if self._applies[fragment, version]:
-            encoded = self._merger.published[fragment].whole
-            self._published[fragment, version] = encoded, dict(self._merged)
-
-    def _keep(self) -> None:
-        """Keep this state if a restart goes back to it."""
-        merges = tuple(number for _, number in self.versions)
-        if merges in self._targets:
-            values = {name: tensor.clone() for name, tensor in self._values().items()}
-            optimizer = copy.deepcopy(self._optimizer.state_dict())
-            self._kept[merges] = values, optimizer, dict(self._merged)
-
-
-# -------------------------------------------------------------------------------------------------
 # A learner's connection.
 
 
@@ -312,8 +79,6 @@ class ReplayComm(Comm):
 
     The learner parks until the replay has computed what the next message contains.
     """
-
-    is_replayed = True
 
     def __init__(
         self, life: ReplayLife, link: LearnerLink, tensors: tuple[TensorInfo, ...]
@@ -325,10 +90,7 @@ class ReplayComm(Comm):
         self._coming = life.step  # the step whose boundary is next
         # what is still to be delivered
         self._joins, self._applies = list(script.joins), list(script.applies)
-        # Late ones too: under `wait: overlap` a learner contributes nothing more of a fragment
-        # unasked while it does not know what became of its last contribution.
         self._pulls = sorted([*script.contributions, *script.late], key=lambda taped: taped.step)
-        self._steps = {taped.key: taped.step for taped in reversed(self._pulls)}
         self._awaits_state = script.waits_for_state
         self._epoch = script.joins[0].epoch  # of the last join that was answered
         # what the learner is still to do
@@ -337,8 +99,10 @@ class ReplayComm(Comm):
         self._merged = frozenset(self._asked)
         self._late = {taped.key for taped in script.late}
         self._apply_steps = {(apply.fragment, apply.version): apply.step for apply in self._applies}
+        self._came: dict[int, Version] = {}  # delivered last, by fragment
         self._closed: list[Message] = []  # answers that are still to be delivered
         self._described = self._told_to_finish = self._finishing = self._released = False
+        self._idle = 0  # waits in which nothing came, since it last did something
         self._blocked = False  # the next message is not known yet
 
     # Called by the learner.
@@ -380,27 +144,34 @@ class ReplayComm(Comm):
             if timeout_s <= 0:
                 return None
             if not self._blocked and not self._finishing:
-                self._now += timeout_s
+                self._now, self._idle = self._now + timeout_s, self._idle + 1
                 return None
             self._life.actor.park()
+
+    def has_more_at(self, step: int) -> bool:
+        """Under `wait: overlap` a learner may do any number of things while it stands still. What
+        it applied after its last step comes when it has finished."""
+        if self._syncer.config.algorithm.wait != "overlap" or self._idle > TURNS:
+            return False  # what is still missing then is a difference, and is named later
+        is_last = step == self._script.last_step
+        return (not is_last and step in self._apply_steps.values()) or any(
+            one.key in self._asked and one.step == step and not one.final
+            for one in self._script.contributions
+        )
 
     def begin_step(self) -> None:
         """A step begins. Raises Differs where something was to be applied before it."""
         if self._applies and self._applies[0].step <= self._life.step:
             raise self._misapplied(self._applies[0], "on the tape, but it is not merged by then")
-        self._coming = self._life.step + 1
+        self._coming, self._idle = self._life.step + 1, 0
 
     def _take(self, contribution: Contribution) -> None:
         header = contribution.header
         if isinstance(header, Initial):
             self._syncer.take_initial(contribution.values)
-        elif isinstance(header, ContributionHeader) and header.step < self._steps.get(
-            header.key, 0
-        ):
-            return  # the learner was ahead of the rounds, and this copy never left it
         elif header.key in self._asked:
             self._asked.remove(header.key)
-            self._life.contributions[header.key] = contribution
+            self._life.contributions[header.key], self._idle = contribution, 0
         elif header.key in self._late or (
             isinstance(header, Contributed) and header.key not in self._merged
         ):
@@ -409,6 +180,7 @@ class ReplayComm(Comm):
     def _check_apply(self, applied: Applied) -> None:
         """Compare the step with the tape's: it decides on the parameters of the next one."""
         step = self._apply_steps.pop((applied.fragment, applied.version), None)
+        self._idle = 0
         if step != applied.step:
             raise self._misapplied(applied, f"instead of {step}")
 
@@ -423,15 +195,19 @@ class ReplayComm(Comm):
         """The answer to a join.
 
         It comes after the boundary at which the join was sent, and once the learner has done all
-        that the tape has of earlier epochs: the answer ends whatever else those had asked for.
+        that the tape has of earlier joins: the answer ends whatever else those had asked for.
         """
         if not self._joins:
             return None
         join = self._joins[0]
-        if self._life.step < join.sent_after or self._coming < join.heard_after:
+        if self._life.step < join.sent_after:
             return None
-        epochs = {version[0] for _, version in self._apply_steps} | {key[0] for key in self._asked}
-        if min(epochs, default=join.epoch) < join.epoch:
+        if any(version[0] < join.epoch for _, version in self._apply_steps):
+            return None
+        asked = (one for one in self._script.contributions if one.key in self._asked)
+        if any(
+            (one.key[0], one.generation) < (join.epoch, join.row["generation"]) for one in asked
+        ):
             return None
         welcome = self._syncer.welcome(self._script, join, self._tensors)
         if welcome is None:
@@ -439,7 +215,9 @@ class ReplayComm(Comm):
             return None
         del self._joins[0]
         self._epoch = join.epoch
-        return self._deliver(welcome, self._syncer.config)
+        config = self._syncer.config  # but it has no schedule of its own: the tape has the steps
+        algorithm = structs.replace(config.algorithm, wait="never")
+        return self._deliver(welcome, structs.replace(config, algorithm=algorithm))
 
     def _fragment(self) -> Delivery | None:
         for index, apply in enumerate(self._applies):
@@ -447,11 +225,14 @@ class ReplayComm(Comm):
                 break
             if apply.version[0] > self._epoch or self._comes_after_work(apply):
                 continue
+            if (apply.fragment, self._came.get(apply.fragment)) in self._apply_steps:
+                continue  # it would take the place of one that is to be applied before
             found = self._syncer.fragment(self._script, apply)
             if found is None:
                 self._blocked = True
                 continue
             del self._applies[index]
+            self._came[apply.fragment] = apply.version
             return self._deliver(*found)
         return None
 

@@ -26,7 +26,6 @@ class TapedJoin:
 
     epoch: int
     sent_after: int  # inner steps done when it was sent
-    heard_after: int  # and, at the earliest, when the answer was heard
     row: Event
     # by fragment, the last round of this epoch that had merged this life's work
     merged: dict[int, RoundKey] = field(default_factory=dict)
@@ -69,6 +68,7 @@ class LifeScript:
     saves: set[int] = field(default_factory=set)  # steps whose state a later life goes on from
     donates: set[int] = field(default_factory=set)  # steps whose inner state another learner got
     donor: str | None = None  # incarnation whose inner state it began with
+    last_step: int | None = None  # None: it did not finish
     told_to_finish_at: int | None = None  # step; None where it did all its steps
 
     @property
@@ -157,8 +157,6 @@ class Script:
         for life in self.lives.values():
             life.applies.sort(key=lambda apply: (apply.step, apply.version))
             self._mark_save(life)
-            if self.config["algorithm"].get("wait") == "overlap":
-                self._time_joins(life)
 
     # The run and the syncer.
 
@@ -215,7 +213,7 @@ class Script:
                 "ordinary checkpoints are replayed in this version"
             )
         life = self.lives.setdefault(name, LifeScript(learner, name))
-        life.joins.append(TapedJoin(self._epoch, event["step"], event["step"], event))
+        life.joins.append(TapedJoin(self._epoch, event["step"], event))
         self._by_generation[learner, self._epoch, event["generation"]] = life
 
     def _on_join(self, event: Event) -> None:
@@ -259,7 +257,8 @@ class Script:
     def _on_state(self, event: Event) -> None:
         if event["state"] == "finishing":
             step, all_steps = event["step"], self.config["trainer"]["max_steps"]
-            self._life(event).told_to_finish_at = None if step == all_steps else step
+            life = self._life(event)
+            life.last_step, life.told_to_finish_at = step, None if step == all_steps else step
 
     def _on_learner_checkpoint(self, event: Event) -> None:
         self._saved[self._life(event).incarnation].add(event["step"])
@@ -273,28 +272,6 @@ class Script:
             said = [one for one in earlier if step in self._saved[one.incarnation]]
             for one in (said or earlier)[-1:]:
                 one.saves.add(step)
-
-    def _time_joins(self, life: LifeScript) -> None:
-        """Find out when later joins were answered, which the tape does not say.
-
-        It matters under `wait: overlap`: from that step on a learner counts its rounds' own steps.
-        A contribution that was made unasked tells the step; one that was asked for was never made
-        earlier.
-        """
-        sync_every, fragments = (
-            self.config["algorithm"]["sync_every"],
-            len(self.layout["fragments"]),
-        )
-        known = [*life.contributions, *life.late]
-        for join in life.joins[1:]:
-            row, heard = join.row, []
-            whose = (life.learner, join.epoch, row["generation"], False)
-            for one in known:
-                is_its = (one.learner, one.key[0], one.generation, one.final) == whose
-                if is_its and one.key[1] >= row["next_round"] and one.step >= join.sent_after:
-                    own = -(-(one.key[1] * sync_every + row["offset"]) // fragments)
-                    heard.append(min(one.step, row["clock"] - own + one.step))
-            join.heard_after = max(join.sent_after, min(heard, default=join.sent_after))
 
     # Rounds.
 
