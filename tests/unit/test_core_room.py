@@ -242,7 +242,8 @@ def test_a_synchronous_round_does_not_wait_for_a_learner_whose_last_life_is_in_i
 
 
 def test_a_long_wait_for_room_is_no_pause() -> None:
-    fleet = Fleet(SLOW_LINKS, algorithm={"fragments": 12, "sync_every": 12} | STREAMING)
+    specs = [Spec(steps=24, latency=0.1, transfer=2.0, down=0.3) for _ in range(2)]
+    fleet = Fleet(specs, algorithm={"fragments": 12, "sync_every": 12} | STREAMING)
     fleet.merge_s = 11.0
     fleet.run().finish()
     assert "paused" not in {row["state"] for row in fleet.events("state")} and not lost(fleet)
