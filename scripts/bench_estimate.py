@@ -145,7 +145,8 @@ def compared(resident: Resident, estimated: dict) -> dict[str, tuple[float, floa
         found[f"sent {way}, MB"] = sent / 1e6, expected / 1e6
     for role, peak in resident.peaks.items():
         found[f"{role}'s memory, MB"] = peak / 1e6, estimated[f"{role}_memory"] / 1e6
-    merges = [row for row in tape if row["event"] == "merge"]
+    # The last rounds follow each other without a pause, while everybody hands in all at once.
+    merges = [row for row in tape if row["event"] == "merge" and not row["last"]]
     of_all = [row["merge_s"] for row in merges if len(row["contributors"]) == len(learners)]
     return found | {
         "effective H": (summary["effective_h"], estimated["effective_h"]),

@@ -34,6 +34,7 @@ MOST_ELEMENTS = 1 << 24  # of a fragment that is merged; a larger one takes so m
 SAMPLES = 6  # fragments, merged in turns as in a run
 CYCLES = 5  # the first does not count: its memory is new
 PAUSE_S = 0.3  # before each merge: in a run the processor comes to it from idling
+IN_A_RUN = 1.1  # so much longer did merges take in real runs, beside their other threads
 _HEADER = ContributionHeader(
     generation=1, epoch=1, round=1, fragment=0, step=1, steps=1, tokens=1, odometer=1, base=(1, 0)
 )
@@ -64,7 +65,7 @@ def measure_merge_s(tensors: Sequence[TensorInfo], config: SyncerConfig) -> floa
     put_next()
     with tempfile.TemporaryDirectory() as folder:
         make_trainer(Path(folder), []).fit(SyncerModule(merger, config, deliver), stream)
-    return shrunk * median(seconds[layout.num_fragments :])
+    return IN_A_RUN * shrunk * median(seconds[layout.num_fragments :])
 
 
 def _job(codec: PayloadCodec, of: Published, noise: Mapping[str, Tensor], learners: int) -> Merge:
