@@ -38,7 +38,7 @@ class Vocabulary(pl.LightningModule):
 def test_two_learners_merge_it_in_parts_and_have_it_whole(syncer, codec):
     algorithm = {
         "preset": "short_run", "fragments": 4, "sync_every": 4, "min_learners": 2, "codec": codec,
-        "wait": "overlap", "overlap": 0,
+        "wait": "overlap", "overlap": 0, "quorum": "all",  # so that both end together
     }  # fmt: skip
     running = syncer(SyncerConfig.load({"algorithm": algorithm, "learners": 2}))
     together, modules, strategies = threading.Barrier(2), [Vocabulary(i) for i in range(2)], []

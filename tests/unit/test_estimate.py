@@ -182,9 +182,10 @@ def test_a_merge_is_timed_on_this_machine_with_a_large_fragment_made_smaller(mon
     monkeypatch.setattr(merge_time, "median", lambda seconds: 0.01 if min(seconds) > 0 else None)
     tensors = [TensorInfo(name, (2048, 1024)) for name in "ab"]
     found = merge_time.measure_merge_s(tensors, config(2, fragments=2, codec="bf16"))
-    assert found == pytest.approx(4 * 0.01)
+    assert found == pytest.approx(4 * 0.01 * merge_time.IN_A_RUN)
     assert main(["estimate", "--parameters", "400", "--measure", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["merge_s"] == pytest.approx(0.01)
+    found = json.loads(capsys.readouterr().out)["merge_s"]
+    assert found == pytest.approx(0.01 * merge_time.IN_A_RUN)
 
 
 def test_the_table_names_what_binds(capsys):
