@@ -13,7 +13,7 @@ from dd_lightning.protocol.layout import Layout, build_layout, first_transfer_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
 from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, SendInitial, Welcome
-from dd_lightning.protocol.room import keeps_places
+from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.run_state import RefusalRows, RunState
 
 MOST_IDS = 64  # learner ids whose refusals are counted apart
@@ -387,7 +387,7 @@ class Admission:
             start_step=member.start_step,
             peer_address=member.peer_address,
             reload=member.reload,
-            waits_for_room=keeps_places(run),
+            waits_for_room=needs_places_ahead(run),
         )
         run.say(member.session, Welcome(**fields | member.welcome))
         if hands_in and self._has_some_initial:

@@ -148,7 +148,7 @@ class FragmentState:
         return self.lost >= self.times
 
     @property
-    def unsent(self) -> RoundKey | None:
+    def held_back(self) -> RoundKey | None:
         """The round of our last contribution, if that has never left and may still count."""
         last = self.last_sent
         has_stayed = last is not None and self.times == self.lost == 0
@@ -414,7 +414,7 @@ class LearnerCore:
             state
             for state in self.fragments
             if state.awaited is not None
-            and (state.unsent or self.step - state.awaited[1] >= self.algorithm.overlap)
+            and (state.held_back or self.step - state.awaited[1] >= self.algorithm.overlap)
         ]
         if not overdue:
             self.schedule.wait_began_s = None
@@ -588,7 +588,7 @@ class LearnerCore:
     def _send_what_has_room(self) -> list[Outgoing]:
         """`wait: overlap`: contributions that have waited for room, oldest round first."""
         allowed = (self.epoch, self.schedule.room_upto)
-        waiting = [(key, i) for i, state in enumerate(self.fragments) if (key := state.unsent)]
+        waiting = [(key, i) for i, state in enumerate(self.fragments) if (key := state.held_back)]
         return [
             self._sent_before(self.fragments[i]) for key, i in sorted(waiting) if key <= allowed
         ]
@@ -609,7 +609,7 @@ class LearnerCore:
             assert pending is not None
             pull = pending.pull
             state.settle(pull.merged_upto, self.step, self.odometer)
-            if state.is_ahead_of(pull) and state.unsent:
+            if state.is_ahead_of(pull) and state.held_back:
                 state.last_sent = state.awaited = None  # this round takes its work instead
             last = state.last_sent
             if state.pull_is_void(pull) or state.is_ahead_of(pull):

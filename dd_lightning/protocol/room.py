@@ -34,7 +34,7 @@ def is_small(run: RunState) -> bool:
     return WHOLE_BYTES * sum(run.elements) <= most
 
 
-def keeps_places(run: RunState) -> bool:
+def needs_places_ahead(run: RunState) -> bool:
     """Whether learners send unasked, and there is no room for all that they could send."""
     return run.config.algorithm.wait == "overlap" and not is_small(run)
 
@@ -70,7 +70,7 @@ class Room:
         learner has waited long for room, or a new process finds it taken by the one before.
         Never under `wait: overlap`, where learners tell the number of a round by their steps."""
         run = self.run
-        if is_small(run) or keeps_places(run):
+        if is_small(run) or needs_places_ahead(run):
             return False
         return any(
             member.learner in inbox for inbox in run.final_inbox.values() for member in run.training
@@ -90,7 +90,7 @@ class Room:
         """Keep a place for its contribution to that round; False if there is none."""
         if round_.promised.get(member.learner) == as_values or is_small(self.run):
             return True
-        if keeps_places(self.run) and round_.number > member.room_upto:
+        if needs_places_ahead(self.run) and round_.number > member.room_upto:
             return False  # earlier rounds come first
         round_.promised.pop(member.learner, None)  # for a difference that was of no use
         if not self.has_place(member, round_.number, as_values):
@@ -121,7 +121,7 @@ class Room:
         self.run.say(member.session, allowed)
 
     def _may_come_whole(self, member: Member, number: int) -> bool:
-        """A difference is sure to do only from the version that this very round will change."""
+        """A difference is surely enough only if it begins at the version that the round changes."""
         run, fragment = self.run, self.run.book.fragment_of(number)
         return (
             fragment in run.reanchor

@@ -11,7 +11,7 @@ import math
 from dd_lightning.algorithm import in_flight_bound
 from dd_lightning.protocol.members import JOINING, PAUSED, TRAINING, median_rho, median_step
 from dd_lightning.protocol.messages import Rejoin
-from dd_lightning.protocol.room import is_small, keeps_places
+from dd_lightning.protocol.room import is_small, needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
 
@@ -44,7 +44,7 @@ class Schedule:
     def _keep_places(self, now: float) -> None:
         """`wait: overlap`: give away free room, and send the pulls that waited for it."""
         run = self.run
-        if not run.initialized or not keeps_places(run):
+        if not run.initialized or not needs_places_ahead(run):
             return
         for member in run.in_state(JOINING, TRAINING, PAUSED):
             self.room.keep_places(member)
@@ -87,7 +87,7 @@ class Schedule:
         if any(one.unanswered.keys() - one.promised.keys() for one in book.open.values()):
             return False
         number, fragment = book.next_round, book.fragment_of(book.next_round)
-        return keeps_places(self.run) or all(
+        return needs_places_ahead(self.run) or all(
             self.room.has_place(member, number, self.rounds.lacks_base(member, fragment))
             for member in self.run.training
         )
