@@ -46,10 +46,7 @@ def play(r: random.Random, faults: tuple[str, ...]) -> Fleet:
     return fleet
 
 
-@settings(QUIET)
-@given(st.randoms(use_true_random=False))
-def test_without_faults_nothing_is_lost_but_what_the_apply_mode_costs(r) -> None:
-    fleet = play(r, ())
+def check_without_faults(fleet: Fleet) -> None:
     assert fleet.done is not None and fleet.done.status == "finished"
     passed_over = {"overlap", "absent"}  # of mix: by a contribution that overtook word of an apply
     costs = {"overwrite": passed_over, "mix": {"mixed", *passed_over}, "rebase": set()}
@@ -57,8 +54,17 @@ def test_without_faults_nothing_is_lost_but_what_the_apply_mode_costs(r) -> None
     lost = {event["cause"] for event in fleet.events("lost")}
     # `unsent`: a link that carries less than it is asked for runs into `timeouts.flush`
     assert lost <= costs[fleet.config.algorithm.apply] | {"unsent"}
-    assert {event["generation"] for event in fleet.events("join")} == {1}
     assert all(life.told or life.core.step == life.spec.steps for life in fleet.lives)
+    # Only a learner that waits joins again, and only to learn of a schedule that has moved on.
+    offsets = [(event["learner"], event["offset"]) for event in fleet.events("join")]
+    assert len(offsets) == len(set(offsets))
+    assert fleet.config.algorithm.wait == "overlap" or len(offsets) == len(dict(offsets))
+
+
+@settings(QUIET)
+@given(st.randoms(use_true_random=False))
+def test_without_faults_nothing_is_lost_but_what_the_apply_mode_costs(r) -> None:
+    check_without_faults(play(r, ()))
 
 
 @settings(QUIET)
