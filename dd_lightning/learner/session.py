@@ -24,6 +24,7 @@ from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import (
     Checkpointed,
+    JoinState,
     LearnerCore,
     SendInitial,
     SyncerConfig,
@@ -306,9 +307,7 @@ class LearnerSession:
             one.core.finish()
         self._take_deliveries()
         self._boundary()
-        for one in self.syncers:
-            held = one.core.join_state(self.data_position)
-            one.comm.call(one.link.finish, held, reason, self.now())
+        said = self._say_finished(reason, [])
         reach("learner.finish_said")
         sent, sent_s = -1, 0.0
         while not self._may_go:
@@ -328,6 +327,7 @@ class LearnerSession:
                     one.comm.stop(self.config.timeouts.shutdown)
             waits_for = next(one for one in self.syncers if not one.is_released)
             self._wait_and_answer(waits_for, deadline)
+            said = self._say_finished(reason, said)
 
         names: list[str] = []
         for one in self.syncers:
@@ -335,6 +335,14 @@ class LearnerSession:
             assert one.welcome is not None  # there are fragments
             names += itertools.chain(*one.welcome.fragments)
         self.theta = join_rows(self.theta, names)
+
+    def _say_finished(self, reason: str, said: list[JoinState]) -> list[JoinState]:
+        """Say it with what is held, unless that was `said`. A later join states the same."""
+        held = [one.core.join_state(self.data_position) for one in self.syncers]
+        if held != said:
+            for one, its in zip(self.syncers, held, strict=True):
+                one.comm.call(one.link.finish, its, reason, self.now())
+        return held
 
     def close(self, reason: str) -> None:
         """Leave: with a reason say goodbye; end the comm, within `timeouts.shutdown`."""

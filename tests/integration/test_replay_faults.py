@@ -266,6 +266,19 @@ def test_a_learner_that_waits_is_cut_off_and_goes_on_once_it_is_back(capsys, sim
     assert (code, found["equal"]) == (0, True), found
 
 
+def test_a_finished_learner_tells_a_restarted_syncer_what_it_holds_now(capsys, simulate):
+    """Not what it held at its last step: the undone merges would count as work that it kept."""
+    steps = ["trainer.max_steps=27", "simulate.speeds=[1, 0.8]", "algorithm.quorum=1"]
+    rounds = ["algorithm.apply=rebase", "algorithm.fragments=6", "algorithm.sync_every=12"]
+    kill = plan("kind: kill_syncer, target: syncer, at_s: 1.31")
+    folder, _ = simulate(*steps, *rounds, *FAR, *SMALL, *kill)
+    tape = list(read_tape(folder / "tape.jsonl"))
+    assert 27 in [row["step"] for row in tape if row["event"] == "join"]
+    assert {row["cause"] for row in tape if row["event"] == "lost"} == {"rollback"}
+    code, found = replayed(capsys, folder)
+    assert (code, found["equal"]) == (0, True), found
+
+
 @pytest.fixture(scope="module")
 def restarted(simulate):
     """A run whose syncer was killed, under rebase."""
