@@ -678,7 +678,7 @@ class Rounds:
     # ------------------------------------------------------------------ rows of the tape
 
     def _record_cancelled(self, round_: Round) -> None:
-        self.cancelled += 1
+        self.cancelled += bool(self.run.training)  # else there was nobody to contribute
         if self.cancelled == max(MANY_CANCELLED, len(self.run.versions)):
             self.run.warn_once(
                 "cancelled",

@@ -9,7 +9,14 @@ from __future__ import annotations
 import math
 
 from dd_lightning.algorithm import in_flight_bound
-from dd_lightning.protocol.members import JOINING, PAUSED, TRAINING, median_rho, median_step
+from dd_lightning.protocol.members import (
+    GONE,
+    JOINING,
+    PAUSED,
+    TRAINING,
+    median_rho,
+    median_step,
+)
 from dd_lightning.protocol.messages import Rejoin
 from dd_lightning.protocol.room import is_small, needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
@@ -23,6 +30,7 @@ class Schedule:
         self.run, self.rounds, self.room = run, rounds, rounds.room
         self.first_training_s: float | None = None
         self.epoch_began_s: float | None = None  # `now` counts from the run's first start
+        self._had_finished = set(run.finished_learners)  # at the checkpoint: nobody waits for them
 
     def open_due(self, now: float) -> None:
         """Open every round that may open now, in order."""
@@ -103,7 +111,8 @@ class Schedule:
         if training and self.first_training_s is None:
             self.first_training_s = now
         if run.restored_training is not None:
-            back = [member for member in run.live if member.state != JOINING]
+            back = {member.learner for member in run.live if member.state != JOINING}
+            back |= {member.learner for member in run.in_state(GONE)} - self._had_finished
             return len(back) >= run.restored_training or now >= self._all_are_back_by(now)
         if len(training) >= run.config.min_learners:
             return True

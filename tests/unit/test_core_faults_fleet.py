@@ -428,6 +428,24 @@ def test_the_operator_hears_where_no_contribution_ever_comes_in_time() -> None:
     assert ["rounds in a row" in warning.text for warning in core.warnings] == [True]
 
 
+def test_rounds_that_the_last_learner_leaves_behind_are_no_reason_to_warn() -> None:
+    played = fleet([Spec(steps=20)], fragments=6, sync_every=2, wait="overlap", overlap=1)
+    finished(played)
+    assert len(played.events("round_cancelled")) == 6
+    assert not [text for text in played.warnings if "rounds in a row" in text]
+
+
+@pytest.mark.parametrize("steps", [30, 200])
+def test_a_resumed_run_does_not_wait_for_a_learner_that_was_back_and_has_left(steps: int) -> None:
+    played = fleet([Spec(steps=20), Spec(steps=steps)], quorum=1)
+    checkpoint_at(played, 10.0)
+    played.at(15.0, lambda _: played.kill_syncer(8.0))
+    played.at(16.0, lambda _: played.cut("1", 17.0))
+    finished(played)
+    left, back, start = (played.events(kind) for kind in ("leave", "join", "start"))
+    assert left[0]["t_s"] < back[-1]["t_s"] <= start[-1]["t_s"] < back[-1]["t_s"] + 5.0
+
+
 def test_the_first_merge_after_a_restart_is_of_all_who_are_back() -> None:
     """It replaces what each did meanwhile; they finish their first step one after the other."""
     specs = [Spec(steps=40, step_s=20.0, start=start) for start in (0.0, 5.0, 12.0)]
