@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from dd_lightning.protocol import RoomUpTo, room
 from tests.conformance.jobs import run, said
 
 pytestmark = [
@@ -54,6 +55,21 @@ def test_theta_does_not_depend_on_which_learner_is_sharded(tmp_path, sharded, in
     for learner in range(2):
         mixed, single = (said(tmp_path / name, learner)["digests"] for name in merges)
         assert mixed == single
+
+
+@pytest.mark.slow
+def test_groups_that_wait_for_room_train_as_those_that_never_do(tmp_path, monkeypatch):
+    """Two rounds are due at each boundary, and the syncer has room for one."""
+    algorithm, said_room = {"fragments": 4, "sync_every": 2, "overlap": 0}, []
+    run(tmp_path / "ample", [SINGLE, SINGLE], **algorithm)
+    monkeypatch.setattr(room, "LEAST_ELEMENTS", 1)
+    monkeypatch.setattr(room, "RoomUpTo", lambda **its: said_room.append(its) or RoomUpTo(**its))
+    run(tmp_path / "tight", [{"inner": "fsdp2"}, {"inner": "ddp"}], **algorithm)
+    assert len(said_room) > 20
+    for learner in range(2):
+        expected = said(tmp_path / "ample", learner)["digests"]
+        for rank in range(2):
+            assert said(tmp_path / "tight", learner, rank)["digests"] == expected
 
 
 @pytest.mark.parametrize("inner", ["fsdp2", pytest.param("fsdp", marks=pytest.mark.slow)])
