@@ -76,6 +76,7 @@ class MemorySyncer:
         self.config, self.peer_address = config, peer_address
         self.tape, self.done, self.reachable, self.refused = [], False, True, 0
         self.uploaded = []  # (message type, bytes of its payload)
+        self.downloaded = []  # bytes of each fragment that was sent
         self.merger = self.theta = None
         self.initial, self._channels, self._sessions = {}, {}, 0
         self._lock, self._stop = threading.RLock(), threading.Event()
@@ -165,6 +166,7 @@ class MemorySyncer:
 
     def _sendfragment(self, action):
         message, sent = self.merger.published[action.fragment].message(action)
+        self.downloaded.append(sent.data.nbytes)
         self._send(act.Send(action.session, message), sent.data)
 
     def _merge(self, job):

@@ -108,7 +108,9 @@ class TensorPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     length: int
 
 
-class Payload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Payload(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
+):
     """Describes the bytes that travel beside a header."""
 
     codec: str  # name of the codec, as in `algorithm.codec`
@@ -117,6 +119,9 @@ class Payload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     parts: tuple[TensorPart, ...]
     num_bytes: int
     digest: str  # `checksum` of the bytes
+    # Of what was frozen when the run began: those that both ends have by now. They are of `kind`
+    # too; the others are values.
+    unfrozen: tuple[str, ...] = ()
 
 
 NO_PAYLOAD = Payload(codec="none", kind="values", parts=(), num_bytes=0, digest="")

@@ -10,7 +10,7 @@ import statistics
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -129,6 +129,7 @@ class _Candidate:
 
     contribution: Contribution
     moves: dict[str, Move]
+    unfrozen: dict[str, Move]  # the same of what was frozen, where it came as a difference
     norm: float = 0.0
 
     @property
@@ -206,7 +207,7 @@ class Merger:
         parameters = {name: t for name, t in theta.items() if isinstance(t, nn.Parameter)}
         values = before.values
         held = {name: values[name] for name in parameters}
-        everyone, rejected = self._candidates(job, held)
+        everyone, rejected = self._candidates(job, values, parameters)
         compared = self._compare(everyone, parameters)
         candidates = self._guard(everyone, rejected)
         weighty = [one for one in candidates if one.contribution.weight > 0]
@@ -219,7 +220,7 @@ class Merger:
             gradients, agreement, cosine, outer_norm = self._merged(weighty, compared)
         steps = self._step(optimizer, parameters, gradients)
         if weighty:
-            self.theta.put_buffers(_merged_buffers(weighty, parameters))
+            self.theta.put_buffers(_merged_buffers(weighty, theta, values))
         published = before
         if candidates:  # a merge that refused everyone makes no version
             theta = self.theta.fragment(job.fragment)  # with what is no longer frozen
@@ -249,15 +250,17 @@ class Merger:
         return KEPT_VERSIONS - 1 if self._codec.sends_deltas or self._keep_versions() else 0
 
     def _candidates(
-        self, job: Merge, held: Mapping[str, Tensor]
+        self, job: Merge, held: Mapping[str, Tensor], parameters: Collection[str]
     ) -> tuple[list[_Candidate], dict[str, str]]:
         candidates, rejected = [], {}
         for one in job.contributions:
-            moves = self._moves(job.fragment, one, held)
+            unfrozen = one.header.payload.unfrozen
+            moves = self._moves(job.fragment, one, held, [*parameters, *unfrozen])
             if moves is None:
                 rejected[one.learner] = UNKNOWN_BASE
             else:
-                candidates.append(_Candidate(one, moves))
+                of_unfrozen = {name: moves.pop(name) for name in unfrozen}
+                candidates.append(_Candidate(one, moves, of_unfrozen))
         return candidates, rejected
 
     def _compare(
@@ -276,23 +279,27 @@ class Merger:
         return compared
 
     def _moves(
-        self, fragment: int, contribution: Contribution, held: Mapping[str, Tensor]
+        self,
+        fragment: int,
+        contribution: Contribution,
+        held: Mapping[str, Tensor],
+        names: Sequence[str],
     ) -> dict[str, Move] | None:
-        """v of every parameter; None: a delta whose base is not kept."""
+        """v of each of these; None: a delta whose base is not kept."""
         header, values = contribution.header, contribution.values
         # the same objects, if it is the newest: v is then bitwise the learner's own difference
         is_newest = header.base == self.published[fragment].version
         base = held if is_newest else self.published[fragment].at(header.base)
         is_delta = header.payload.kind == "delta"
-        if is_delta and base is None:
+        if is_delta and (base is None or any(name not in base for name in names)):
             return None
         moves = {}
-        for name, tensor in held.items():
+        for name in names:
             # Values travel in the learner's own dtype, tensor by tensor: models mix them. A 16-bit
             # learner whose base is gone has moved far more than the rounding of its base.
             anchored = base is not None and (is_delta or values[name].dtype.itemsize == 2)
             anchor = base[name] if anchored else None
-            moves[name] = Move(tensor, values[name], anchor, is_delta=is_delta)
+            moves[name] = Move(held[name], values[name], anchor, is_delta=is_delta)
         return moves
 
     def _guard(self, candidates: list[_Candidate], rejected: dict[str, str]) -> list[_Candidate]:
@@ -363,15 +370,28 @@ class Merger:
 
 
 def _merged_buffers(
-    candidates: list[_Candidate], parameters: Mapping[str, Tensor]
+    candidates: list[_Candidate], theta: Mapping[str, Tensor], held: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Averages of all that has no outer gradient, over the learners that sent it."""
+    """Averages of all that the outer optimizer does not move, over the learners that sent it.
+
+    Where differences came, Θ moves by their average: what rounding has left out stays in it.
+    """
+    moved = {name for one in candidates for name in one.unfrozen}
+    others = moved.union(candidates[0].moves)
     values = [
-        {name: value for name, value in one.contribution.values.items() if name not in parameters}
+        {name: value for name, value in one.contribution.values.items() if name not in others}
         for one in candidates
     ]
-    weights = [one.contribution.weight for one in candidates]
-    return merge_buffers(values, weights)
+    merged = merge_buffers(values, [one.contribution.weight for one in candidates])
+    for name in moved:
+        senders = [one for one in candidates if name in one.contribution.values]
+        moves = [
+            computed(one.unfrozen.get(name) or Move(held[name], one.contribution.values[name]))
+            for one in senders
+        ]
+        weights = [one.contribution.weight for one in senders]
+        merged[name] = theta[name] - weighted_average(moves, weights)
+    return merged
 
 
 class Bell:

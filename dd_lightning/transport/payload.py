@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -98,12 +98,18 @@ def described(
     parts: Sequence[TensorPart],
     data: bytes | memoryview | np.ndarray,
     digest: str = "",
+    unfrozen: tuple[str, ...] = (),
 ) -> Encoded:
     """These bytes with their description; `digest`: their `checksum`, if it is known."""
     view = memoryview(data)
     digest = digest or checksum(view)
     payload = Payload(
-        codec=codec, kind=kind, parts=tuple(parts), num_bytes=view.nbytes, digest=digest
+        codec=codec,
+        kind=kind,
+        parts=tuple(parts),
+        num_bytes=view.nbytes,
+        digest=digest,
+        unfrozen=unfrozen,
     )
     return Encoded(payload, view)
 
@@ -187,7 +193,7 @@ class PayloadCodec:
         self._of_changes = self.codec if self.makes_up else BFloat16Codec()
         self._fragments = fragments
         self._shapes = {tensor.name: tensor.shape for tensor in tensors}
-        # not in every payload, and never by the run's codec
+        # not in every payload, and not by the run's codec but for `Payload.unfrozen`
         self._optional = {tensor.name for tensor in tensors if not tensor.is_trained}
         self._frozen = {tensor.name for tensor in tensors if tensor.kind == "frozen"}
 
@@ -205,7 +211,8 @@ class PayloadCodec:
         """Let the codec load what it needs for a model of this size. That may take seconds, so it
         is done before training, and not by the thread that keeps the connection alive."""
         if self.makes_up:
-            sizes = [math.prod(s) for name, s in self._shapes.items() if name not in self._optional]
+            buffers = self._optional - self._frozen
+            sizes = [math.prod(s) for name, s in self._shapes.items() if name not in buffers]
             if max(sizes, default=0) >= PIECE or sum(sizes) >= 8 * PIECE:
                 self.codec.encode(torch.zeros(PIECE, dtype=torch.float32))
 
@@ -222,9 +229,11 @@ class PayloadCodec:
         by_codec = anchor is not None or not (is_initial or self.sends_deltas)
         codec = self.codec if by_codec else _RAW
         parts, chunks, plain = [], [], []
+        unfrozen = self._unfrozen(contribution.values, anchor or {})
+        as_is = self._optional.difference(unfrozen)
         for name in sorted(contribution.values):
             tensor, used = contribution.values[name], codec
-            if name in self._optional:
+            if name in as_is:
                 used = _RAW
             elif anchor is not None:
                 tensor = outer_gradient(anchor[name], tensor)
@@ -233,19 +242,25 @@ class PayloadCodec:
             plain += [tensor] if isinstance(used, NoCodec) else []
         whole = _in_one(plain) if len(plain) == len(chunks) else None
         data = b"".join(chunks) if whole is None else whole
-        return described(codec.name, "values" if anchor is None else "delta", parts, data)
+        kind = "values" if anchor is None else "delta"
+        return described(codec.name, kind, parts, data, unfrozen=unfrozen)
+
+    def _unfrozen(self, new: Collection[str], old: Collection[str]) -> tuple[str, ...]:
+        """Of what was frozen, all that has an old value to differ from."""
+        return tuple(sorted(self._frozen.intersection(new).intersection(old)))
 
     def _encode_moves(self, contribution: Contribution, anchor: Mapping[str, Tensor]) -> Encoded:
         """Differences, piece by piece: none is in memory as a whole."""
         values = {name: contribution.values[name] for name in sorted(contribution.values)}
         owed, moves = contribution.owed or {}, {}
-        for name in values.keys() - self._optional:
+        unfrozen = self._unfrozen(values, anchor)
+        for name in values.keys() - self._optional.difference(unfrozen):
             moves[name] = Difference(anchor[name], values[name], owed.get(name))
         parts = [
             TensorPart(name, dtype_name(moves.get(name, tensor).dtype), 0, tensor.numel())
             for name, tensor in values.items()
         ]
-        data, chunks = self._room_for(parts, self.codec)
+        data, chunks = self._room_for(parts, self.codec, unfrozen)
         for (name, tensor), chunk in zip(values.items(), chunks, strict=True):
             if name not in moves:
                 _copy_bytes(tensor, chunk)
@@ -255,7 +270,7 @@ class PayloadCodec:
                 contribution.left_out[name] = left_out.view(tensor.shape)
             opened = self.codec.open(memoryview(chunk), tensor.shape, moves[name].dtype)
             opened.write(moves[name], contribution.left_out.get(name))
-        return described(self.codec.name, "delta", parts, data)
+        return described(self.codec.name, "delta", parts, data, unfrozen=unfrozen)
 
     def tensors(self, encoded: Encoded) -> dict[str, Tensor]:
         """Views of what `encode_values` put in."""
@@ -269,17 +284,19 @@ class PayloadCodec:
         threads: int = 1,
     ) -> tuple[Encoded, Encoded]:
         """What brings `held`, values of a fragment, to `theta`, but for rounding; and the values
-        that it makes. Buffers, and what was frozen when the run began, travel as they are.
+        that it makes. Buffers, and what `held` lacks since it was frozen, travel as they are.
 
         Under a codec that does not make up for its rounding the values are `theta` itself. The
         change, in bfloat16, then only serves to find `held` again.
         """
         before, makers = self.tensors(held), {}
         parts = [TensorPart(name, "float32", 0, theta[name].numel()) for name in sorted(theta)]
-        data, chunks = self._room_for(parts, self._of_changes)
+        unfrozen = self._unfrozen(theta, before)
+        as_is = self._optional.difference(unfrozen)
+        data, chunks = self._room_for(parts, self._of_changes, unfrozen)
         for name, chunk in zip(sorted(theta), chunks, strict=True):
             tensor = theta[name]
-            if name in self._optional:
+            if name in as_is:
                 _copy_bytes(tensor.float(), chunk)
                 makers[name] = _copying(tensor)
             else:
@@ -287,7 +304,7 @@ class PayloadCodec:
                 then = _adding(before[name], [change]) if self.makes_up else _copying(tensor)
                 makers[name] = _changing(before[name], tensor, change, then)
         whole = _made(theta, makers, steps, threads)
-        return described(self._of_changes.name, CHANGE, parts, data), whole
+        return described(self._of_changes.name, CHANGE, parts, data, unfrozen=unfrozen), whole
 
     def changed(
         self,
@@ -311,10 +328,12 @@ class PayloadCodec:
         changes = self.open_changes(fragment, payload, data, count)[known:]
         if not changes:
             return held
-        before = self.tensors(held)
+        before, as_is = self.tensors(held), self._optional.difference(payload.unfrozen)
+        if lacking := sorted(payload.unfrozen - before.keys()):
+            raise PayloadError(LAYOUT, f"a change of {lacking[:3]}, which never came")
         makers = {
             name: _copying(last)
-            if name in self._optional
+            if name in as_is
             else _adding(before[name], [one[name] for one in changes])
             for name, last in changes[-1].items()
         }
@@ -365,10 +384,8 @@ class PayloadCodec:
     ) -> list[dict[str, Tensor | Opened]]:
         """The payload's parts, which come `count` times."""
         self._check_parts(fragment, payload, whole)
-        codecs = [_RAW if part.name in self._optional else codec for part in payload.parts]
-        sizes = [
-            self._num_bytes(part, used) for part, used in zip(payload.parts, codecs, strict=True)
-        ]
+        codecs = self._codecs(payload.parts, codec, payload.unfrozen)
+        sizes = list(map(self._num_bytes, payload.parts, codecs))
         given, expected = 0 if data is None else data.nbytes, count * sum(sizes)
         if data is None or not given == payload.num_bytes == expected:
             raise PayloadError(
@@ -385,14 +402,18 @@ class PayloadCodec:
         return found
 
     def _room_for(
-        self, parts: Sequence[TensorPart], codec: Codec
+        self, parts: Sequence[TensorPart], codec: Codec, unfrozen: Collection[str]
     ) -> tuple[np.ndarray, list[np.ndarray]]:
         """Memory for the bytes of these parts, and the place of each in it."""
-        sizes = [
-            self._num_bytes(part, _RAW if part.name in self._optional else codec) for part in parts
-        ]
+        sizes = list(map(self._num_bytes, parts, self._codecs(parts, codec, unfrozen)))
         data = large_empty(sum(sizes), torch.uint8).numpy()
         return data, np.split(data, np.cumsum(sizes, dtype=np.int64))[:-1]
+
+    def _codecs(
+        self, parts: Sequence[TensorPart], codec: Codec, unfrozen: Collection[str]
+    ) -> list[Codec]:
+        as_is = self._optional.difference(unfrozen)
+        return [_RAW if part.name in as_is else codec for part in parts]
 
     def _codec_of(self, payload: Payload) -> Codec:
         if payload.codec == _RAW.name and payload.kind == "values":
@@ -414,6 +435,9 @@ class PayloadCodec:
         if len(set(names)) != len(names) or set(names) - known or needed - set(names):
             odd = sorted((set(names) - known) | (needed - set(names)))
             raise PayloadError(LAYOUT, f"tensors of fragment {fragment} differ: {odd[:3]}")
+        allowed = set() if payload.kind == "values" else self._frozen.intersection(names)
+        if odd := sorted(set(payload.unfrozen) - allowed):
+            raise PayloadError(LAYOUT, f"no differences of what was frozen: {odd[:3]}")
         for part in payload.parts:
             if (part.offset, part.length) != (0, math.prod(self._shapes[part.name])):
                 raise PayloadError(

@@ -145,12 +145,12 @@ class Published:
             return Encoded(NO_CHANGE, memoryview(b""))
         changes = self._since(version)
         # the parts differ once somebody trains what was frozen
-        if not changes or any(c.payload.parts != changes[0].payload.parts for c in changes):
+        if len({(one.payload.parts, one.payload.unfrozen) for one in changes}) != 1:
             return None
         if len(changes) == 1:
             return changes[0]
         one, data = changes[0].payload, b"".join(change.data for change in changes)
-        return described(one.codec, one.kind, one.parts, data)
+        return described(one.codec, one.kind, one.parts, data, unfrozen=one.unfrozen)
 
 
 NO_CHANGE = Payload(codec="none", kind=CHANGE, parts=(), num_bytes=0, digest="")

@@ -22,6 +22,7 @@ from tests.trainers import (
     assert_equal,
     fit_plain,
     loader,
+    run_threads,
     values,
 )
 
@@ -31,6 +32,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:You defined a `validation_step`"),
     pytest.mark.filterwarnings("ignore:this learner begins with an empty inner optimizer"),
 ]
+ADDRESS = "tcp://127.0.0.1:1"
 BACKBONE = ("net.0.weight", "net.0.bias")
 
 
@@ -92,6 +94,34 @@ def test_what_is_unfrozen_in_the_middle_is_merged_from_then_on(tmp_path, apply, 
     together = [torch.equal(a, b) for a, b in zip(*seen, strict=True)]
     assert all(together[:10]) and not all(together[10:])
     assert any(together[16:]) or apply == "mix"  # after a merge both have one backbone
+
+
+@pytest.mark.parametrize(
+    ("codec", "share", "error"),
+    [("int4", 0.15, 0.1), pytest.param("int8", 0.27, 0.007, marks=pytest.mark.slow)],
+)
+def test_what_was_unfrozen_travels_by_the_codec_too(syncer, codec, share, error):
+    """Both ways, from the first merge on that has it; and it comes to what it would without."""
+
+    def run(codec):
+        running = syncer(config(codec=codec, wait="overlap", overlap=0, fragments=1))
+        barrier, modules = threading.Barrier(2), [Finetuned(7, 4000, 1e-4) for _ in range(2)]
+
+        def train(index):
+            modules[index].seen, ours = [], DecoupledDiLoCoStrategy(ADDRESS, learner=str(index))
+            callbacks = [StartTogether(barrier), Unfreeze(2 + 8 * index)]
+            return lambda: fit_plain(modules[index], loader(index), 41, ours, callbacks)
+
+        run_threads(train(0), train(1))
+        mine, theirs = (module.seen for module in modules)
+        assert torch.equal(mine[39], theirs[39])
+        up = [row["bytes"] for row in running.events("contribution")]
+        return mine[39] - mine[0], max(up[-8:]), max(running.downloaded[-8:])
+
+    moved, raw, _ = run("none")
+    found, up, down = run(codec)
+    assert max(up, down) < share * raw
+    assert (found - moved).norm() < error * moved.norm()
 
 
 class UnfreezeByEpoch(Unfreeze):
@@ -197,7 +227,7 @@ def test_a_learner_that_was_cut_off_hands_in_what_it_has_unfrozen(syncer):
     def wait_for_the_join():
         until(lambda: len(running.events("join")) == 2)
 
-    strategy = DecoupledDiLoCoStrategy("tcp://127.0.0.1:1", learner="0")
+    strategy = DecoupledDiLoCoStrategy(ADDRESS, learner="0")
     callbacks = [Unfreeze(10), AtStep(10, running.cut), AtStep(12, wait_for_the_join)]
     fit_plain(module, loader(), 24, strategy, callbacks)
     assert [join["continues"] for join in running.events("join")] == [False, True]
