@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -147,6 +148,20 @@ def test_two_syncers_need_half_the_memory_each():
         estimate_run(10**9, config(), network(), 1.0, syncers=11)
 
 
+def test_of_syncers_with_unequal_parts_the_largest_is_estimated():
+    """Of ten fragments the first of nine syncers has two, as each of five."""
+    five, nine = (estimate_run(10**9, config(), network(), 1.0, syncers=n) for n in (5, 9))
+    assert nine == replace(five, syncers=9)
+
+
+def test_threads_that_the_advice_asks_for_can_be_given(capsys):
+    found = []
+    for threads in "14":
+        assert main(["estimate", "--parameters", "12e9", "--merge-threads", threads, "--json"]) == 0
+        found.append(json.loads(capsys.readouterr().out)["merge_s"])
+    assert found[1] == pytest.approx(found[0] / 4, rel=0.05)
+
+
 def test_a_fragment_that_arrives_after_the_next_merge_is_stale():
     near, far = (estimate_run(250_000, config(), network(rtt_ms=rtt), 1.0).learners[0]
                  for rtt in (1000.0, 25_000.0))  # fmt: skip
@@ -204,6 +219,8 @@ def test_the_table_names_what_binds(capsys):
         (["algorithm=data_parallel", "mode=simulate"], "algorithm is 'data_parallel'; allowed"),
         (["--chips", "0"], "chips is 0; allowed:"),
         (["--memory-gb", "0"], "--memory-gb is 0"),
+        (["--merge-threads", "0"], "--merge-threads is 0"),
+        (["algorithm.fragments=200", "algorithm.sync_every=200", "--shards", "100"], "--shards is"),
         (["--steps", "0"], "--steps is 0"),
         (["--step", "1"], "ambiguous option"),
         (["--peers", "1"], "unrecognized arguments"),

@@ -9,6 +9,8 @@ import sys
 from dataclasses import asdict
 from typing import Any
 
+from msgspec.structs import replace
+
 from dd_lightning.commands import OneLineParser
 from dd_lightning.lab.simulate import (
     DEFAULT_MEMORY_BYTES,
@@ -31,6 +33,8 @@ def main(argv: list[str] | None = None) -> int:
     given, overrides = arguments.parameters, list(arguments.overrides)
     if given is not None and not 0 < given < float("inf"):
         raise ValueError(f"--parameters is {given:g}; allowed: a number above 0.")
+    if arguments.merge_threads < 1:
+        raise ValueError(f"--merge-threads is {arguments.merge_threads}; allowed: 1 or more.")
     if arguments.mtbi_years is not None and arguments.chips is None:
         print("warning: --mtbi-years: no effect without --chips.", file=sys.stderr)
     if given is not None and not any(one.startswith("algorithm=") for one in overrides):
@@ -44,11 +48,14 @@ def main(argv: list[str] | None = None) -> int:
             "estimate. Simulate the baseline instead (mode=simulate)."
         )
     settings = check_settings(values)
+    config = replace(settings.syncer, merge_threads=arguments.merge_threads)
     parameters, tensors = given, None
     if given is None:
         trained = _trainable(settings.values)
-        layout = build_layout(trained, settings.syncer.algorithm)
+        layout = build_layout(trained, config.algorithm)
         parameters, tensors = sum(layout.elements()), len(layout.tensors)
+        algorithm = replace(config.algorithm, fragments=layout.num_fragments)  # may be fewer
+        config = replace(config, algorithm=algorithm)
     else:
         shape = (math.ceil(given / USUAL_TENSORS),)
         trained = [TensorInfo(f"w{index}", shape) for index in range(USUAL_TENSORS)]
@@ -56,13 +63,13 @@ def main(argv: list[str] | None = None) -> int:
     def measure() -> float:
         from dd_lightning.lab.simulate import measure_merge_s
 
-        return measure_merge_s(trained, settings.syncer)
+        return measure_merge_s(trained, config)
 
     step_s = _step_s(settings.values) if arguments.step_s is None else arguments.step_s
     steps = settings.values["trainer"]["max_steps"] if arguments.steps is None else arguments.steps
     found = estimate_run(
         int(parameters),
-        settings.syncer,
+        config,
         settings.network,
         step_s,
         steps if steps != ENDLESS else None,
@@ -178,6 +185,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--memory-gb", type=float, default=DEFAULT_MEMORY_BYTES / 1e9,
         help="of the syncer's machine; default: %(default)g")  # fmt: skip
     add("--shards", type=int, default=1, help="syncers that share the model; default: 1")
+    add("--merge-threads", type=int, default=1, help="of each syncer; default: 1")
     add("--device", choices=["cpu", "gpu"], help="on which learners train; default: gpu with "
         "--parameters, else cpu")  # fmt: skip
     add("--chips", type=int, help="of the whole fleet: adds the goodput under failures")

@@ -93,7 +93,7 @@ class Estimate:
     bytes_per_hour: float
     egress_per_day: float  # of the syncer's side, to the learners
     syncers: int  # that share the model
-    syncer_memory: float  # of each of them
+    syncer_memory: float  # of the one that has most fragments
     syncer_memory_empty: float  # of it, without a model
     syncer_memory_share: float  # of the memory of its machine
     merge_s: float  # of one fragment, from all learners
@@ -148,7 +148,8 @@ def estimate_run(
         merge_s, alone_s, side_by_side_s = (slower * s for s in (merge_s, alone_s, side_by_side_s))
     room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))  # for so many of a learner
     interval_s, in_flight = _interval(ways, config, step_s, room)
-    interval_s = max(interval_s, merge_s / syncers)
+    part = math.ceil(fragments / syncers) / fragments  # of the model, at the syncer that has most
+    interval_s = max(interval_s, merge_s * part)
     steady_h = interval_s * fragments / step_s
 
     def rebases(latency: float) -> bool:
@@ -191,10 +192,10 @@ def estimate_run(
     older = CODEC_BYTES[codec] if codec != "none" else 0
     shared = parameters * (RESTING_BYTES + min(behind, OLDER_VERSIONS) * older)
     shared += in_flight * len(rows) * up  # what goes down is a version or a change that is kept
-    needed = SYNCER_BASE_BYTES + SYNCER_FIRST_BYTES + shared / syncers + WORKING_FRAGMENTS * whole
+    needed = SYNCER_BASE_BYTES + SYNCER_FIRST_BYTES + shared * part + WORKING_FRAGMENTS * whole
     shares = {
         "link": max(row.link_share for row in rows),
-        "syncer CPU": merge_s / interval_s / syncers,
+        "syncer CPU": merge_s / interval_s * part,
         "boundary": 2 * THETA_BYTES * parameters / steady_h / COPY_BYTES_S[device] / step_s,
         "syncer memory": needed / memory,
     }
@@ -216,7 +217,7 @@ def estimate_run(
         syncer_memory_empty=SYNCER_BASE_BYTES,
         syncer_memory_share=shares["syncer memory"],
         merge_s=merge_s,
-        syncer_cpu_share=(alone_s + side_by_side_s) / interval_s / syncers,
+        syncer_cpu_share=(alone_s + side_by_side_s) / interval_s * part,
         learner_memory=LEARNER_BASE_BYTES + parameters * learner_bytes + WORKING_FRAGMENTS * whole,
         boundary_share=shares["boundary"],
         binding=max(shares, key=lambda name: shares[name]),
@@ -388,7 +389,10 @@ def _advice(
 ) -> list[str]:
     algorithm, codec, said = config.algorithm, str(config.algorithm.codec), []
     if merging > 0.99:
-        said.append("the syncer merges all the time: raise its merge_threads, or take --shards")
+        said.append(
+            "the syncer merges all the time: raise its merge_threads (here --merge-threads), or "
+            "take --shards"
+        )
     elif steady_h > 1.25 * algorithm.sync_every:
         said.append(
             f"rounds come every {steady_h:.0f} steps instead of algorithm.sync_every="
