@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from pickle import UnpicklingError
 from typing import Any
@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import build, canonical_name, import_class
+from dd_lightning.algorithm import build, canonical_name, import_class, split_name
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import (
@@ -57,6 +57,32 @@ def find_checkpoints(run: Path) -> list[Path]:
             )
         found.append(newest)
     return found
+
+
+def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[str]:
+    """Where the parts of several syncers do not make the model of one moment."""
+    if len(parts) == 1:
+        return []
+    said = []
+    steps = {part.shard: _last_step(part) for part in parts}
+    behind, newest = min(steps, key=steps.__getitem__), max(steps.values())
+    if newest - steps[behind] > theta.state["core"]["config"]["algorithm"]["sync_every"]:
+        said.append(
+            f"the part of syncer {behind} is of step {steps[behind]}, another of step {newest}. If "
+            "that syncer is away, start it with --resume while the learners live; of a run that "
+            "goes on, `dd-lightning checkpoint` makes all write at one moment."
+        )
+    if lacking := {split_name(name)[0] for name in theta.values} - theta.whole.keys():
+        said.append(
+            f"left out, since only some of their rows were merged after they were unfrozen: "
+            f"{', '.join(sorted(lacking))}."
+        )
+    return said
+
+
+def _last_step(part: SyncerCheckpoint) -> int:
+    """Of a learner, whose work is in it."""
+    return max([0, *(step for steps in part.state["core"]["contains"] for step in steps.values())])
 
 
 def from_learner(file: Path, theta: SyncerCheckpoint, trusted: bool) -> dict[str, Any]:
@@ -145,7 +171,10 @@ def main(argv: list[str]) -> int:
     """Export; print what was written."""
     arguments = _parser().parse_args(argv)
     files, form = find_checkpoints(arguments.run), arguments.format
-    theta = put_together([read_checkpoint(file) for file in files])
+    parts = [read_checkpoint(file) for file in files]
+    theta = put_together(parts)
+    for sentence in doubts(parts, theta):
+        print(f"warning: {sentence}", file=sys.stderr)
     file = files[0]
     beside = file if len(files) == 1 else arguments.run / file.name
     out = arguments.out or beside.with_name(f"{file.stem}-exported{SUFFIXES[form]}")

@@ -146,7 +146,16 @@ class Asker:
         if what == "checkpoint" and len(self._lines) > 1:
             cut = 1 + max(one["number"] for one in self._of_all("last_cut"))
             return _one_cut(self._of_all(what, cut))
-        return self._of_all(what)[0]
+        bodies, errors = self._of_each(what)
+        if not bodies:
+            raise errors[0]
+        if errors:  # of several syncers only a stop is left
+            raise Declined(
+                f"the run ends, but only {len(bodies)} of its {count} syncers were told "
+                f"({_one_line(errors[0])}). The others' parts stay at their last checkpoints; "
+                "where one still runs, end it there."
+            )
+        return bodies[0]
 
     @property
     def _where(self) -> str:

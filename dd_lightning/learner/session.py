@@ -228,8 +228,10 @@ class LearnerSession:
             self._inner.boundary(self.core.step)
 
     def _overdue(self, now: float) -> list[Attachment]:
-        """Under `wait: overlap`: the syncers whose round is waited for."""
-        return [one for one in self.syncers if one.core.must_wait(now)]
+        """Under `wait: overlap`: the syncers whose round is waited for. Not one that is away while
+        another is there: that would stop the other's fragments too."""
+        there = [one for one in self.syncers if one.link.is_connected] or self.syncers
+        return [one for one in there if one.core.must_wait(now)]
 
     def _wait_for_round(self) -> None:
         """`wait: overlap`; the core bounds it with `timeouts.round`."""

@@ -182,6 +182,11 @@ class LearnerLink:
 
     # ------------------------------------------------------------------ from the channel
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether a channel stands, or is needed no more; any thread may ask."""
+        return self.phase != OFFLINE
+
     def connected(self, now: float) -> None:
         """A channel stands."""
         self._heard_s = now

@@ -265,6 +265,7 @@ def test_a_syncer_is_killed_and_the_other_goes_on(tmp_path, capsys, point, is_ba
 
     out = tmp_path / "model.pt"
     assert export.main([str(run), "--format", "state_dict", "--out", str(out)]) == 0
+    assert "warning" not in capsys.readouterr().err
     found = [read_checkpoint(newest_checkpoint(tmp_path / part / "syncer")) for part in PARTS]
     assert_equal(torch.load(out), found[0].whole | found[1].whole)
     assert torch.load(out).keys() == values(Regression()).keys()
@@ -272,6 +273,39 @@ def test_a_syncer_is_killed_and_the_other_goes_on(tmp_path, capsys, point, is_ba
         export.main([str(tmp_path / PARTS[1]), "--format", "state_dict"])
     with pytest.raises(ValueError, match=r"has a part of the model \(0/2\).*dd-lightning export"):
         load_parameters(found[0].path)
+
+
+def test_stop_and_export_say_that_a_syncer_is_away(tmp_path, capsys):
+    with Roles(tmp_path) as roles:
+        first, second = roles.syncer(0), roles.syncer(1, 1, "merge.stepped:2")
+        learners = [roles.learner(name) for name in "01"]
+        assert second.died()
+        before = len(merges(tmp_path, 0))
+        until(lambda: len(merges(tmp_path, 0)) >= before + 4)
+        assert stop.main([str(roles.run), "--timeout", "1"]) == 1
+        assert "the run ends, but only 1 of its 2 syncers were told" in capsys.readouterr().err
+        assert not first.died() and first.process.exitcode == 130
+        for one in learners:
+            one.kill()
+    assert export.main([str(roles.run), "--format", "state_dict"]) == 0
+    assert "warning: the part of syncer 1/2 is of step" in capsys.readouterr().err
+
+
+def test_learners_that_wait_do_not_wait_for_a_syncer_that_is_away(syncers):
+    settings = {"wait": "overlap", "overlap": 1}
+    first, second = syncers(first=config("0/2", **settings), second=config("1/2", **settings))
+    patience_s, seen = first.config.timeouts.round, {}
+
+    def go_and_come(trainer, *_):
+        seen[trainer.global_step] = (first.now(), len(first.events("merge")))
+        second.reachable = not 8 <= trainer.global_step < 24
+        if trainer.global_step == 8:
+            second.cut()
+
+    away = LambdaCallback(on_train_batch_start=go_and_come)
+    fit_plain(Regression(), loader(), 40, DecoupledDiLoCoStrategy(BOTH, learner=0), [away])
+    assert seen[24][1] - seen[8][1] >= 6 and seen[24][0] - seen[8][0] < patience_s
+    has_exact_account(second.events("ledger"), "0")
 
 
 def test_a_learner_is_killed_and_comes_back_to_both(tmp_path):
