@@ -96,6 +96,7 @@ class Fleet:
         self.ticks: set[float] = set()
         self.drop_pulls = 0  # the next so many pulls are lost
         self.came: set[tuple] = set()  # contributions that have arrived or are on their way
+        self.uploads: dict[str, dict] = {}  # by session and fragment: the last, and its arrival
         self.sent_twice: list[tuple] = []  # of these, sent again all the same
         self.hooks: list[Callable[[Fleet], None]] = []
         self.merge_log: list[tuple[float, act.Merge]] = []
@@ -179,8 +180,13 @@ class Fleet:
     def close(self, life: Life, now: float) -> None:
         session, life.session = life.session, ""
         if session:
-            delay = life.spec.latency
-            self.at(now + delay, lambda t: self.syncer_up and self.core.disconnected(session, t))
+            self.at(now + life.spec.latency, lambda t: self.closed(session, t))
+
+    def closed(self, session: str, now: float) -> None:
+        """The syncer sees it; of uploads that were under way it has a part."""
+        begun = [one for one, arrives in self.uploads.pop(session, {}).values() if arrives > now]
+        if self.syncer_up:
+            self.core.disconnected(session, now, begun)
 
     def kill_syncer(self, back_after: float, older: int = 0) -> None:
         """SIGKILL: back from its last checkpoint in a new epoch; or, the last `older` being torn,
@@ -230,6 +236,7 @@ class Fleet:
             name = self.name_of(session, message)
             self.sent_twice += [name] if name in self.came else []
             self.came |= {name} if fate else set()
+            self.uploads.setdefault(session, {})[message.fragment] = (message, arrive)
         for later in fate:
             self.at(arrive + later, lambda t: self.at_syncer(life, session, message, payload, t))
 

@@ -14,6 +14,7 @@ from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
 from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, SendInitial, Welcome
 from dd_lightning.protocol.room import needs_places_ahead
+from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState
 
 MOST_IDS = 64  # learner ids whose refusals are counted apart
@@ -23,8 +24,8 @@ OTHERS = "(others)"  # all further ids together
 class Admission:
     """Decides on joins and ends generations."""
 
-    def __init__(self, run: RunState) -> None:
-        self.run = run
+    def __init__(self, run: RunState, rounds: Rounds) -> None:
+        self.run, self.rounds = run, rounds
         self.refused = RefusalRows(run, most=1)
         self._frozen: dict[str, str] = {}  # digest of frozen values, by that of their names
         self._layout: Layout | None = None  # of the first join; of many tensors it takes seconds
@@ -335,15 +336,21 @@ class Admission:
             if member.versions[fragment] != run.versions[fragment] or fragment in run.reanchor:
                 member.held_pull.add(fragment)  # else it has missed nothing, and sends as always
             if fragment < len(join.pending):
-                settled = join.odometer - join.pending[fragment][1]
-                cause = "rollback" if is_new_epoch else ""
-                member.account.advance(fragment, settled, cause, run.book_loss)
+                self._settle(member, fragment, "rollback" if is_new_epoch else "")
             behind = run.versions[fragment][1] - member.versions[fragment][1]
             if behind > run.config.algorithm.max_stale:
                 member.outbox.offer(fragment)
                 member.held_pull.discard(fragment)
             elif member.versions[fragment] < run.versions[fragment]:
                 member.withheld.add(fragment)
+
+    def _settle(self, member: Member, fragment: int, cause: str) -> None:
+        """What it holds no longer is lost; unless it is in a contribution that is still merged."""
+        odometer, (_, tokens) = member.join.odometer, member.join.pending[fragment]
+        if any(round_.involves(member.learner) for round_ in self.run.book.of(fragment)):
+            self.rounds.holds(member, fragment, odometer, tokens)
+        else:
+            member.account.advance(fragment, odometer - tokens, cause, self.run.book_loss)
 
     def _start_step(self, member: Member) -> int:
         """The step that a learner without a state of its own counts from. A planned one has its own

@@ -8,6 +8,7 @@ to every learner. `README.md` beside this package has the rules.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -154,13 +155,24 @@ class Rounds:
         if self.room.promise(round_, member, pull.values):
             self.run.say(member.session, pull)
 
+    def expect_back(self, member: Member, header: ContributionHeader, now: float) -> None:
+        """Its connection was cut in that upload. It stays on the round's roster for a while, no
+        longer than a silent one, so that only the rest has to travel."""
+        round_, timeouts = self.run.book.open.get(header.fragment), self.run.config.timeouts
+        if round_ is not None and round_.key == header.key and member.learner in round_.unanswered:
+            round_.unanswered[member.learner].back_by_s = now + min(timeouts.rejoin, timeouts.lease)
+
     def ask_again(self, member: Member, now: float) -> None:
         """After a re-attach: what the learner was asked before may never have arrived."""
         member.first_round = self.run.book.next_round
-        for round_ in self.run.book.open.values():
+        for round_ in list(self.run.book.open.values()):
             asked = round_.unanswered.get(member.learner)
-            if asked is not None:
-                asked.generation, asked.sent_s = member.generation, now
+            if asked is None:
+                continue
+            if asked.back_by_s < math.inf and not member.join.continues:
+                self.strike(round_, member.learner, now)  # a new process has no rest to send
+            else:
+                asked.generation, asked.sent_s, asked.back_by_s = member.generation, now, math.inf
                 self.send_pull(round_, member)
 
     def _strike_those_ahead(self, round_: Round, now: float) -> None:
@@ -372,9 +384,11 @@ class Rounds:
 
     def strike_from_all(self, member: Member, now: float) -> None:
         """The member trains no longer: open rounds stop waiting for it, and keep what it has
-        contributed."""
+        contributed. Not so one that expects it back."""
         for round_ in list(self.run.book.open.values()):
-            self.strike(round_, member.learner, now)
+            asked = round_.unanswered.get(member.learner)
+            if asked is not None and not now < asked.back_by_s < math.inf:
+                self.strike(round_, member.learner, now)
 
     def close_if_ready(self, round_: Round, now: float) -> None:
         """Has it reached its quorum, is everybody in, or is nobody left?
@@ -621,7 +635,7 @@ class Rounds:
         for round_ in list(run.book.open.values()):
             for learner, asked in list(round_.unanswered.items()):
                 member = run.members[learner]
-                if now >= asked.first_s + self.patience_s(round_, member):
+                if now >= min(asked.back_by_s, asked.first_s + self.patience_s(round_, member)):
                     member.last_error = f"no contribution to round {round_.number} in time"
                     member.given_up += 1
                     self.strike(round_, learner, now)
@@ -671,7 +685,7 @@ class Rounds:
                 times.append(round_.deadline)
             for learner, asked in round_.unanswered.items():
                 member = run.members[learner]
-                times.append(asked.first_s + self.patience_s(round_, member))
+                times += [asked.back_by_s, asked.first_s + self.patience_s(round_, member)]
                 times.append(asked.sent_s + self.pull_timeout(member, step))
         return times
 

@@ -6,6 +6,7 @@ checkpoint through `state()`, and say what is to be done by appending to `action
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import asdict, dataclass, field
@@ -48,6 +49,7 @@ class SentPull:
     generation: int
     first_s: float
     sent_s: float
+    back_by_s: float = math.inf  # its upload was cut: so long it may come back for the rest
 
 
 @dataclass(slots=True)

@@ -78,8 +78,8 @@ class SyncerCore:
         if restored is not None:
             tensors = [TensorInfo(n, tuple(s), k, m) for n, s, k, m in restored["tensors"]]
             self.run.restore(restored, restored_layout(tensors, config.algorithm, config.part))
-        self.admission = Admission(self.run)
         self.rounds = Rounds(self.run)
+        self.admission = Admission(self.run, self.rounds)
         self.schedule = Schedule(self.run, self.rounds)
         self.ending = RunEnding(self.run, self.rounds, self.schedule)
         self.advice = Advice(self.run, self.schedule)
@@ -173,13 +173,20 @@ class SyncerCore:
         self.settle(now)
         return in_full
 
-    def disconnected(self, session: str, now: float) -> None:
-        """The connection is gone: its generation ends at once, nothing is booked."""
+    def disconnected(self, session: str, now: float, begun: Sequence[Message] = ()) -> None:
+        """The connection is gone: its generation ends at once, nothing is booked.
+
+        Args:
+            begun: messages of whose payloads a part has come and is kept.
+        """
         bound = self.run.sessions.pop(session, None)
         if bound is None:
             return
         member = self.run.members[bound[0]]
         if member.generation == bound[1] and member.live:
+            for message in begun:
+                if isinstance(message, ContributionHeader):
+                    self.rounds.expect_back(member, message, now)
             self._lose(member, "connection closed", now)
             self.settle(now)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -33,6 +33,7 @@ from dd_lightning.protocol import (
     Initial,
     Join,
     Merge,
+    Message,
     Query,
     Record,
     RelayState,
@@ -258,16 +259,16 @@ class SyncerServer:
         if isinstance(event, Arrival):
             self._receive(event, now)
         elif isinstance(event, Disconnected):
-            self._session_ended(event.session, now)
+            self._session_ended(event.session, now, event.begun)
         else:
             self._odd.saw(event.peer, event.reason, now)
         self._carry_out(now)
 
-    def _session_ended(self, session: str, now: float) -> None:
+    def _session_ended(self, session: str, now: float, begun: Sequence[Message] = ()) -> None:
         self._attached.discard(session)
         self._outgoing.forget(session)
         self._operators.forget(session)
-        self._core.disconnected(session, now)
+        self._core.disconnected(session, now, begun)
 
     def _join(self, session: str, join: Join, now: float) -> None:
         """A process that joins over a new session has given up its last one, which on a dead path

@@ -125,6 +125,7 @@ class Disconnected:
 
     session: str
     reason: str
+    begun: tuple[Message, ...] = ()  # but for these: what had come of their payloads is kept
 
 
 @dataclass(frozen=True, slots=True)

@@ -265,6 +265,11 @@ class Payloads:
             raise WrongPieces(f"{len(frames)} frames, a piece has 2")
         return self._take_whole()
 
+    @property
+    def begun(self) -> tuple[Message, ...]:
+        """The messages whose payloads are still arriving."""
+        return tuple(here.message for here, arriving in self._queue if arriving is not None)
+
     def end(self) -> None:
         """The session has ended: nothing more leaves, what may come again is kept."""
         self.sender = Sender(self._send)

@@ -345,8 +345,8 @@ class SyncerChannel:
         if parts is not None:
             return events  # more frames wait; no session ends before its last frame is read
         for session, reason in list(self._dying.items()):
+            events.append(Disconnected(session, reason, self._sessions[session].payloads.begun))
             self._end(session)
-            events.append(Disconnected(session, reason))
         for connection in self._connections.take_unnamed():
             events.append(Malformed(connection.peer, self._why_closed(connection)))
         return events

@@ -11,9 +11,10 @@ import torch
 from lightning.pytorch.strategies import StrategyRegistry
 
 from dd_lightning.learner import DecoupledDiLoCoStrategy
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol import ContributionHeader, SyncerConfig
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import read_checkpoint
+from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
 from tests.diloco_reference import RECURRENCE, MergeAlone, Ramp, reference
 from tests.socket_run import run_over_sockets
 from tests.trainers import (
@@ -118,6 +119,35 @@ def test_after_the_fit_a_module_gets_the_global_weights(run, tmp_path):
     theta = read_checkpoint(newest_checkpoint(tmp_path / "syncer", verify=True)).values
     assert_equal(values(taken), theta)
     assert not torch.equal(ours.net[0].weight, taken.net[0].weight)
+
+
+def test_of_a_contribution_that_is_cut_the_rest_comes_and_it_is_merged(run, tmp_path, monkeypatch):
+    """The syncer's end breaks when it has three of its five pieces."""
+    take_piece, take_kept, cut, kept = Payloads._take_piece, KeptPayloads.take, [], []
+
+    def break_once(self, *piece):
+        uploads = [one for one in self.begun if isinstance(one, ContributionHeader)]
+        if uploads and not cut and sum(self._queue[0][1].present) >= 3:
+            cut.append((self.session, uploads[0]))
+        if cut and cut[0][0] == self.session:
+            raise WrongPieces("cut by the test")
+        take_piece(self, *piece)
+
+    def note_kept(self, *arguments):
+        if found := take_kept(self, *arguments):
+            kept.append(sum(found.present))
+        return found
+
+    monkeypatch.setattr(Payloads, "_take_piece", break_once)
+    monkeypatch.setattr(KeptPayloads, "take", note_kept)
+    settings = config(1, fragments=1, sync_every=4, overlap=0, codec="int8", apply="rebase")
+    tape = run(settings, learner(Regression(width=1_000_000, lr=1e-8), loader(), 12))
+    header = cut[0][1]
+    rows = [row for row in tape if row["event"] == "contribution"]
+    (row,) = [row for row in rows if row["round"] == header.round]
+    assert (row["verdict"], row["digest"]) == ("accepted", header.payload.digest)
+    assert row["generation"] == header.generation + 1 and kept[0] >= 3
+    assert not [row for row in tape if row["event"] == "lost"]
 
 
 def test_streaming_recurrence(run):

@@ -7,7 +7,7 @@ bounded state are checked there after every event of every test. Times are steps
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import pytest
 
@@ -137,6 +137,43 @@ def test_one_silent_cut_is_one_rejoin(seconds) -> None:
     assert played.counts["Rejoin"] <= 10
     assert total(ledgers, "processed") == 2 * 4 * 1000
     assert causes(played) <= {"overlap", "absent"}  # a cut loses no more than any late learner
+
+
+def cut_in_an_upload(fault: Callable[[Fleet], None], wait: str = "never") -> tuple[Fleet, dict]:
+    """The run, and the merge of the round in whose upload the fault strikes learner 1."""
+    specs = [Spec(steps=60, transfer=1.5, latency=0.1)] * 2
+    played = fleet(specs, quorum=2, fragments=1, sync_every=16, wait=wait, overlap=0)
+    played.at(20.7, lambda _: fault(played))
+    played.codec = "int4"
+    finished(played)
+    return played, played.events("merge")[0]
+
+
+@pytest.mark.parametrize("wait", ["never", "overlap"])
+def test_a_round_waits_a_little_for_the_rest_of_an_upload_that_was_cut(wait: str) -> None:
+    played, merge = cut_in_an_upload(lambda played: played.cut("1", 2.0), wait)
+    assert (merge["round"], merge["contributors"]) == (1, ["0", "1"])
+    first, second = played.events("contribution")[:2]
+    assert second["generation"] == 2 and second["step"] == first["step"]  # the same copy
+
+
+@pytest.mark.parametrize(("back_after", "waits_s"), [(None, 10.0), (3.0, 3.0)])
+def test_but_neither_for_long_nor_for_another_process(back_after, waits_s) -> None:
+    _, merge = cut_in_an_upload(lambda played: played.kill("1", back_after))
+    assert merge["contributors"] == ["0"]
+    assert merge["t_s"] == pytest.approx(20.8 + waits_s, abs=0.2)
+
+
+def test_work_that_waits_in_a_round_is_not_lost_too_when_its_learner_joins_again() -> None:
+    """It has overwritten that work meanwhile, and says so."""
+    core = ScriptedCore(learners=2, quorum=2, fragments=2).started("0", "1").opened(1)
+    sent = core.contribution("0", 1)
+    core.receive("0", sent, payload="values")
+    held = {"step": sent.step, "odometer": sent.odometer, "versions": ((1, 0),) * 2}
+    core.join("0", "again", number=2, generation=1, continues=True, pending=((0, 0),) * 2, **held)
+    core.receive("1", core.contribution("1", 1), payload="values")
+    account = core.member("0").account
+    assert (account.merged, account.lost) == ([sent.tokens, 0], [0, sent.tokens])
 
 
 def test_a_joiner_cut_off_while_loading() -> None:
