@@ -62,7 +62,7 @@ class Course:
         assert len(self.published.older) < KEPT_VERSIONS
         for name, tensor in self.theta.items():
             held = self.published.values[name]
-            if not self.codec.makes_up or name in ("norm.running_mean", "late"):
+            if not self.codec.makes_up or name == "norm.running_mean" or name not in before:
                 assert torch.equal(held, tensor)
             else:
                 sent = (tensor - before[name]).abs().max()
@@ -101,7 +101,7 @@ def test_whoever_gets_a_version_holds_the_same_bits(codec, events):
     for version, values in course.wholes.items():
         found = course.published.at(version)
         assert (found is None) == (course.published.version[1] - version[1] >= KEPT_VERSIONS)
-        for name in () if found is None else ("w", "b"):
+        for name in () if found is None else values.keys() - {"norm.running_mean"}:
             before = torch.empty_like(values[name]).view(-1)
             as_source(found[name]).put(0, before)
             later = [one[name] for of, one in course.wholes.items() if of >= version]
