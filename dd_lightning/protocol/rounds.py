@@ -635,7 +635,7 @@ class Rounds:
         for round_ in list(run.book.open.values()):
             for learner, asked in list(round_.unanswered.items()):
                 member = run.members[learner]
-                if now >= min(asked.back_by_s, asked.first_s + self.patience_s(round_, member)):
+                if now >= self._waits_until(round_, learner):
                     member.last_error = f"no contribution to round {round_.number} in time"
                     member.given_up += 1
                     self.strike(round_, learner, now)
@@ -666,14 +666,21 @@ class Rounds:
         rtt = (member.rtt_ms or 0.0) / 1000.0
         return max(self.run.config.timeouts.pull_least, 4 * step + rtt)
 
-    def grace_is_over(self, now: float) -> bool:
-        """Whether a grace window has run out, so that `tick` is due at this instant."""
-        return any(
-            round_.deadline is not None
-            and round_.deadline <= now
-            and not self.run.is_held_back(round_)
-            for round_ in self.run.book.open.values()
-        )
+    def _waits_until(self, round_: Round, learner: str) -> float:
+        asked = round_.unanswered[learner]
+        patience_s = self.patience_s(round_, self.run.members[learner])
+        return min(asked.back_by_s, asked.first_s + patience_s)
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether `tick` is due at this instant: a grace window has run out, or the wait for a
+        member, which its answer to another round may have shortened."""
+        for round_ in self.run.book.open.values():
+            ends = [self._waits_until(round_, learner) for learner in round_.unanswered]
+            if round_.deadline is not None and not self.run.is_held_back(round_):
+                ends.append(round_.deadline)
+            if min(ends, default=math.inf) <= now:
+                return True
+        return False
 
     def deadlines(self) -> list[float]:
         """When `tick` has something to do."""
@@ -685,7 +692,7 @@ class Rounds:
                 times.append(round_.deadline)
             for learner, asked in round_.unanswered.items():
                 member = run.members[learner]
-                times += [asked.back_by_s, asked.first_s + self.patience_s(round_, member)]
+                times.append(self._waits_until(round_, learner))
                 times.append(asked.sent_s + self.pull_timeout(member, step))
         return times
 

@@ -252,9 +252,9 @@ class SyncerCore:
         self.settle(now)
 
     def next_deadline(self, now: float) -> float | None:
-        """When `tick` is needed next. It is `now` itself only when a grace window is over: pass in
+        """When `tick` is needed next. It is `now` itself only when a round's wait is over: pass in
         all that has arrived by then before that tick."""
-        if self.rounds.grace_is_over(now):
+        if self.rounds.is_overdue(now):
             return now
         times = self.rounds.deadlines() + self.schedule.deadlines(now) + self.ending.deadlines(now)
         times += self.admission.refused.deadlines()
