@@ -21,7 +21,7 @@ from torch import Tensor
 
 from dd_lightning.algorithm import build, canonical_name, import_class, split_name
 from dd_lightning.commands.parsing import OneLineParser
-from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
 from dd_lightning.theta import (
     SyncerCheckpoint,
     load_into,
@@ -41,9 +41,14 @@ _NEEDED = (
 )
 
 
-def find_checkpoints(run: Path) -> list[Path]:
-    """The newest one of each syncer of a run, or the file itself. Raises ValueError where there is
-    none."""
+def find_checkpoints(run: Path, cut: str | None = None) -> list[Path]:
+    """The newest one of each syncer of a run, or its part of that cut, or the file itself. Raises
+    ValueError where there is none."""
+    if cut is not None:
+        folders = [Path(folder) / "syncer" for folder in each_syncer(str(run))]
+        for folder in folders:
+            read_manifest(folder, cut)  # it refuses what is not complete
+        return [folder / cut_file(cut) for folder in folders]
     if not run.is_dir():
         return [run]
     found = []
@@ -70,7 +75,7 @@ def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[s
         said.append(
             f"the part of syncer {behind} is of step {steps[behind]}, another of step {newest}. If "
             "that syncer is away, start it with --resume while the learners live; of a run that "
-            "goes on, `dd-lightning checkpoint` makes all write at one moment."
+            "goes on, take a cut with `dd-lightning checkpoint` and export that with --cut."
         )
     if lacking := {split_name(name)[0] for name in theta.values} - theta.whole.keys():
         said.append(
@@ -158,6 +163,7 @@ def _parser() -> OneLineParser:
     add = parser.add_argument
     add("run", type=Path, help="folder of the run, or RUN/syncer/step-<epoch>-<merges>.ckpt")
     add("--out", type=Path, help="file to write; default: beside the checkpoint")
+    add("--cut", metavar="ID", help="of `dd-lightning checkpoint`; default: the newest checkpoint")
     add("--format", choices=[*SUFFIXES], default="lightning")
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--learner", type=Path, metavar="FILE", help="a learner's own checkpoint")
@@ -170,13 +176,13 @@ def _parser() -> OneLineParser:
 def main(argv: list[str]) -> int:
     """Export; print what was written."""
     arguments = _parser().parse_args(argv)
-    files, form = find_checkpoints(arguments.run), arguments.format
+    files, form = find_checkpoints(arguments.run, arguments.cut), arguments.format
     parts = [read_checkpoint(file) for file in files]
     theta = put_together(parts)
     for sentence in doubts(parts, theta):
         print(f"warning: {sentence}", file=sys.stderr)
     file = files[0]
-    beside = file if len(files) == 1 else arguments.run / file.name
+    beside = file if len(files) == 1 and arguments.cut is None else arguments.run / file.name
     out = arguments.out or beside.with_name(f"{file.stem}-exported{SUFFIXES[form]}")
     out.parent.mkdir(parents=True, exist_ok=True)
     sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
@@ -187,7 +193,8 @@ def main(argv: list[str]) -> int:
     elif arguments.module is not None:
         module = build("--module", import_class("--module", arguments.module), {})
     else:
-        module = task_module(file.absolute().parent.parent / "config.yaml")
+        folder = file.absolute().parent.parent if arguments.cut is None else arguments.run
+        module = task_module(folder / "config.yaml")
     if module is not None:
         load_theta(module, tensors)
         tensors = module.state_dict()

@@ -11,6 +11,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "Saved",
             "Unwritten",
             "complete_cuts",
+            "cut_file",
             "note_last_cut",
             "read_manifest",
             "remove_unfinished",

@@ -389,6 +389,9 @@ def test_a_cut_is_of_all_syncers_and_the_run_goes_on_from_it(tmp_path, capsys, w
     undisturbed = run(1, [None, None], [take_cut])
     cut = json.loads(capsys.readouterr().out)
     assert cut["cut"] == "c5" and len(cut["files"]) == 4
+    assert export.main([str(tmp_path / "run"), "--cut", "c5", "--format", "state_dict"]) == 0
+    of_cut = [read_checkpoint(tmp_path / part / "syncer" / "cuts" / "c5.ckpt") for part in PARTS]
+    assert_equal(torch.load(tmp_path / "run" / "c5-exported.pt"), of_cut[0].whole | of_cut[1].whole)
     restored = run(2, [cut["learners"][name]["file"] for name in "01"], [], "--cut", "c5")
     for part in PARTS:
         tape = list(read_tape(tmp_path / part / "tape.jsonl"))
