@@ -436,8 +436,8 @@ class PayloadCodec:
             odd = sorted((set(names) - known) | (needed - set(names)))
             raise PayloadError(LAYOUT, f"tensors of fragment {fragment} differ: {odd[:3]}")
         allowed = set() if payload.kind == "values" else self._frozen.intersection(names)
-        if odd := sorted(set(payload.unfrozen) - allowed):
-            raise PayloadError(LAYOUT, f"no differences of what was frozen: {odd[:3]}")
+        if list(payload.unfrozen) != sorted(allowed.intersection(payload.unfrozen)):
+            raise PayloadError(LAYOUT, f"no differences of what was frozen: {payload.unfrozen[:3]}")
         for part in payload.parts:
             if (part.offset, part.length) != (0, math.prod(self._shapes[part.name])):
                 raise PayloadError(

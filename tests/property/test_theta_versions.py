@@ -8,6 +8,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from dd_lightning.algorithm import as_source
 from dd_lightning.protocol import KEPT_VERSIONS, SendFragment, TensorInfo
@@ -108,6 +109,18 @@ def test_whoever_gets_a_version_holds_the_same_bits(codec, events):
             moved = sum((new - old).abs() for old, new in pairwise(later))
             most = 1e-5 + (0 if course.codec.makes_up else 2**-8 * moved)
             assert ((before.view_as(values[name]) - values[name]).abs() <= most).all()
+
+
+@pytest.mark.parametrize("names", [("late", "late"), ("w",), ("norm.running_mean",), ("other",)])
+def test_only_what_was_frozen_is_called_unfrozen_and_once(names):
+    course = Course("int4")
+    course.unfreeze()
+    course.merge(1.0)
+    course.merge(1.0)
+    _, sent = course.published.older[-1]
+    assert sent.payload.unfrozen == ("late",)
+    with pytest.raises(PayloadError, match="layout"):
+        course.codec.open_changes(0, replace(sent.payload, unfrozen=names), sent.data)
 
 
 def test_a_change_of_what_never_came_or_that_makes_something_else_is_refused():
