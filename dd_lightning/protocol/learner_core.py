@@ -618,6 +618,8 @@ class LearnerCore:
                 # One difference and never values beside it: we could not tell which was merged.
                 refused = pull.values and pull.base != HELD and last.anchor is not None
                 state.pull = None
+                if state.is_lost and self.algorithm.wait == "overlap" and not self.finishing:
+                    state.awaited = (key, last.header.step)  # after a new join: the round waits
                 state.last_sent = self._as_asked(last, pull, refused or state.is_lost)
                 out.append(self._sent_before(state, refused))
             elif pull.final and last is not None and state.may_yet_be_merged(key):

@@ -7,7 +7,7 @@ space, and arrive in any order. The other end says now and then how many it has 
 and only `WINDOW` more are sent: so little waits there while it is busy.
 
 What had arrived of a payload when its session ended is kept for a while. Where the next session
-sends the same bytes again, it is told which pieces are there, and leaves them out.
+sends the same bytes again, it waits to be told which pieces are there, and leaves them out.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ SAID_EVERY = 16  # pieces
 SLACK_BYTES = 64 << 20  # of small payloads on the way at once, beside the two largest
 KEPT_S = 60.0  # what had arrived of a payload, after its session
 MOST_KEPT = 64  # such payloads
+ANSWER_S = 1.0  # a payload that is sent again waits so long to hear what has arrived of it
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
 _TAKEN = struct.Struct("<cQ")  # its mark, and how many pieces of the session were taken
 _TAKEN_MARK = b"+"  # with which no header begins
@@ -68,10 +69,16 @@ def tracked(data: Buffer) -> tuple[zmq.Frame, zmq.MessageTracker]:
 
 
 class Sender:
-    """Sends one payload after the other."""
+    """Sends one payload after the other.
 
-    def __init__(self, send: Send) -> None:
-        self._send = send
+    Args:
+        was_cut: whether the payload with a checksum was on its way when a session ended.
+    """
+
+    def __init__(self, send: Send, was_cut: Callable[[str], bool] = lambda _: False) -> None:
+        self._send, self._was_cut = send, was_cut
+        self.digest = ""  # of the last payload in pieces
+        self._begins_s = 0.0  # its pieces, unless the other end answers sooner
         self._number = 0
         self._sent = self._taken = 0  # pieces of the session
         self._data = memoryview(b"")
@@ -101,6 +108,8 @@ class Sender:
         if not self._send(DATA, [header]):
             return False
         self._number += 1
+        self.digest = message.payload.digest
+        self._begins_s = time.monotonic() + ANSWER_S * self._was_cut(self.digest)
         self._data = memoryview(payload).cast("B")
         self._left = deque(range(0, self._data.nbytes, PIECE_BYTES))
         self._under_way = {}
@@ -108,7 +117,7 @@ class Sender:
 
     def go_on(self, connections: Iterable[bytes]) -> None:
         """Give pieces to the connections in turns, as far as they have space."""
-        with_space = deque(connections)
+        with_space = deque(connections if time.monotonic() >= self._begins_s else ())
         while self._left and with_space and self._sent < self._taken + WINDOW:
             connection = with_space.popleft()
             trackers = self._under_way.setdefault(connection, deque())
@@ -144,6 +153,7 @@ class Sender:
             if len(present) != -(-self._data.nbytes // PIECE_BYTES):
                 raise WrongPieces(f"{len(present)} pieces of {self._data.nbytes} bytes")
             self._left = deque(o for o in self._left if not present[o // PIECE_BYTES])
+            self._begins_s = 0.0
 
 
 # --------------------------------------------------------------------- the receiving end
@@ -186,6 +196,7 @@ class KeptPayloads:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._kept: OrderedDict[str, tuple[float, str, ArrivingPayload]] = OrderedDict()
+        self.sent_last: dict[str, str] = {}  # checksums of what was leaving then, by learner
 
     def put(self, digest: str, payload: ArrivingPayload, learner: str = "") -> None:
         """Keep it for `KEPT_S`; `learner`: who sent it, if one did."""
@@ -222,7 +233,7 @@ class Payloads:
     def __init__(self, session: str, send: Send, kept: KeptPayloads, most_bytes: int = 0) -> None:
         self.session, self.most_bytes = session, most_bytes
         self.learner = ""  # at the other end, once it was let in
-        self.sender = Sender(send)
+        self.sender = Sender(send, self._was_cut)
         self.small = SmallMessages(send)
         self._send, self._kept = send, kept
         self._queue: deque[tuple[Arrival, ArrivingPayload | None]] = deque()
@@ -272,12 +283,18 @@ class Payloads:
 
     def end(self) -> None:
         """The session has ended: nothing more leaves, what may come again is kept."""
+        if self.sender.digest:
+            self._kept.sent_last[self.learner] = self.sender.digest
         self.sender = Sender(self._send)
         for here, arriving in self._queue:
             if arriving is not None:
                 self._kept.put(here.message.payload.digest, arriving, self.learner)
         self._queue.clear()
         self._arriving.clear()
+
+    def _was_cut(self, digest: str) -> bool:
+        last = self._kept.sent_last
+        return last.get(self.learner) == digest and bool(last.pop(self.learner))
 
     def _take_message(self, here: Arrival) -> None:
         """Of the data connection; without its payload, if that is cut."""

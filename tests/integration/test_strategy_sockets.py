@@ -123,7 +123,8 @@ def test_after_the_fit_a_module_gets_the_global_weights(run, tmp_path):
 
 def test_of_a_contribution_that_is_cut_the_rest_comes_and_it_is_merged(run, tmp_path, monkeypatch):
     """The syncer's end breaks when it has three of its five pieces."""
-    take_piece, take_kept, cut, kept = Payloads._take_piece, KeptPayloads.take, [], []
+    take_piece, take_kept = Payloads._take_piece, KeptPayloads.take
+    cut, kept, came = [], [], []
 
     def break_once(self, *piece):
         uploads = [one for one in self.begun if isinstance(one, ContributionHeader)]
@@ -131,6 +132,7 @@ def test_of_a_contribution_that_is_cut_the_rest_comes_and_it_is_merged(run, tmp_
             cut.append((self.session, uploads[0]))
         if cut and cut[0][0] == self.session:
             raise WrongPieces("cut by the test")
+        came.extend(one.payload.digest for one in uploads[:1] if cut)
         take_piece(self, *piece)
 
     def note_kept(self, *arguments):
@@ -138,6 +140,7 @@ def test_of_a_contribution_that_is_cut_the_rest_comes_and_it_is_merged(run, tmp_
             kept.append(sum(found.present))
         return found
 
+    monkeypatch.setattr("dd_lightning.transport.pieces.ANSWER_S", WAIT_S)
     monkeypatch.setattr(Payloads, "_take_piece", break_once)
     monkeypatch.setattr(KeptPayloads, "take", note_kept)
     settings = config(1, fragments=1, sync_every=4, overlap=0, codec="int8", apply="rebase")
@@ -147,6 +150,7 @@ def test_of_a_contribution_that_is_cut_the_rest_comes_and_it_is_merged(run, tmp_
     (row,) = [row for row in rows if row["round"] == header.round]
     assert (row["verdict"], row["digest"]) == ("accepted", header.payload.digest)
     assert row["generation"] == header.generation + 1 and kept[0] >= 3
+    assert came.count(header.payload.digest) == 5 - kept[0]
     assert not [row for row in tape if row["event"] == "lost"]
 
 

@@ -155,6 +155,8 @@ def test_a_round_waits_a_little_for_the_rest_of_an_upload_that_was_cut(wait: str
     assert (merge["round"], merge["contributors"]) == (1, ["0", "1"])
     first, second = played.events("contribution")[:2]
     assert second["generation"] == 2 and second["step"] == first["step"]  # the same copy
+    if wait == "overlap":  # and it stands still until that is merged
+        assert not causes(played)
 
 
 @pytest.mark.parametrize(("back_after", "waits_s"), [(None, 10.0), (3.0, 3.0)])
