@@ -45,6 +45,8 @@ def find_checkpoints(run: Path, cut: str | None = None) -> list[Path]:
     """The newest one of each syncer of a run, or its part of that cut, or the file itself. Raises
     ValueError where there is none."""
     if cut is not None:
+        if not run.is_dir():
+            raise ValueError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
         folders = [Path(folder) / "syncer" for folder in each_syncer(str(run))]
         for folder in folders:
             read_manifest(folder, cut)  # it refuses what is not complete
@@ -65,7 +67,7 @@ def find_checkpoints(run: Path, cut: str | None = None) -> list[Path]:
 
 
 def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[str]:
-    """Where the parts of several syncers do not make the model of one moment."""
+    """Warnings, where the parts of several syncers are not of the same moment."""
     if len(parts) == 1:
         return []
     said = []
@@ -86,7 +88,7 @@ def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[s
 
 
 def _last_step(part: SyncerCheckpoint) -> int:
-    """Of a learner, whose work is in it."""
+    """The highest step of any learner whose work the checkpoint holds."""
     return max([0, *(step for steps in part.state["core"]["contains"] for step in steps.values())])
 
 

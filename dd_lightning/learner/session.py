@@ -339,7 +339,8 @@ class LearnerSession:
         self.theta = join_rows(self.theta, names)
 
     def _say_finished(self, reason: str, said: list[JoinState]) -> list[JoinState]:
-        """Say it with what is held, unless that was `said`. A later join states the same."""
+        """Tell the links what this finished learner holds now, unless that was `said` before.
+        They state it when they join again."""
         held = [one.core.join_state(self.data_position) for one in self.syncers]
         if held != said:
             for one, its in zip(self.syncers, held, strict=True):

@@ -345,7 +345,8 @@ class Admission:
                 member.withheld.add(fragment)
 
     def _settle(self, member: Member, fragment: int, cause: str) -> None:
-        """What it holds no longer is lost; unless it is in a contribution that is still merged."""
+        """Book as lost the work that the learner no longer holds. Where a round may still merge
+        that work, the booking waits for the round."""
         odometer, (_, tokens) = member.join.odometer, member.join.pending[fragment]
         if any(round_.involves(member.learner) for round_ in self.run.book.of(fragment)):
             self.rounds.holds(member, fragment, odometer, tokens)

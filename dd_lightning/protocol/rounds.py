@@ -384,7 +384,7 @@ class Rounds:
 
     def strike_from_all(self, member: Member, now: float) -> None:
         """The member trains no longer: open rounds stop waiting for it, and keep what it has
-        contributed. Not so one that expects it back."""
+        contributed. A round that expects the rest of its upload waits on."""
         for round_ in list(self.run.book.open.values()):
             asked = round_.unanswered.get(member.learner)
             if asked is not None and not now < asked.back_by_s < math.inf:

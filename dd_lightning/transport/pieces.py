@@ -78,7 +78,7 @@ class Sender:
     def __init__(self, send: Send, was_cut: Callable[[str], bool] = lambda _: False) -> None:
         self._send, self._was_cut = send, was_cut
         self.digest = ""  # of the last payload in pieces
-        self._begins_s = 0.0  # its pieces, unless the other end answers sooner
+        self._begins_s = 0.0  # when its pieces leave, unless the other end answers sooner
         self._number = 0
         self._sent = self._taken = 0  # pieces of the session
         self._data = memoryview(b"")

@@ -250,8 +250,8 @@ def _check(
             raise ValueError(f"--{name} is {value!r}; allowed: a number above 0.")
     if not 1 <= syncers <= config.algorithm.fragments:
         raise ValueError(
-            f"--shards is {syncers}; allowed: from 1 to algorithm.fragments = "
-            f"{config.algorithm.fragments}, since each syncer has whole fragments."
+            f"--shards is {syncers}; allowed: from 1 to {config.algorithm.fragments}, the "
+            "fragments that this model makes, since each syncer has whole ones."
         )
     if str(config.algorithm.codec) not in CODEC_BYTES:
         raise ValueError(
