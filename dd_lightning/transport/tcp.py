@@ -10,17 +10,26 @@ import functools
 import logging
 import math
 import os
+import random
 import socket
 import struct
 import sys
 from collections import deque
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
-from statistics import median
+from dataclasses import dataclass, field
+from statistics import fmean, median
 
 log = logging.getLogger(__name__)
 # Places of 32-bit numbers in struct tcp_info; Linux has all of them since 4.18.
-_AT = {"mss": 16, "unacked": 24, "heard": 52, "answered": 56, "rtt": 68, "waiting": 144}
+_AT = {
+    "mss": 16,
+    "unacked": 24,
+    "sacked": 28,
+    "heard": 52,
+    "answered": 56,
+    "rtt": 68,
+    "waiting": 144,
+}
 _AT |= {"least_rtt": 148, "delivered": 192}
 _RECEIVED_AT = 128  # of 64 bits
 _INFO_BYTES = 196
@@ -29,20 +38,18 @@ NO_LIMIT = 2**64 - 1
 BBR = b"bbr"
 LONG_S = 0.005  # a round trip that leaves the data centre
 
-LOOK_S = 0.05  # between two looks; shorter round trips are taken as so long
+LOOK_S = 0.05  # between two looks
+SHORTEST_TRIP_S = 2 * LOOK_S  # shorter round trips are taken as so long
 QUEUE = 0.1  # of a round trip: the delay above the path's own that uploads may cause
-GAIN = 0.4  # of a queue that is drained in a round trip; more would swing, as it shows so late
-SLOWEST = 0.5  # of what the path carries, while a queue drains
-FOLLOWS = 0.3  # weight of a new measurement of what the path carries
-LEAST_SHARE = 0.9  # of the most that it has carried: less may show only that we have sent less
-PROBE, MOST_PROBE = 0.01, 0.25  # more for each round trip that finds room on the path
-FIRST_RATE = 6e6  # bytes/s of all connections, before anything is known of the path
-RISES = 1.09  # times in a round trip, from there on; much slower, and BBR would end its own search
-MISTAKEN = 1.2  # times the rate at which the beginning ended: the queue there was not ours
-LEAST_RATE = 10_000  # bytes/s of a connection
-NOT_OURS = 16  # round trips for which a queue has stayed though we sent less
-MOST_WEIGHT = 3  # a round trip with a queue of 3 · QUEUE counts for 2 of them, and so on up to this
-LEAVE_S = 10.0  # then the path is shared as TCP shares it, for so long
+FIRST_RATE = 6e6  # bytes/s of all connections together, before anything is known of the path
+LEAST_RATE = 8e4  # the kernel keeps to the pause after a packet, even if the limit rises meanwhile
+RISES = 0.1  # of the rate in a round trip, at most; much less, and BBR would end its own search
+ABOVE = 0.8  # the rate exceeds what came through by this share of the room in the queue
+FALLS = 0.3  # in a round trip, of the share of the rate that makes the queue too long
+SLOWEST, FASTEST = 0.25, 1.15  # times the rate, while too much or too little is under way
+CHECK_EVERY = 32  # round trips, on average
+FALLEN, SOONER = 0.8, 5  # at this share of the highest rate since the last: so many times as soon
+CHECK_TRIPS, CHECK_SHARE = 2, 0.9  # a check lasts so long, at this share of what came through
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +63,7 @@ class TcpInfo:
     packet_bytes: int
     received: int  # bytes
     waiting: int  # bytes that the kernel has not sent yet
-    unacked: int  # packets under way
+    under_way: int  # bytes that it has sent, and that are not known to have arrived
 
 
 def connection_of(fd: int) -> socket.socket:
@@ -86,12 +93,13 @@ def tcp_info(fd: int) -> TcpInfo | None:
         return None  # the descriptor is somebody else's by now
     if len(info) < _INFO_BYTES:
         return None
-    mss, unacked, heard, answered, rtt, waiting, least, delivered = (
+    mss, unacked, sacked, heard, answered, rtt, waiting, least, delivered = (
         struct.unpack_from("=I", info, at)[0] for at in _AT.values()
     )
     (received,) = struct.unpack_from("=Q", info, _RECEIVED_AT)
     heard_s = min(heard, answered if unacked else heard) / 1e3
-    return TcpInfo(heard_s, rtt / 1e6, least / 1e6, delivered, mss, received, waiting, unacked)
+    under_way = (unacked - sacked) * mss
+    return TcpInfo(heard_s, rtt / 1e6, least / 1e6, delivered, mss, received, waiting, under_way)
 
 
 def prefer_bbr(fd: int) -> None:
@@ -116,30 +124,43 @@ def _warn_without_bbr() -> None:
     )
 
 
+@dataclass(slots=True)
+class Check:
+    """A short time in which we send too little to make a queue. What delay is left is not ours."""
+
+    rate: float  # bytes/s meanwhile
+    empty_s: float  # what is sent from then on finds our queue gone
+    ends_s: float
+    queues: list[float] = field(default_factory=list)  # that it has found, in round trips
+
+
 class Pace:
     """Holds connections together at what their path carries.
 
     TCP alone sends until a queue stands somewhere on the path, and small messages wait in it for as
-    long as the path itself takes. So we begin gently, until a queue shows. While there is one, what
-    comes through is what the path carries. We send a little more than that where the queue is
-    shorter than `QUEUE`, and less where it is longer. One that stays is somebody else's, or the
-    path has changed: then we hold nothing back for a while, and measure anew.
+    long as the path itself takes. So we keep only as many bytes under way as the path holds at our
+    rate, and `QUEUE` more. The rate falls while the queue is longer than that. While it is shorter
+    the rate rises, but never far above what has come through.
 
-    Over a pause between two uploads the limit stays. Within a data centre there is none.
+    A delay need not be ours: paths and machines waver, and others send too. So a `Check` measures
+    it now and then, and we allow for what it finds. If it finds a queue all the time, the path is
+    shared: until the next check we hold nothing back, and get the share that TCP gets.
+
+    Over a pause between two uploads the rate stays. Within a data centre there is no limit.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, seed: int | None = None) -> None:
         self.due_s = 0.0  # the next look
         self.is_busy = False  # at the last look, bytes waited in the kernel or were under way
         self._before: Sequence[TcpInfo] = ()  # the last look
-        self._looks: deque[tuple[float, int]] = deque()  # of a round trip: when, bytes since
-        self._carried = 0.0  # bytes/s; 0: not known
-        self._first = FIRST_RATE  # the limit meanwhile; endless once the beginning is over
-        self._most = 0.0  # that it has been since it was not known
-        self._queue = 0.0  # round trips
-        self._is_long = False  # longer than `QUEUE`
-        self._stood = 0.0  # round trips for which it was so, less those for which it was not
-        self._probe = 0.0  # share by which we send more, since there seems to be room
+        self._looks: deque[tuple[float, int, float]] = deque()  # when, bytes since, queue
+        self._rate = self._highest = FIRST_RATE  # bytes/s; the highest since the last check
+        self._queue = self._aim = QUEUE  # round trips: as last seen, and as it should be
+        self._check: Check | None = None
+        self._random = random.Random(seed)  # learners that always check together miss each other
+        self._trips: float = CHECK_EVERY  # of sending, until the next check
+        self._found = deque([0.0] * 3, maxlen=3)  # the mean queues of the last checks
+        self._is_shared = False
 
     def look(self, now: float, descriptors: Collection[int]) -> None:
         """To be called often from the beginning of an upload, until it `is_busy` no more."""
@@ -158,64 +179,79 @@ class Pace:
         if least_s < LONG_S:
             self.is_busy, self.due_s = False, math.inf
             return NO_LIMIT
-        self.is_busy = any(info.waiting or info.unacked for info in infos)
-        is_steady = self.is_busy and now < self.due_s + 2 * LOOK_S  # no pause between looks
+        self.is_busy = any(info.waiting or info.under_way for info in infos)
         self.due_s = now + LOOK_S
+        trip_s = max(least_s, SHORTEST_TRIP_S)
+        self._learn(now, infos, least_s, trip_s)
+        if self._check is not None and now < self._check.ends_s:
+            rate = steady = self._check.rate
+            allowed = rate * least_s
+        elif self._is_shared:
+            return NO_LIMIT
+        else:
+            rate = self._rate
+            steady = rate * min(1, (1 + self._aim) / (1 + self._queue))
+            allowed = rate * (least_s + self._aim * trip_s)
+        # A queue is heard of a round trip late. What is under way is known at once.
+        missing = allowed - sum(info.under_way for info in infos)
+        total = max(min(steady + 2 * missing / trip_s, FASTEST * rate), SLOWEST * rate, LEAST_RATE)
+        return round(total / (sum(info.waiting > 0 for info in infos) or len(infos)))
+
+    def _learn(self, now: float, infos: Sequence[TcpInfo], least_s: float, trip_s: float) -> None:
+        """From the packets that have arrived since the last look."""
         before, self._before = self._before, infos
         heard = [
-            (info, (info.delivered - was.delivered) % 2**32 * info.packet_bytes)
+            (info.rtt_s, (info.delivered - was.delivered) % 2**32 * info.packet_bytes)
             for was, info in zip(before, infos, strict=False)
             if info.delivered != was.delivered
         ]
-        trip_s = max(least_s, LOOK_S)
-        if heard and is_steady and len(before) == len(infos):
-            self._queue = (median(info.rtt_s for info, _ in heard) - least_s) / trip_s
-            self._looks.append((now, sum(came for _, came in heard)))
-            self._measure(now, trip_s)
-        else:  # a pause says nothing of the path
+        if not heard or len(before) != len(infos):  # a pause says nothing of the path
             self._looks.clear()
-            self._queue, self._is_long = QUEUE, False
-        sending = sum(info.waiting > 0 for info in infos)
-        if not self._carried:
-            if sending and not self._is_long:
-                self._first *= RISES ** (LOOK_S / trip_s)
-            return round(min(NO_LIMIT // 2, self._first / (sending or len(infos))))
-        aim = QUEUE / 2 if self._is_long else QUEUE  # so that a queue of ours does end
-        share = max(SLOWEST, 1 + GAIN * (aim - self._queue)) + self._probe
-        return max(LEAST_RATE, round(share * self._carried / (sending or len(infos))))
-
-    def _measure(self, now: float, trip_s: float) -> None:
-        """What the path carries, by what has come through."""
-        while len(self._looks) > 2 and self._looks[1][0] <= now - trip_s:
-            self._looks.popleft()
-        was_long, self._is_long = self._is_long, self._queue > QUEUE
-        weight = min(max(1, self._queue / QUEUE - 1), MOST_WEIGHT) if self._is_long else -1
-        self._stood = max(0.0, self._stood + weight * LOOK_S / trip_s)
-        if self._stood >= NOT_OURS or self._carried > MISTAKEN * self._first:
-            self._carried = self._most = self._stood = 0.0
-            self._first, self._is_long, self.due_s = math.inf, False, now + LEAVE_S
-            self._looks.clear()
-        elif not self._is_long:
-            if self._looks[0][0] <= now - trip_s:
-                self._seek(self._rate(len(self._looks) - 1), trip_s)
-        elif not was_long:
-            self._probe = 0.0
+            return
+        rtt_s = median(rtt_s for rtt_s, _ in heard)
+        self._queue = (rtt_s - least_s) / trip_s
+        self._looks.append((now, sum(came for _, came in heard), self._queue))
+        came, queue = self._last_trip(trip_s)
+        has_fallen = self._rate < FALLEN * self._highest
+        self._trips -= LOOK_S / trip_s * (SOONER if has_fallen else 1)
+        if self._check is not None:
+            self._go_on_checking(self._check, sent_s=now - rtt_s)
+        elif came and self._trips < 0:
+            long_s = max(rtt_s, trip_s)
+            self._check = Check(CHECK_SHARE * came, now + long_s / 2, now + CHECK_TRIPS * long_s)
+            if has_fallen or self._is_shared:
+                self._rate = max(LEAST_RATE, came)
+        elif self._queue < self._aim or self._is_shared:
+            most = came * (1 + ABOVE * min(self._aim - max(queue, self._queue), QUEUE))
+            self._rate = min(max(self._rate, most), self._rate * (1 + RISES * LOOK_S / trip_s))
+            self._highest = max(self._highest, self._rate)
         else:
-            self._most = max(self._most, self._carried)
-            rate = max(self._rate(1), LEAST_SHARE * self._most)
-            self._carried += (FOLLOWS if self._carried else 1) * (rate - self._carried)
+            too_much = (self._queue - self._aim) / (1 + self._queue)
+            self._rate = max(LEAST_RATE, self._rate * (1 - FALLS * too_much * LOOK_S / trip_s))
 
-    def _seek(self, rate: float, trip_s: float) -> None:
-        """The queue is short, and `rate` has come through in the last round trip."""
-        is_empty = self._queue < QUEUE / 4
-        if self._carried:
-            has_room = (is_empty and rate > LEAST_SHARE * self._carried) or rate > self._carried
-            self._probe = min(self._probe + PROBE * LOOK_S / trip_s, MOST_PROBE) * has_room
-            self._carried = max(self._carried, rate)
-        elif not is_empty and rate > 2 / 3 * self._first:  # else the bursts of TCP's own beginning
-            self._carried = rate
+    def _last_trip(self, trip_s: float) -> tuple[float, float]:
+        """Bytes/s that came through in it, and their queue; (0, 0) if it had a pause."""
+        now = self._looks[-1][0]
+        while len(self._looks) > 2 and self._looks[1][0] <= now - (1 + self._aim) * trip_s:
+            self._looks.popleft()
+        (since_s, *_), *last = self._looks
+        if now - since_s < trip_s:
+            return 0.0, 0.0
+        _, came, queues = zip(*last, strict=True)
+        return sum(came) / (now - since_s), median(queues)
 
-    def _rate(self, looks: int) -> float:
-        """Bytes/s that came through in the time of the last so many."""
-        (since_s, _), *last = list(self._looks)[-looks - 1 :]
-        return sum(came for _, came in last) / (last[-1][0] - since_s)
+    def _go_on_checking(self, check: Check, sent_s: float) -> None:
+        """The last queue was found by what we sent at that time."""
+        if sent_s > check.empty_s:
+            check.queues.append(self._queue)
+        if sent_s + LOOK_S <= check.ends_s:
+            return
+        self._found.append(fmean(check.queues))
+        others = max(self._found[-1], median(self._found))  # a check may miss what comes and goes
+        # A delay that wavers is often above its mean, and some queue of our own must fit on top.
+        aim = max(QUEUE, 1.5 * others + QUEUE / 2)
+        if aim > self._aim + QUEUE / 4:  # we had slowed down for a delay that was not ours
+            self._rate = self._highest
+        self._aim, self._is_shared = aim, min(check.queues) > QUEUE
+        self._check, self._highest = None, self._rate
+        self._trips = CHECK_EVERY * self._random.uniform(0.5, 1.5)

@@ -2,129 +2,179 @@
 
 from __future__ import annotations
 
+import random
 import socket
 from collections import deque
 from collections.abc import Callable
-from itertools import pairwise
+from dataclasses import dataclass, field
+from statistics import fmean
 
 import pytest
 
 from dd_lightning.transport import Pace, TcpInfo, tcp
 
 pytestmark = pytest.mark.unit
-ROUND_TRIP_S, TICK_S, CONNECTIONS, PACKET_BYTES = 0.1, 0.01, 4, 100
-TCP = 1.5  # times what comes through: what a connection sends that nothing holds back
+ROUND_TRIP_S, TICK_S, CONNECTIONS, PACKET_BYTES = 0.15, 0.002, 4, 100
+TCP_RATE, TCP_WINDOW = 1.5, 2.5  # what TCP alone sends, times what the path carries and holds
+RATE = 25e6
+
+
+@dataclass
+class Uploader:
+    """A learner's connections, which are all alike."""
+
+    pace: Pace
+    limit: int = 0
+    rtt_s: float = 0.0
+    under_way: float = 0.0
+    delivered: float = CONNECTIONS * PACKET_BYTES * (2**32 - 1e5)  # the count soon begins anew
+
+    def look(self, now: float, least_s: float, has_more: bool) -> None:
+        if now >= self.pace.due_s:
+            packets = int(self.delivered / CONNECTIONS / PACKET_BYTES) % 2**32
+            under_way = round(self.under_way / CONNECTIONS)
+            info = TcpInfo(0.0, self.rtt_s, least_s, packets, PACKET_BYTES, 0, has_more, under_way)
+            self.limit = CONNECTIONS * self.pace.limit(now, [info] * CONNECTIONS)
+
+
+@dataclass
+class Seen:
+    """At each tick."""
+
+    queues: list[float] = field(default_factory=list)  # in round trips
+    sent: list[list[float]] = field(default_factory=list)  # by uploader, as a share of the pipe
+
+    def queue(self, since_s: float = 0.0) -> float:
+        """The longest."""
+        return max(self.queues[round(since_s / TICK_S) :])
+
+    def shares(self, since_s: float) -> list[float]:
+        return [fmean(one) for one in zip(*self.sent[round(since_s / TICK_S) :], strict=True)]
+
+    def filled(self, since_s: float) -> float:
+        return sum(self.shares(since_s))
 
 
 def on_a_path(
     seconds: float,
     rates: list[float],
     others_s: Callable[[float], float] = lambda _: 0.0,
-    sends: Callable[[float], bool] = lambda _: True,
-) -> list[tuple[float, int]]:
-    """(seconds of queue, limit of all connections) at each tick. What happens on the path is seen a
-    round trip later.
+    sends: Callable[[float], list[bool]] = lambda _: [True],
+    stands: Callable[[float], bool] = lambda _: False,
+    least_s: float = ROUND_TRIP_S,
+) -> Seen:
+    """What happens on the path is heard of a round trip later.
 
     Args:
         rates: of the pipe, bytes/s, each for the same time.
-        others_s: of queue that others keep there at that second.
-        sends: whether there is an upload at that second.
+        others_s: of delay at that second, that no uploader has made.
+        sends: for each uploader, whether it has something to send at that second.
+        stands: whether their machine stands still at that second.
     """
-    pace, limit, queue, seen = Pace(), tcp.NO_LIMIT, 0.0, []
-    delivered = CONNECTIONS * PACKET_BYTES * (2**32 - 1e5)  # the kernel's count soon begins anew
-    past = deque([(0.0, delivered)], maxlen=round(ROUND_TRIP_S / TICK_S))
+    uploaders = [Uploader(Pace(seed), rtt_s=least_s) for seed in range(len(sends(0.0)))]
+    seen, free_s = Seen(), 0.0
+    way: deque[tuple[float, float, Uploader, float]] = deque()  # heard of when, sent when, bytes
     for tick in range(round(seconds / TICK_S)):
         now = tick * TICK_S
         rate = rates[int(now / seconds * len(rates))]
-        offered = min(limit, TCP * rate) * TICK_S * sends(now)
-        queue = min(queue + offered - rate * TICK_S, rate * ROUND_TRIP_S)
-        delivered += rate * TICK_S + min(queue, 0.0)
-        queue = max(queue, 0.0)
-        past.append((others_s(now) + queue / rate, delivered))
-        if now >= pace.due_s:
-            queue_s, known = past[0]
-            info = TcpInfo(
-                heard_s=0.0,
-                rtt_s=ROUND_TRIP_S + queue_s,
-                least_rtt_s=ROUND_TRIP_S,
-                delivered=int(known / CONNECTIONS / PACKET_BYTES) % 2**32,
-                packet_bytes=PACKET_BYTES,
-                received=0,
-                waiting=sends(now),
-                unacked=delivered - known > 1,
-            )
-            limit = CONNECTIONS * pace.limit(now, [info] * CONNECTIONS)
-        seen.append((past[-1][0], limit))
+        while way and way[0][0] <= now + TICK_S / 2 and not stands(now):
+            _, sent_s, one, came = way.popleft()
+            one.rtt_s += 0.5 * (now - sent_s - one.rtt_s)
+            one.delivered, one.under_way = one.delivered + came, one.under_way - came
+        window = TCP_WINDOW * rate * (least_s + others_s(now)) / len(uploaders) ** 0.5
+        seen.sent.append([0.0] * len(uploaders))
+        for number, (one, has_more) in enumerate(zip(uploaders, sends(now), strict=True)):
+            if stands(now):
+                break
+            one.look(now, least_s, has_more)
+            if has_more and one.under_way < window:
+                sent = min(one.limit, TCP_RATE * rate) * TICK_S
+                free_s = max(free_s, now) + sent / rate
+                way.append((max(now, free_s - TICK_S) + least_s + others_s(now), now, one, sent))
+                one.under_way += sent
+                seen.sent[-1][number] = sent / rate / TICK_S
+        seen.queues.append(max(0.0, free_s - now - TICK_S) / max(least_s, tcp.SHORTEST_TRIP_S))
     return seen
 
 
-def test_a_path_is_filled_with_a_short_queue() -> None:
-    seen = on_a_path(30.0, [1e7])[200:]
-    assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
-    assert sum(min(limit, 1e7) for _, limit in seen) / len(seen) > 0.98e7
-    assert max(limit for _, limit in seen) < 1.1e7
+def by_chance(draw: Callable[[random.Random], float]) -> Callable[[float], float]:
+    """Drawn anew every 20 ms."""
+    return lambda now: draw(random.Random(int(now / 0.02)))
 
 
-@pytest.mark.parametrize("rate", [1e7, 3e7, 1e9])
-def test_a_new_connection_finds_its_path_within_seconds_and_without_a_long_queue(rate) -> None:
-    seen = on_a_path(10.0, [rate])
-    assert max(queue_s for queue_s, _ in seen) < 0.25 * ROUND_TRIP_S
-    assert seen[700][1] > 0.95 * rate
+@pytest.mark.parametrize("least_s", [0.01, 0.04, 0.15, 0.3])
+def test_a_path_is_filled_with_a_short_queue(least_s) -> None:
+    seen = on_a_path(40.0, [RATE], least_s=least_s)
+    assert seen.queue(since_s=12) < 0.2 and seen.filled(since_s=12) > 0.98
+
+
+@pytest.mark.parametrize(("rate", "found_s"), [(1e7, 2), (RATE, 4), (1e9, 12)])
+def test_a_new_connection_finds_its_path_in_seconds_without_a_long_queue(rate, found_s) -> None:
+    seen = on_a_path(found_s + 3, [rate])
+    assert seen.queue() < 0.25 and seen.filled(since_s=found_s) > 0.97
+
+
+def test_a_lull_of_tcp_itself_is_not_taken_for_room_on_the_path() -> None:
+    """BBR all but stops every ten seconds, and is slow to come back."""
+    seen = on_a_path(60.0, [RATE], sends=lambda now: [now % 10 < 9 or now % 0.02 < 0.012])
+    assert seen.queue(since_s=6) < 0.22
+
+
+def test_what_becomes_free_is_found_within_seconds() -> None:
+    assert on_a_path(30.0, [RATE / 10, RATE]).filled(since_s=21) > 0.97
+
+
+def test_a_path_that_becomes_slower_has_a_short_queue_again_within_seconds() -> None:
+    seen = on_a_path(30.0, [RATE, RATE / 5])
+    assert seen.queue(since_s=21) < 0.2 and seen.filled(since_s=21) > 0.97
+
+
+@pytest.mark.parametrize("jitter_s", [0.005, 0.01])
+def test_a_delay_that_wavers_neither_keeps_the_rate_low_nor_lets_a_queue_grow(jitter_s) -> None:
+    seen = on_a_path(60.0, [RATE], by_chance(lambda rng: abs(rng.gauss(0, jitter_s))))
+    assert seen.filled(since_s=10) > 0.96 and seen.queue() < 0.35
+
+
+def test_nor_does_a_machine_that_often_stands_still() -> None:
+    seen = on_a_path(60.0, [RATE], stands=by_chance(lambda rng: rng.random() < 0.1))
+    assert seen.filled(since_s=10) > 0.88 and seen.queue() < 0.3
 
 
 @pytest.mark.parametrize("delay_s", [0.012, 0.05])
 @pytest.mark.parametrize("share", [0.2, 0.5, 0.66])
-def test_delays_of_others_that_end_the_beginning_too_early_keep_nobody_slow(share, delay_s) -> None:
-    seen = on_a_path(30.0, [6e8], lambda now: delay_s * (now % 0.3 < 0.3 * share))[1000:]
-    assert sum(min(limit, 6e8) for _, limit in seen) / len(seen) > 0.8 * 6e8
+def test_delays_of_others_that_come_and_go_keep_nobody_slow(share, delay_s) -> None:
+    seen = on_a_path(60.0, [6e8], lambda now: delay_s * (now % 0.4 < 0.4 * share))
+    assert seen.filled(since_s=25) > 0.8
 
 
-def test_what_becomes_free_is_found_within_seconds() -> None:
-    seen = on_a_path(30.0, [1e6, 1e7])
-    assert max(limit for _, limit in seen[500:1500]) < 2e6
-    assert seen[2000][1] > 0.9e7  # 5 s after
-
-
-def test_a_path_that_becomes_slower_is_measured_anew() -> None:
-    seen = on_a_path(40.0, [1e7, 2e6])[3400:]
-    assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
-
-
-def test_a_short_delay_that_is_always_there_neither_lowers_the_limit_nor_keeps_it_low() -> None:
-    seen = on_a_path(30.0, [1e6, 1e7], others_s=lambda _: 0.05 * ROUND_TRIP_S)
-    assert min(limit for _, limit in seen[700:1500]) > 0.9e6
-    assert seen[2900][1] > 0.8e7
-
-
-@pytest.mark.parametrize("others_s", [0.015, 0.1])
+@pytest.mark.parametrize("others_s", [0.008, 0.015, 0.03, 0.15])
 def test_a_queue_of_others_stops_nobody_for_long(others_s) -> None:
-    limits = [limit for _, limit in on_a_path(60.0, [1e7], lambda _: others_s)]
-    assert min(limits[500:]) > 0.4e7
-    assert sum(min(limit, 1e7) for limit in limits) / len(limits) > 0.9e7
-    free = [limit > 1 << 60 for limit in limits]
-    assert sum(now != then for then, now in pairwise(free)) > 2  # it is tried again
+    seen = on_a_path(45.0, [RATE], lambda now: others_s * (now > 15))
+    assert seen.filled(since_s=15) > 0.9
 
 
-def test_a_delay_of_others_that_comes_and_goes_does_not_lower_the_limit_again_and_again() -> None:
-    seen = on_a_path(60.0, [1e7], lambda now: 0.02 * (now % 1.25 < 1))[3000:]
-    assert sum(min(limit, 1e7) for _, limit in seen) / len(seen) > 0.8e7
+def test_when_the_others_have_gone_the_queue_is_short_again() -> None:
+    assert on_a_path(40.0, [RATE], lambda now: 0.1 * (10 < now < 20)).queue(since_s=32) < 0.2
 
 
-def test_short_uploads_are_held_too_and_a_pause_is_not_taken_for_a_slow_path() -> None:
-    seen = on_a_path(20.0, [1e7], sends=lambda now: now % 2 < 0.3)[400:]
-    assert max(queue_s for queue_s, _ in seen) < 0.2 * ROUND_TRIP_S
-    assert all(0.9e7 < limit < 1.2e7 for _, limit in seen)
+@pytest.mark.parametrize("learners", [2, 3, 8])
+def test_learners_that_come_one_after_the_other_all_get_a_share(learners) -> None:
+    seen = on_a_path(80.0, [2e8], sends=lambda now: [now > 5 * n for n in range(learners)])
+    shares = seen.shares(since_s=55)
+    assert sum(shares) > 0.95 and min(shares) > 0.5 * max(shares)
 
 
-def test_looks_with_unknown_time_between_them_measure_nothing() -> None:
-    """As when the thread that looks has encoded a large fragment meanwhile."""
-    pace, now, delivered = Pace(), 0.0, 0
-    for since_s in [tcp.LOOK_S] * 6 + [1.0] + [tcp.LOOK_S] * 2:
-        now, delivered = now + since_s, delivered + 250
-        info = TcpInfo(0.0, 1.11 * ROUND_TRIP_S, ROUND_TRIP_S, delivered, 1000, 0, 1, 1)
-        limit = pace.limit(now, [info])
-        assert limit > 0.96 * 5e6
-    assert limit < 5e6
+@pytest.mark.parametrize("upload_s", [0.3, 1.0])
+def test_short_uploads_are_held_too_and_a_pause_is_not_taken_for_a_slow_path(upload_s) -> None:
+    seen = on_a_path(60.0, [RATE], sends=lambda now: [now % 2 < upload_s])
+    assert seen.queue() < 0.25 and seen.filled(since_s=40) > 0.95 * upload_s / 2
+
+
+def test_a_trickle_as_after_an_outage_sets_no_limit_that_would_stop_a_connection() -> None:
+    pace = Pace(0)
+    for look in range(1000):
+        info = TcpInfo(0.0, ROUND_TRIP_S, ROUND_TRIP_S, look, 1000, 0, 1, 1 << 20)
+        assert pace.limit(look * tcp.LOOK_S, [info]) >= tcp.LEAST_RATE
 
 
 def test_nothing_is_held_back_within_a_data_centre() -> None:
