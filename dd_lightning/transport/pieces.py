@@ -13,7 +13,9 @@ sends the same bytes again, it waits to be told which pieces are there, and leav
 from __future__ import annotations
 
 import struct
+import threading
 import time
+import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -45,6 +47,7 @@ SLACK_BYTES = 64 << 20  # of small payloads on the way at once, beside the two l
 KEPT_S = 60.0  # what had arrived of a payload, after its session
 MOST_KEPT = 64  # such payloads
 ANSWER_S = 1.0  # a payload that is sent again waits so long to hear what has arrived of it
+TOUCH_BYTES = 4 << 20  # from this size on, a thread touches a payload's memory before its pieces
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
 _TAKEN = struct.Struct("<cQ")  # its mark, and how many pieces of the session were taken
 _TAKEN_MARK = b"+"  # with which no header begins
@@ -167,6 +170,25 @@ class ArrivingPayload:
         self.data = memoryview(np.empty(num_bytes, np.uint8))
         self.present = bytearray(-(-num_bytes // PIECE_BYTES))  # by piece: 1 where it is here
         self.wire_bytes = 0  # of its pieces, in this session
+        self._writing = [threading.Lock() for _ in self.present]
+
+    def prepare(self) -> None:
+        """Have a thread take the memory from the system before the pieces come.
+
+        The first write to a large page can take tens of milliseconds, in a virtual machine or where
+        memory is scattered. If `put` made it, every small message would wait for so long.
+        """
+        if self.data.nbytes >= TOUCH_BYTES:
+            threading.Thread(
+                target=_touch_all, args=[weakref.ref(self)], name="dd-memory", daemon=True
+            ).start()
+
+    def touch(self, number: int) -> None:
+        """Write to each page of a piece that is not here yet; other threads run meanwhile."""
+        with self._writing[number]:
+            if not self.present[number]:
+                # numpy lets go of the interpreter only for more than 500 elements
+                np.asarray(self.data)[number * PIECE_BYTES :][:PIECE_BYTES:1024] = 0
 
     @property
     def is_whole(self) -> bool:
@@ -178,8 +200,9 @@ class ArrivingPayload:
         end = min(offset + PIECE_BYTES, self.data.nbytes)
         if offset % PIECE_BYTES or len(piece) != end - offset:
             raise WrongPieces(f"a piece of {len(piece)} bytes at {offset} of {self.data.nbytes}")
-        self.data[offset:end] = piece
-        self.present[offset // PIECE_BYTES] = 1
+        with self._writing[number := offset // PIECE_BYTES]:
+            self.data[offset:end] = piece
+            self.present[number] = 1
 
     def take_over(self, other: ArrivingPayload) -> None:
         """What `other` has of the same bytes, in a new session."""
@@ -188,6 +211,15 @@ class ArrivingPayload:
             if is_present:
                 offset = number * PIECE_BYTES
                 self.put(offset, other.data[offset : offset + PIECE_BYTES])
+
+
+def _touch_all(find: Callable[[], ArrivingPayload | None]) -> None:
+    """Piece after piece, as long as somebody else keeps the payload."""
+    number = 0
+    while (payload := find()) is not None and number < len(payload.present):
+        payload.touch(number)
+        number += 1
+        del payload
 
 
 class KeptPayloads:
@@ -310,6 +342,7 @@ class Payloads:
             arriving = self._arriving[self._announced] = kept
             present = messages.seal(_NUMBER.pack(self._announced) + arriving.present)
             self._send(PIECES[0], [present])  # if it is lost, all pieces come
+        arriving.prepare()
         self._queue.append((here, arriving))
 
     def _take_piece(self, head: Buffer, data: Buffer, num_bytes: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import threading
 
 import pytest
 import zmq
@@ -164,6 +165,29 @@ def test_what_had_arrived_before_a_cut_is_not_sent_again(arrived):
     third.send(payload)
     third.arrive(DATA)
     assert third.answers == []
+
+
+def test_memory_is_touched_by_a_thread_that_spares_the_pieces_that_are_there(monkeypatch):
+    monkeypatch.setattr(pieces, "TOUCH_BYTES", SIZE)
+    touched, touch = [], pieces.ArrivingPayload.touch
+
+    def noted(arriving, number):
+        touch(arriving, number)
+        touched.append((number, threading.current_thread().name))
+
+    monkeypatch.setattr(pieces.ArrivingPayload, "touch", noted)
+    ends, payload = Ends(), b"\xff" * (9 * SIZE + 1)
+    ends.send(payload)
+    ends.sender.sender.go_on(PIECES[:3])
+    ends.arrive(PIECES[1])  # it overtakes its message
+    ends.arrive(DATA)
+    for thread in threading.enumerate():
+        if thread.name == "dd-memory":
+            thread.join()
+    assert touched == [(number, "dd-memory") for number in range(10)]
+    while ends.go_on():
+        pass
+    assert [bytes(one.payload) for one in ends.came] == [payload]
 
 
 def test_what_nobody_sends_again_is_forgotten():
