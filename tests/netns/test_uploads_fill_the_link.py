@@ -18,6 +18,7 @@ from dd_lightning.transport import Arrival, LearnerChannel, Rendezvous, SyncerCh
 from dd_lightning.transport.frames import CONTROL
 from dd_lightning.transport.tcp import connection_of
 from tests.netns.namespaces import ADDRESSES, Shape, inside, joined_namespaces, unavailable
+from tests.netns.stalls import watched
 from tests.transport_samples import contribution
 
 pytestmark = [
@@ -30,6 +31,8 @@ ROUND_TRIP_S, RATE_BIT_S = 0.15, 200e6
 PAYLOAD_BYTES = 64 << 20
 PING_S = 0.1
 MEASURED_S = 23.0
+SLOW_S = 1.3 * ROUND_TRIP_S
+QUIET = 0.02  # share of the time for which the machine may stand still
 
 
 class Syncer:
@@ -52,14 +55,14 @@ class Syncer:
                         self.uploads_s.append(time.monotonic())
 
 
-def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]:
-    """The share of the link that uploads filled after the first, and what all pings took."""
+def upload(syncer: Syncer, learner: LearnerChannel) -> list[tuple[float, float]]:
+    """One payload after the other; when each ping left meanwhile, and when it was answered."""
     learner.send(Progress(generation=1, step=1, odometer=2))
     while not learner.poll(1.0):
         pass  # now it is known, and may send payloads
     payload = contribution(data := memoryview(bytes(PAYLOAD_BYTES)))
     sent_s: list[float] = []
-    took_s: list[float] = []
+    pings = []
     began_s = time.monotonic()
     while (now := time.monotonic()) < began_s + MEASURED_S:
         if now > began_s + len(sent_s) * PING_S:
@@ -70,9 +73,8 @@ def upload(syncer: Syncer, learner: LearnerChannel) -> tuple[float, list[float]]
             learner.send(payload, data)
         for event in learner.poll(0.005):
             assert isinstance(event, Arrival), event
-            took_s.append(time.monotonic() - sent_s[event.message.ping])
-    first_s, *later_s = syncer.uploads_s
-    return 8 * PAYLOAD_BYTES * len(later_s) / (later_s[-1] - first_s) / RATE_BIT_S, took_s
+            pings.append((sent_s[event.message.ping], time.monotonic()))
+    return pings
 
 
 def sent_again(syncer: SyncerChannel, learner: LearnerChannel) -> int:
@@ -89,7 +91,7 @@ def sent_again(syncer: SyncerChannel, learner: LearnerChannel) -> int:
 @pytest.mark.parametrize("loss", [0.0, 0.001])
 def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> None:
     shape = Shape(rate_bit_s=RATE_BIT_S, delay_s=ROUND_TRIP_S / 2, loss=loss)
-    with joined_namespaces(shape) as link, ExitStack() as close:
+    with watched() as stalls, joined_namespaces(shape) as link, ExitStack() as close:
         gc.disable()  # beside torch a collection takes as long as a round trip
         close.callback(gc.enable)
         with inside(link.names[1]):
@@ -105,18 +107,23 @@ def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> Non
             Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text("reno")
             learner = LearnerChannel(rendezvous, most_bytes=PAYLOAD_BYTES)
         close.callback(learner.close)
-        filled, took_s = upload(syncer, learner)
-        late_s, lost = link.lateness(1.0), sent_again(channel, learner) if loss else 0
+        pings = upload(syncer, learner)
+        lost = sent_again(channel, learner)
         syncer.stops = True
         polling.result()
-    trips = sorted(one / ROUND_TRIP_S for one in took_s)
-    slow = [one for one in trips if one >= 1.3]
+    assert len(syncer.uploads_s) > 1, "less than a quarter of the link was used"
+    first_s, *later_s = syncer.uploads_s
+    filled = 8 * PAYLOAD_BYTES * len(later_s) / (later_s[-1] - first_s) / RATE_BIT_S
+    stood = stalls.within(first_s, later_s[-1]) / (later_s[-1] - first_s)
+    trips = [(back_s - left_s) / ROUND_TRIP_S for left_s, back_s in pings]
+    slow = [(left_s, back_s) for left_s, back_s in pings if back_s - left_s >= SLOW_S]
+    ours = [ping for ping in slow if ping[1] - ping[0] - stalls.within(*ping) >= SLOW_S]
     print(
         f"loss {loss}: {filled:.1%} of the link; a ping {median(trips):.2f} round trips, at most "
-        f"{trips[-1]:.2f}; {len(slow)} of {len(trips)} slow, {lost} of their packets lost; "
-        f"the forwarder at most {1e3 * late_s:.0f} ms late"
+        f"{max(trips):.2f}; {lost} of their packets lost; {len(slow)} of {len(trips)} slow, "
+        f"{len(slow) - len(ours)} of them by stalls; the machine stood still for {stood:.1%}"
     )
-    assert filled >= 0.9
-    if slow and late_s > 0.2 * ROUND_TRIP_S:
-        pytest.skip(f"the machine stood still for {late_s:.2f} s, so delays say nothing")
-    assert not slow
+    assert not ours
+    assert filled >= 0.9 - (stood if stood > QUIET else 0)
+    if slow or filled < 0.9:
+        pytest.skip("the limits were missed, by no more than the machine stood still")
