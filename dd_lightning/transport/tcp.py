@@ -41,15 +41,17 @@ LONG_S = 0.005  # a round trip that leaves the data centre
 LOOK_S = 0.05  # between two looks
 SHORTEST_TRIP_S = 2 * LOOK_S  # shorter round trips are taken as so long
 QUEUE = 0.1  # of a round trip: the delay above the path's own that uploads may cause
-FIRST_RATE = 6e6  # bytes/s of all connections together, before anything is known of the path
+# Rates are in bytes/s, of all connections together.
+FIRST_RATE = 6e6  # before anything is known of the path
 LEAST_RATE = 8e4  # the kernel keeps to the pause after a packet, even if the limit rises meanwhile
-RISES = 0.1  # of the rate in a round trip, at most; much less, and BBR would end its own search
-ABOVE = 0.8  # the rate exceeds what came through by this share of the room in the queue
-FALLS = 0.3  # in a round trip, of the share of the rate that makes the queue too long
+RISES = 0.1  # share of the rate, in a round trip; much less, and BBR would end its own search
+HEADROOM = 0.08  # with an empty queue, the rate may be this share above what has come through
+FALLS = 0.3  # share of its excess by which the rate falls in a round trip
 SLOWEST, FASTEST = 0.25, 1.15  # times the rate, while too much or too little is under way
 CHECK_EVERY = 32  # round trips, on average
-FALLEN, SOONER = 0.8, 5  # at this share of the highest rate since the last: so many times as soon
 CHECK_TRIPS, CHECK_SHARE = 2, 0.9  # a check lasts so long, at this share of what came through
+FALLEN = 0.8  # a rate below this share of its highest since the last check calls for the next
+SOONER = 5  # then each round trip of waiting for that check counts as so many
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,10 +130,15 @@ def _warn_without_bbr() -> None:
 class Check:
     """A short time in which we send too little to make a queue. What delay is left is not ours."""
 
-    rate: float  # bytes/s meanwhile
-    empty_s: float  # what is sent from then on finds our queue gone
-    ends_s: float
+    rate: float  # meanwhile
+    began_s: float
+    trip_s: float  # the shortest round trip seen meanwhile, queue included
     queues: list[float] = field(default_factory=list)  # that it has found, in round trips
+
+    @property
+    def ends_s(self) -> float:
+        """When we send as before again."""
+        return self.began_s + CHECK_TRIPS * self.trip_s
 
 
 class Pace:
@@ -153,13 +160,14 @@ class Pace:
         self.due_s = 0.0  # the next look
         self.is_busy = False  # at the last look, bytes waited in the kernel or were under way
         self._before: Sequence[TcpInfo] = ()  # the last look
-        self._looks: deque[tuple[float, int, float]] = deque()  # when, bytes since, queue
-        self._rate = self._highest = FIRST_RATE  # bytes/s; the highest since the last check
+        self._looks: deque[tuple[float, int, float]] = deque()  # when, bytes arrived since, queue
+        self._rate = self._highest = FIRST_RATE  # the highest since the last check
         self._queue = self._aim = QUEUE  # round trips: as last seen, and as it should be
         self._check: Check | None = None
-        self._random = random.Random(seed)  # learners that always check together miss each other
-        self._trips: float = CHECK_EVERY  # of sending, until the next check
-        self._found = deque([0.0] * 3, maxlen=3)  # the mean queues of the last checks
+        self._trips_to_check: float = CHECK_EVERY
+        # Learners on one path must not check at the same time, or none sees the others' queue.
+        self._random = random.Random(seed)
+        self._others = deque([0.0] * 3, maxlen=3)  # the mean queues that the last checks found
         self._is_shared = False
 
     def look(self, now: float, descriptors: Collection[int]) -> None:
@@ -184,17 +192,18 @@ class Pace:
         trip_s = max(least_s, SHORTEST_TRIP_S)
         self._learn(now, infos, least_s, trip_s)
         if self._check is not None and now < self._check.ends_s:
-            rate = steady = self._check.rate
+            rate = leaving = self._check.rate
             allowed = rate * least_s
         elif self._is_shared:
             return NO_LIMIT
         else:
             rate = self._rate
-            steady = rate * min(1, (1 + self._aim) / (1 + self._queue))
+            leaving = rate * min(1, (1 + self._aim) / (1 + self._queue))
             allowed = rate * (least_s + self._aim * trip_s)
-        # A queue is heard of a round trip late. What is under way is known at once.
-        missing = allowed - sum(info.under_way for info in infos)
-        total = max(min(steady + 2 * missing / trip_s, FASTEST * rate), SLOWEST * rate, LEAST_RATE)
+        # Replace what is leaving the path, and reach `allowed` in half a round trip. What is under
+        # way is known at once, whereas a queue is heard of a round trip late.
+        total = leaving + (allowed - sum(info.under_way for info in infos)) / (trip_s / 2)
+        total = max(min(total, FASTEST * rate), SLOWEST * rate, LEAST_RATE)
         return round(total / (sum(info.waiting > 0 for info in infos) or len(infos)))
 
     def _learn(self, now: float, infos: Sequence[TcpInfo], least_s: float, trip_s: float) -> None:
@@ -208,50 +217,62 @@ class Pace:
         if not heard or len(before) != len(infos):  # a pause says nothing of the path
             self._looks.clear()
             return
-        rtt_s = median(rtt_s for rtt_s, _ in heard)
+        rtt_s, step = median(rtt_s for rtt_s, _ in heard), LOOK_S / trip_s
         self._queue = (rtt_s - least_s) / trip_s
-        self._looks.append((now, sum(came for _, came in heard), self._queue))
-        came, queue = self._last_trip(trip_s)
+        self._looks.append((now, sum(arrived for _, arrived in heard), self._queue))
+        carried, queue = self._last_trip(trip_s)
         has_fallen = self._rate < FALLEN * self._highest
-        self._trips -= LOOK_S / trip_s * (SOONER if has_fallen else 1)
+        # Behind a long queue of others a check takes long, so it is rarer there.
+        self._trips_to_check -= step * (SOONER if has_fallen else 1 / (1 + self._aim))
         if self._check is not None:
-            self._go_on_checking(self._check, sent_s=now - rtt_s)
-        elif came and self._trips < 0:
-            long_s = max(rtt_s, trip_s)
-            self._check = Check(CHECK_SHARE * came, now + long_s / 2, now + CHECK_TRIPS * long_s)
+            self._go_on_checking(self._check, now, rtt_s, trip_s)
+        elif carried and self._trips_to_check < 0:
+            self._check = Check(CHECK_SHARE * carried, now, max(rtt_s, trip_s))
             if has_fallen or self._is_shared:
-                self._rate = max(LEAST_RATE, came)
+                self._rate = max(LEAST_RATE, carried, self._rate / 2)
         elif self._queue < self._aim or self._is_shared:
-            most = came * (1 + ABOVE * min(self._aim - max(queue, self._queue), QUEUE))
-            self._rate = min(max(self._rate, most), self._rate * (1 + RISES * LOOK_S / trip_s))
+            most = self._most(carried, max(queue, self._queue))
+            self._rate = min(max(self._rate, most), self._rate * (1 + RISES * step))
             self._highest = max(self._highest, self._rate)
         else:
-            too_much = (self._queue - self._aim) / (1 + self._queue)
-            self._rate = max(LEAST_RATE, self._rate * (1 - FALLS * too_much * LOOK_S / trip_s))
+            excess = (self._queue - self._aim) / (1 + self._queue)
+            self._rate = max(LEAST_RATE, self._rate * (1 - FALLS * excess * step))
 
     def _last_trip(self, trip_s: float) -> tuple[float, float]:
-        """Bytes/s that came through in it, and their queue; (0, 0) if it had a pause."""
+        """The rate that came through in it, and the queue meanwhile; (0, 0) if it had a pause."""
         now = self._looks[-1][0]
         while len(self._looks) > 2 and self._looks[1][0] <= now - (1 + self._aim) * trip_s:
             self._looks.popleft()
         (since_s, *_), *last = self._looks
         if now - since_s < trip_s:
             return 0.0, 0.0
-        _, came, queues = zip(*last, strict=True)
-        return sum(came) / (now - since_s), median(queues)
+        _, arrived, queues = zip(*last, strict=True)
+        return sum(arrived) / (now - since_s), median(queues)
 
-    def _go_on_checking(self, check: Check, sent_s: float) -> None:
-        """The last queue was found by what we sent at that time."""
-        if sent_s > check.empty_s:
+    def _most(self, carried: float, queue: float) -> float:
+        """To where the rate may rise."""
+        if carried:
+            return carried * (1 + HEADROOM * min((self._aim - queue) / QUEUE, 1))
+        # A short upload, or a rate so low that some looks hear nothing: only one look to go by.
+        if queue > self._aim - 0.75 * QUEUE:
+            return 0.0
+        return max(FIRST_RATE, (1 + HEADROOM) * self._looks[-1][1] / LOOK_S)
+
+    def _go_on_checking(self, check: Check, now: float, rtt_s: float, trip_s: float) -> None:
+        """Note the queue that was just heard of; at the end, allow for what the check has found."""
+        check.trip_s = min(check.trip_s, max(rtt_s, trip_s))
+        sent_s = now - rtt_s
+        if sent_s > check.began_s + check.trip_s / 2:  # by then our own queue was gone
             check.queues.append(self._queue)
         if sent_s + LOOK_S <= check.ends_s:
             return
-        self._found.append(fmean(check.queues))
-        others = max(self._found[-1], median(self._found))  # a check may miss what comes and goes
+        self._is_shared, others = min(check.queues) > QUEUE, fmean(check.queues)
+        if not self._is_shared:  # one check may miss a delay that comes and goes
+            self._others.append(others)
+            others = max(others, median(self._others))
         # A delay that wavers is often above its mean, and some queue of our own must fit on top.
         aim = max(QUEUE, 1.5 * others + QUEUE / 2)
-        if aim > self._aim + QUEUE / 4:  # we had slowed down for a delay that was not ours
+        if aim > self._aim + QUEUE / 4:  # clearly more: we had slowed down for a delay of others
             self._rate = self._highest
-        self._aim, self._is_shared = aim, min(check.queues) > QUEUE
-        self._check, self._highest = None, self._rate
-        self._trips = CHECK_EVERY * self._random.uniform(0.5, 1.5)
+        self._aim, self._check, self._highest = aim, None, self._rate
+        self._trips_to_check = CHECK_EVERY * self._random.uniform(0.5, 1.5)

@@ -154,7 +154,7 @@ def test_a_queue_of_others_stops_nobody_for_long(others_s) -> None:
 
 
 def test_when_the_others_have_gone_the_queue_is_short_again() -> None:
-    assert on_a_path(40.0, [RATE], lambda now: 0.1 * (10 < now < 20)).queue(since_s=32) < 0.2
+    assert on_a_path(45.0, [RATE], lambda now: 0.1 * (10 < now < 20)).queue(since_s=37) < 0.2
 
 
 @pytest.mark.parametrize("learners", [2, 3, 8])
@@ -168,6 +168,43 @@ def test_learners_that_come_one_after_the_other_all_get_a_share(learners) -> Non
 def test_short_uploads_are_held_too_and_a_pause_is_not_taken_for_a_slow_path(upload_s) -> None:
     seen = on_a_path(60.0, [RATE], sends=lambda now: [now % 2 < upload_s])
     assert seen.queue() < 0.25 and seen.filled(since_s=40) > 0.95 * upload_s / 2
+
+
+def test_uploads_shorter_than_a_round_trip_find_a_fast_path_too() -> None:
+    seen = on_a_path(60.0, [1e8], sends=lambda now: [now % 0.5 < 0.12])
+    assert seen.filled(since_s=50) > 0.9 * 0.12 / 0.5 and seen.queue() < 0.3
+
+
+@pytest.mark.parametrize("spike_s", [1.0, 3.0])
+@pytest.mark.parametrize("at_s", [10.0, 11.5, 13.0])
+def test_one_long_delay_is_forgotten_within_seconds(at_s, spike_s) -> None:
+    seen = on_a_path(25.0, [RATE], lambda now: spike_s * (at_s < now < at_s + 0.05))
+    assert seen.filled(since_s=at_s + spike_s + 2) > 0.93
+
+
+@pytest.mark.parametrize(("least_s", "others_s"), [(0.02, 0.3), (0.15, 0.5)])
+def test_checks_cost_little_behind_a_long_queue_of_others(least_s, others_s) -> None:
+    seen = on_a_path(90.0, [RATE], lambda now: others_s * (now > 10), least_s=least_s)
+    assert seen.filled(since_s=25) > 0.93
+
+
+def test_a_rate_so_low_that_most_looks_hear_nothing_rises_again() -> None:
+    pace = Pace(0)
+    for look in range(1500):
+        rtt_s = ROUND_TRIP_S * (10 if look < 600 else 1)
+        info = TcpInfo(0.0, rtt_s, ROUND_TRIP_S, look // 4, 1000, 0, 1, 1000)
+        limit = pace.limit(look * tcp.LOOK_S, [info])
+        assert look != 599 or limit < 1.2 * tcp.LEAST_RATE
+    assert limit >= tcp.FIRST_RATE
+
+
+def test_a_long_time_between_two_looks_is_not_taken_for_a_fast_path() -> None:
+    """As when the thread that looks has encoded a large fragment meanwhile."""
+    pace, now = Pace(0), 0.0
+    for since_s in ([tcp.LOOK_S] * 6 + [1.0]) * 10:
+        now += since_s
+        info = TcpInfo(0.0, ROUND_TRIP_S, ROUND_TRIP_S, round(5000 * now), 1000, 0, 1, 1)
+        assert pace.limit(now, [info]) < 1.2 * tcp.FIRST_RATE
 
 
 def test_a_trickle_as_after_an_outage_sets_no_limit_that_would_stop_a_connection() -> None:
