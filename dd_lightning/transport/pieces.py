@@ -15,9 +15,9 @@ from __future__ import annotations
 import struct
 import threading
 import time
-import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import numpy as np
@@ -48,6 +48,8 @@ KEPT_S = 60.0  # what had arrived of a payload, after its session
 MOST_KEPT = 64  # such payloads
 ANSWER_S = 1.0  # a payload that is sent again waits so long to hear what has arrived of it
 TOUCH_BYTES = 4 << 20  # from this size on, a thread touches a payload's memory before its pieces
+TOUCH_AHEAD = 16  # pieces, beyond those that have come
+MOST_TOUCHED = 3  # payloads of a session at a time
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
 _TAKEN = struct.Struct("<cQ")  # its mark, and how many pieces of the session were taken
 _TAKEN_MARK = b"+"  # with which no header begins
@@ -171,23 +173,35 @@ class ArrivingPayload:
         self.present = bytearray(-(-num_bytes // PIECE_BYTES))  # by piece: 1 where it is here
         self.wire_bytes = 0  # of its pieces, in this session
         self._writing = [threading.Lock() for _ in self.present]
+        self._toucher: ThreadPoolExecutor | None = None  # its thread ends with this payload
+        self._touched = 0  # pieces that it was given
 
     def prepare(self) -> None:
-        """Have a thread take the memory from the system before the pieces come.
+        """From now on, let a thread write to the memory of each piece shortly before it comes.
 
         The first write to a large page can take tens of milliseconds, in a virtual machine or where
         memory is scattered. If `put` made it, every small message would wait for so long.
         """
-        if self.data.nbytes >= TOUCH_BYTES:
-            threading.Thread(
-                target=_touch_all, args=[weakref.ref(self)], name="dd-memory", daemon=True
-            ).start()
+        if self._toucher is None and self.data.nbytes >= TOUCH_BYTES:
+            self._toucher = ThreadPoolExecutor(1, thread_name_prefix="dd-memory")
+            self._touch_ahead()
+
+    def _touch_ahead(self) -> None:
+        if self._toucher is None:
+            return
+        first = self._touched
+        self._touched = min(len(self.present), self.present.count(1) + TOUCH_AHEAD)
+        try:
+            for number in range(first, self._touched):
+                self._toucher.submit(self.touch, number)
+        except RuntimeError:  # no thread is to be had: `put` writes first
+            self._toucher = None
 
     def touch(self, number: int) -> None:
-        """Write to each page of a piece that is not here yet; other threads run meanwhile."""
+        """Write to each page of a piece, unless it is here already."""
         with self._writing[number]:
             if not self.present[number]:
-                # numpy lets go of the interpreter only for more than 500 elements
+                # Four writes to a page: numpy lets other threads run only during more than 500.
                 np.asarray(self.data)[number * PIECE_BYTES :][:PIECE_BYTES:1024] = 0
 
     @property
@@ -203,6 +217,7 @@ class ArrivingPayload:
         with self._writing[number := offset // PIECE_BYTES]:
             self.data[offset:end] = piece
             self.present[number] = 1
+        self._touch_ahead()
 
     def take_over(self, other: ArrivingPayload) -> None:
         """What `other` has of the same bytes, in a new session."""
@@ -211,15 +226,6 @@ class ArrivingPayload:
             if is_present:
                 offset = number * PIECE_BYTES
                 self.put(offset, other.data[offset : offset + PIECE_BYTES])
-
-
-def _touch_all(find: Callable[[], ArrivingPayload | None]) -> None:
-    """Piece after piece, as long as somebody else keeps the payload."""
-    number = 0
-    while (payload := find()) is not None and number < len(payload.present):
-        payload.touch(number)
-        number += 1
-        del payload
 
 
 class KeptPayloads:
@@ -342,7 +348,8 @@ class Payloads:
             arriving = self._arriving[self._announced] = kept
             present = messages.seal(_NUMBER.pack(self._announced) + arriving.present)
             self._send(PIECES[0], [present])  # if it is lost, all pieces come
-        arriving.prepare()
+        if len(self._queue) < MOST_TOUCHED:
+            arriving.prepare()
         self._queue.append((here, arriving))
 
     def _take_piece(self, head: Buffer, data: Buffer, num_bytes: int) -> None:

@@ -46,6 +46,7 @@ def watched() -> Iterator[Stalls]:
             close.callback(helpers[-1].kill)
         yield stalls
         for helper in helpers:
+            assert helper.poll() is None, "a helper has ended; its own message is above"
             helper.kill()
             stalls += [tuple(map(float, line.split())) for line in helper.stdout]
 

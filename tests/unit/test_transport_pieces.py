@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import threading
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -167,24 +168,51 @@ def test_what_had_arrived_before_a_cut_is_not_sent_again(arrived):
     assert third.answers == []
 
 
-def test_memory_is_touched_by_a_thread_that_spares_the_pieces_that_are_there(monkeypatch):
+def test_a_thread_touches_memory_a_few_pieces_ahead_and_ends_with_the_payload(monkeypatch):
     monkeypatch.setattr(pieces, "TOUCH_BYTES", SIZE)
-    touched, touch = [], pieces.ArrivingPayload.touch
-
-    def noted(arriving, number):
-        touch(arriving, number)
-        touched.append((number, threading.current_thread().name))
-
-    monkeypatch.setattr(pieces.ArrivingPayload, "touch", noted)
+    monkeypatch.setattr(pieces, "TOUCH_AHEAD", 3)
+    before = set(threading.enumerate())
     ends, payload = Ends(), b"\xff" * (9 * SIZE + 1)
     ends.send(payload)
     ends.sender.sender.go_on(PIECES[:3])
     ends.arrive(PIECES[1])  # it overtakes its message
-    ends.arrive(DATA)
-    for thread in threading.enumerate():
-        if thread.name == "dd-memory":
-            thread.join()
-    assert touched == [(number, "dd-memory") for number in range(10)]
+    arriving = ends.receiver._arriving[1]
+    arriving.data[:] = payload
+    for connection, touched in [(DATA, [0, 2, 3]), (PIECES[0], [2, 3, 4])]:
+        ends.arrive(connection)
+        arriving._toucher.submit(lambda: None).result()
+        assert [number for number in range(10) if not arriving.data[number * SIZE]] == touched
+    (thread,) = set(threading.enumerate()) - before
+    del arriving
+    while ends.go_on():
+        pass
+    assert [bytes(one.payload) for one in ends.came] == [payload]
+    thread.join(timeout=10)
+    assert not thread.is_alive()
+
+
+def test_a_piece_that_comes_while_its_memory_is_touched_stays_whole():
+    arriving = pieces.ArrivingPayload(SIZE)
+    putting = threading.Thread(target=arriving.put, args=[0, b"\xff" * SIZE])
+
+    class Overtaken(bytearray):
+        def __getitem__(self, number):
+            was = super().__getitem__(number)
+            putting.start()
+            putting.join(timeout=0.1)  # in vain, as it has to wait
+            return was
+
+    arriving.present = Overtaken(1)
+    arriving.touch(0)
+    putting.join()
+    assert bytes(arriving.data) == b"\xff" * SIZE
+
+
+def test_a_payload_arrives_also_where_no_thread_can_be_started(monkeypatch):
+    monkeypatch.setattr(pieces, "TOUCH_BYTES", SIZE)
+    monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError))
+    ends = Ends()
+    ends.send(payload := os.urandom(3 * SIZE))
     while ends.go_on():
         pass
     assert [bytes(one.payload) for one in ends.came] == [payload]
