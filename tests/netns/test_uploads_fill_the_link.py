@@ -92,6 +92,7 @@ def sent_again(syncer: SyncerChannel, learner: LearnerChannel) -> int:
 def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> None:
     shape = Shape(rate_bit_s=RATE_BIT_S, delay_s=ROUND_TRIP_S / 2, loss=loss)
     with watched() as stalls, joined_namespaces(shape) as link, ExitStack() as close:
+        link.take_a_core()
         gc.disable()  # beside torch a collection takes as long as a round trip
         close.callback(gc.enable)
         with inside(link.names[1]):
