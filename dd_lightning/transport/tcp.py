@@ -40,14 +40,14 @@ LONG_S = 0.005  # a round trip that leaves the data centre
 
 LOOK_S = 0.05  # between two looks
 SHORTEST_TRIP_S = 2 * LOOK_S  # shorter round trips are taken as so long
-QUEUE = 0.1  # of a round trip: the delay above the path's own that uploads may cause
+QUEUE = 0.08  # of a round trip: the delay above the path's own that uploads may cause
 # Rates are in bytes/s, of all connections together.
 FIRST_RATE = 6e6  # before anything is known of the path
 LEAST_RATE = 8e4  # the kernel keeps to the pause after a packet, even if the limit rises meanwhile
 RISES = 0.1  # share of the rate, in a round trip; much less, and BBR would end its own search
 HEADROOM = 0.08  # with an empty queue, the rate may be this share above what has come through
 FALLS = 0.3  # share of its excess by which the rate falls in a round trip
-SLOWEST, FASTEST = 0.25, 1.15  # times the rate, while too much or too little is under way
+SLOWEST, FASTEST = 0.25, 1.1  # times the rate, while too much or too little is under way
 CHECK_EVERY = 32  # round trips, on average
 CHECK_TRIPS, CHECK_SHARE = 2, 0.9  # a check lasts so long, at this share of what came through
 FALLEN = 0.8  # a rate below this share of its highest since the last check calls for the next

@@ -118,7 +118,11 @@ def test_uploads_fill_a_long_link_and_delay_no_small_message(loss: float) -> Non
     stood = stalls.within(first_s, later_s[-1]) / (later_s[-1] - first_s)
     trips = [(back_s - left_s) / ROUND_TRIP_S for left_s, back_s in pings]
     slow = [(left_s, back_s) for left_s, back_s in pings if back_s - left_s >= SLOW_S]
-    ours = [ping for ping in slow if ping[1] - ping[0] - stalls.within(*ping) >= SLOW_S]
+    ours = [  # a link that stood still leaves a queue for a round trip
+        (left_s, back_s)
+        for left_s, back_s in slow
+        if back_s - left_s - stalls.within(left_s - ROUND_TRIP_S, back_s) >= SLOW_S
+    ]
     print(
         f"loss {loss}: {filled:.1%} of the link; a ping {median(trips):.2f} round trips, at most "
         f"{max(trips):.2f}; {lost} of their packets lost; {len(slow)} of {len(trips)} slow, "
