@@ -49,7 +49,7 @@ MOST_KEPT = 64  # such payloads
 ANSWER_S = 1.0  # a payload that is sent again waits so long to hear what has arrived of it
 TOUCH_BYTES = 4 << 20  # from this size on, a thread touches a payload's memory before its pieces
 TOUCH_AHEAD = 16  # pieces, beyond those that have come
-MOST_TOUCHED = 3  # payloads of a session at a time
+MOST_TOUCHED = 3  # payloads of a session that have such a thread at a time
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
 _TAKEN = struct.Struct("<cQ")  # its mark, and how many pieces of the session were taken
 _TAKEN_MARK = b"+"  # with which no header begins
@@ -174,7 +174,7 @@ class ArrivingPayload:
         self.wire_bytes = 0  # of its pieces, in this session
         self._writing = [threading.Lock() for _ in self.present]
         self._toucher: ThreadPoolExecutor | None = None  # its thread ends with this payload
-        self._touched = 0  # pieces that it was given
+        self._touched = 0  # pieces that were handed to that thread
 
     def prepare(self) -> None:
         """From now on, let a thread write to the memory of each piece shortly before it comes.

@@ -191,6 +191,15 @@ def test_a_thread_touches_memory_a_few_pieces_ahead_and_ends_with_the_payload(mo
     assert not thread.is_alive()
 
 
+def test_many_messages_without_their_pieces_start_only_a_few_threads(monkeypatch):
+    monkeypatch.setattr(pieces.ArrivingPayload, "prepare", prepare := Mock())
+    ends = Ends()
+    for _ in range(10):
+        ends.send(os.urandom(2 * SIZE))
+        ends.arrive(DATA)
+    assert prepare.call_count == pieces.MOST_TOUCHED
+
+
 def test_a_piece_that_comes_while_its_memory_is_touched_stays_whole():
     arriving = pieces.ArrivingPayload(SIZE)
     putting = threading.Thread(target=arriving.put, args=[0, b"\xff" * SIZE])
