@@ -20,6 +20,7 @@ lint: $(STAMP)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/codespell
+	$(BIN)/python scripts/check_types.py
 
 # Two at a time where the clock has no say, then the rest, each with the processors for itself.
 TOGETHER := unit or property or virtual or patient
@@ -43,5 +44,5 @@ dashboard: $(STAMP)
 	$(BIN)/python scripts/dashboard.py --port $(AIM_PORT)
 
 clean:
-	rm -rf build dist *.egg-info .pytest_cache .ruff_cache .hypothesis
+	rm -rf build dist *.egg-info .pytest_cache .ruff_cache .mypy_cache .hypothesis
 	find . -name __pycache__ -not -path './.venv/*' -prune -exec rm -rf {} +

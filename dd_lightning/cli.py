@@ -6,6 +6,7 @@ import importlib
 import sys
 
 from dd_lightning.algorithm import wants_traceback
+from dd_lightning.version import __version__
 
 COMMANDS = {
     "doctor": ("dd_lightning.commands.doctor", "what this machine has, and what is missing"),
@@ -41,7 +42,12 @@ def usage() -> str:
     """What `dd-lightning --help` prints."""
     lines = [f"  {name:<10} {about}" for name, (_, about) in COMMANDS.items()]
     return "\n".join(
-        ["usage: dd-lightning COMMAND [ARGUMENTS]", "", "commands (each with --help):", *lines]
+        [
+            "usage: dd-lightning COMMAND [ARGUMENTS] | --version",
+            "",
+            "commands (each with --help):",
+            *lines,
+        ]
     )
 
 
@@ -52,6 +58,9 @@ def main(argv: list[str] | None = None) -> int:
         print(usage())
         return 0 if arguments else WRONG_SETTING
     name, *rest = arguments
+    if name == "--version":
+        print(f"dd-lightning {__version__}")
+        return 0
     if name not in COMMANDS:
         return _refuse(f"command is {name!r}; allowed: {' | '.join(COMMANDS)}.")
     module = importlib.import_module(COMMANDS[name][0])

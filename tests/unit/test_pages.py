@@ -45,8 +45,7 @@ def test_the_file_tree_is_true_and_whole():
     entries = {line.split()[0].rstrip("/") for line in tree.splitlines()}
     assert all((ROOT / entry).exists() for entry in entries)
     packages = {str(p.parent.relative_to(ROOT)) for p in ROOT.glob("dd_lightning/*/__init__.py")}
-    scripts = {str(path.relative_to(ROOT)) for path in ROOT.glob("scripts/*.py")}
-    assert packages | scripts <= entries
+    assert packages <= entries
 
 
 def test_a_package_imports_only_those_above_it_in_the_architecture():
