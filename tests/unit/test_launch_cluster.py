@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 
 import pytest
 
-from dd_lightning.lab.launch import View, cluster, watch_run
+from dd_lightning.lab.commands import launch
+from dd_lightning.lab.launch import NoAnswer, View, cluster, watch_run
 
 pytestmark = pytest.mark.unit
 
@@ -52,3 +54,73 @@ def test_who_does_not_wait_leaves_the_run_as_it_is(tmp_path):
     engine = Engine(tmp_path, 100)
     assert watch_run(engine, tmp_path, View(tmp_path), wait=False).status == "running"
     assert not engine.cancelled
+
+
+class Scripted:
+    """Gives these answers, and then the last one for ever; None: no answer."""
+
+    def __init__(self, *answers) -> None:
+        self.answers, self.asked = list(answers), 0
+
+    def states(self):
+        answer = self.answers[min(self.asked, len(self.answers) - 1)]
+        self.asked += 1
+        if answer is None:
+            raise NoAnswer("Slurm does not answer")
+        return answer
+
+
+def follow(engine, folder, seconds):
+    """When the run was known to be over (None: never), and what was said."""
+    now, said = 0, []
+    jobs = cluster.Jobs(engine, folder, said.append, clock=lambda: now)
+    while now < seconds and not jobs.is_over():
+        now += 1
+    return (now if now < seconds else None), said
+
+
+def test_no_answer_does_not_end_a_run(tmp_path):
+    engine = Scripted(None, None, {"syncer": "running"}, None, {})
+    over_s, said = follow(engine, tmp_path, 1000)
+    assert over_s is not None and engine.asked == 5
+    assert [line.partition(";")[0] for line in said] == [
+        "Slurm does not answer",
+        "syncer: running",
+        "Slurm does not answer",
+        "syncer: ended",
+    ]
+
+
+def test_the_controller_is_asked_once_a_minute(tmp_path):
+    engine = Scripted({"syncer": "running"})
+    assert follow(engine, tmp_path, 3600)[0] is None
+    assert 60 <= engine.asked <= 66
+
+
+def test_a_sweep_removes_and_submits_nothing_while_slurm_is_silent(tmp_path, monkeypatch, capsys):
+    def command(name, text):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.chdir(tmp_path)
+    command("sbatch", "echo 7 | tee -a submitted")
+    command("squeue", "")
+    (tmp_path / "train.py").touch()
+    words = ["-m", "task=script", "task.script=train.py", "launcher=slurm", "launcher.wait=false"]
+    words += ["hydra.sweep.dir=sweep"]
+    launch.main(words)
+    run = tmp_path / "sweep" / "0"
+    (run / "syncer").mkdir()
+    (run / "syncer" / "step-1-900.ckpt").write_text("days of work")
+    (run / "tape.jsonl").touch()
+    key = (run / "keys" / "syncer.key").read_bytes()
+
+    command("squeue", "echo 'Socket timed out' >&2; exit 1")
+    with pytest.raises(SystemExit) as end:
+        launch.main(words)
+    assert end.value.code == 1 and "Socket timed out" in capsys.readouterr().err
+    assert (run / "syncer" / "step-1-900.ckpt").read_text() == "days of work"
+    assert (run / "keys" / "syncer.key").read_bytes() == key
+    assert (tmp_path / "submitted").read_text().split() == ["7", "7"]  # of the first command

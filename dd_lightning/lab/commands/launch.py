@@ -30,6 +30,7 @@ from omegaconf.errors import (
 from dd_lightning.algorithm import wants_traceback
 from dd_lightning.lab.launch import (
     RUNNING,
+    NoAnswer,
     Outcome,
     Settings,
     check_settings,
@@ -56,7 +57,7 @@ FAILED, WRONG_SETTING, INTERRUPTED = 1, 2, 130  # exit codes
 
 
 class RunFailed(RuntimeError):
-    """A process of the run failed; what it said has been shown already."""
+    """A process of the run failed, or the cluster did not answer."""
 
 
 # -------------------------------------------------------------------------------------------------
@@ -127,7 +128,7 @@ def run_experiment(config: DictConfig) -> Any:
     values: Any = OmegaConf.to_container(config, resolve=True, throw_on_missing=True)
     values = name_aim_experiment(values, hydra_config.runtime.choices.get("experiment"))
     if hydra_config.mode != RunMode.MULTIRUN:
-        return _play(folder, values)
+        return _play(folder, values, _is_on_cluster(folder, values))
     is_worker = hydra_config.runtime.choices.get("hydra/launcher") == "joblib"
     with (
         sweep.ends_with_sweep() if is_worker else nullcontext(),
@@ -138,6 +139,8 @@ def run_experiment(config: DictConfig) -> Any:
 
 def _play_job(folder: Path, values: dict[str, Any]) -> Any:
     """A job of a sweep, unless it has finished."""
+    # The cluster is asked before the summary is read: a run that ends between the two has finished.
+    is_on_cluster = sweep.read_status(folder) != "finished" and _is_on_cluster(folder, values)
     status = sweep.read_status(folder)
     if status == "finished":
         found = objective_of(folder, values)
@@ -146,19 +149,19 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
     has_begun = (folder / TAPE).exists()
     has_checkpoint = any((folder / "syncer").glob("*.ckpt"))
     goes_on = values["launcher"].get("resume") is not None and has_begun and has_checkpoint
-    if not goes_on and not _is_on_cluster(folder, values):
+    if not goes_on and not is_on_cluster:
         if has_begun:
             said = f"earlier start {status or 'cut short'}: anew in {folder}, emptied"
             print(said, flush=True)
         own = HydraConfig.get()
         sweep.empty_folder(folder, keep=(str(own.output_subdir), f"{own.job.name}.log"))
         values = values | {"launcher": values["launcher"] | {"resume": None}}
-    return _play(folder, values)
+    return _play(folder, values, is_on_cluster)
 
 
-def _play(folder: Path, values: dict[str, Any]) -> Any:
+def _play(folder: Path, values: dict[str, Any], is_on_cluster: bool) -> Any:
     """One run in `folder`; its objective, or None where it goes on without us."""
-    if _is_on_cluster(folder, values):  # since a launcher that has left
+    if is_on_cluster:  # since a launcher that has left
         wait = bool(values["launcher"]["wait"])
         outcome = watch_run(engine_of(values, folder), folder, open_view(folder), wait)
     else:
@@ -176,9 +179,16 @@ def _play(folder: Path, values: dict[str, Any]) -> Any:
 
 
 def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
-    """Whether a cluster's engine has the run."""
-    is_local = is_data_parallel(values) or values["launcher"].get("name") == "local"
-    return not is_local and bool(engine_of(values, folder).states())
+    """Whether a cluster's engine has the run. Raises RunFailed where it does not say."""
+    if is_data_parallel(values) or values["launcher"].get("name") == "local":
+        return False
+    try:
+        return bool(engine_of(values, folder).states())
+    except NoAnswer as error:
+        raise RunFailed(
+            f"{error}, so the run in {folder} may be alive: nothing was removed or submitted. "
+            "Give the same command again when it answers."
+        ) from error
 
 
 def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:

@@ -13,7 +13,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
     submod_attrs={
         "callbacks": ["AddCallbacks", "StepFloor", "StepLog"],
         "cluster": ["engine_of", "RUNNING", "submit_run", "watch_run"],
-        "engine": ["RunProcesses"],
+        "engine": ["NoAnswer", "RunProcesses"],
         "evaluator": ["Evaluator", "INITIAL", "newest_evaluated"],
         "finish": ["finish_run"],
         "forks": ["ForkServer", "PYTHON"],

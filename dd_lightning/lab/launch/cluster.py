@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.commands import Asker
-from dd_lightning.lab.launch.engine import JOBS, Engine, RunProcesses
+from dd_lightning.lab.launch.engine import JOBS, Engine, NoAnswer, RunProcesses
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.launch.run import Outcome
 from dd_lightning.lab.launch.settings import Settings
@@ -24,11 +24,11 @@ from dd_lightning.lab.launch.starter import ProcessStarter, write_configs
 from dd_lightning.lab.launch.supervision import SYNCER
 from dd_lightning.lab.launch.sweep import read_status
 from dd_lightning.lab.launch.view import View
-from dd_lightning.records import SUMMARY
+from dd_lightning.records import SUMMARY, TAPE
 
 RUNNING = "running"  # an outcome: the launcher has left, the run goes on
 WATCH_S = 0.1
-ASK_ENGINE_S = 2.0  # between two questions about its jobs
+ASK_ENGINE_S, ASK_ENGINE_MOST_S = 2.0, 60.0  # between two questions about its jobs
 STOP_S = 60.0  # from "end the run" until its jobs are ended the hard way
 
 
@@ -64,35 +64,70 @@ def watch_run(engine: Engine, folder: Path, view: View, wait: bool = True) -> Ou
     if not wait:
         view.say(f"the cluster has it: `dd-lightning status {folder} --watch` shows it")
         return Outcome(RUNNING)
+    jobs = Jobs(engine, folder, view.say)
     with Interrupt() as interrupt:
         with view:
-            _watch(engine, view, lambda: interrupt.requested)
-        if interrupt.requested and engine.states():
+            while not interrupt.requested and not jobs.is_over():
+                view.refresh()
+                time.sleep(WATCH_S)
+        if interrupt.requested and not jobs.is_over():
             asks = interrupt.signal == signal.SIGINT  # SIGTERM is meant for this process alone
             if not asks or not _wants_to_end():
                 return Outcome(RUNNING)
-            _end(folder, engine)
+            _end(folder, engine, jobs)
             return Outcome("interrupted")
     status = read_status(folder) or "failed"
     problems = [] if status == "finished" else [f"its last words are in {engine.log(SYNCER)}"]
     return Outcome(status, problems)
 
 
-def _watch(engine: Engine, view: View, is_over: Callable[[], bool]) -> None:
-    """Until the head's job has ended."""
-    known: dict[str, str] = {}
-    asked_s = float("-inf")
-    while not is_over():
-        if time.monotonic() - asked_s >= ASK_ENGINE_S:
-            asked_s, states = time.monotonic(), engine.states()
-            for role in sorted(states.keys() | known.keys()):
-                if (state := states.get(role, "ended")) != known.get(role):
-                    view.say(f"{role}: {state}")
-            known = states
-            if SYNCER not in states:
-                return
-        view.refresh()
-        time.sleep(WATCH_S)
+class Jobs:
+    """What the engine has said of a run's jobs.
+
+    A scheduler's controller serves a whole cluster, and must not be polled. The pauses between
+    questions double while nothing changes, and begin anew when the run's folder shows a change.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        folder: Path,
+        say: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._engine, self._folder, self._say, self._clock = engine, folder, say, clock
+        self._states: dict[str, str] | None = None  # None until the first answer
+        self._is_silent = False
+        self._asked_s, self._pause_s = float("-inf"), ASK_ENGINE_S
+        self._signs: tuple[bool, ...] = ()
+
+    def is_over(self) -> bool:
+        """Whether it is known for certain that the head's job has ended; asks where that is due."""
+        signs = tuple((self._folder / name).exists() for name in (TAPE, SUMMARY))
+        if signs != self._signs:
+            self._signs, self._pause_s = signs, ASK_ENGINE_S
+        if self._clock() - self._asked_s >= self._pause_s:
+            self._pause_s = min(2 * self._pause_s, ASK_ENGINE_MOST_S)
+            self._ask()
+            self._asked_s = self._clock()
+        return self._states is not None and SYNCER not in self._states
+
+    def _ask(self) -> None:
+        try:
+            states = self._engine.states()
+        except NoAnswer as error:
+            if read_status(self._folder) == "finished":
+                self._states = {}
+            elif not self._is_silent:
+                self._say(f"{error}; the run needs no answer, and is watched on")
+            self._is_silent = True
+            return
+        known = self._states or {}
+        for role in sorted(states.keys() | known.keys()):
+            if (state := states.get(role, "ended")) != known.get(role):
+                self._say(f"{role}: {state}")
+                self._pause_s = ASK_ENGINE_S
+        self._states, self._is_silent = states, False
 
 
 def _wants_to_end() -> bool:
@@ -105,14 +140,14 @@ def _wants_to_end() -> bool:
         return False
 
 
-def _end(folder: Path, engine: Engine) -> None:
+def _end(folder: Path, engine: Engine, jobs: Jobs) -> None:
     """As `dd-lightning stop`: in order if the syncer answers; then whatever is left."""
     try:
         with Asker(str(folder)) as asker:
             asker.ask("stop")
         deadline = time.monotonic() + STOP_S
-        while SYNCER in engine.states() and time.monotonic() < deadline:
-            time.sleep(ASK_ENGINE_S)
+        while not jobs.is_over() and time.monotonic() < deadline:
+            time.sleep(WATCH_S)
     except (OSError, ValueError):
         pass  # it is not running now, or never was
     engine.cancel()

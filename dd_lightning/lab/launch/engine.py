@@ -70,6 +70,10 @@ class RunProcesses:
         }
 
 
+class NoAnswer(RuntimeError):
+    """The engine did not say which jobs it has. That is not "no jobs": the run may be alive."""
+
+
 class Engine(Protocol):
     """Places the jobs of the run in one folder, and starts again what dies."""
 
@@ -77,7 +81,11 @@ class Engine(Protocol):
         """Hand over the run. Raises ValueError where the engine refuses it, and says why."""
 
     def states(self) -> dict[str, str]:
-        """In words, by role ("syncer", "learner 0"): the jobs that the engine has now."""
+        """In words, by role ("syncer", "learner 0"): the jobs that the engine has now.
+
+        Raises:
+            NoAnswer: that is not known.
+        """
 
     def cancel(self) -> None:
         """End all jobs of the run."""

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.lab.launch.engine import RunProcesses, learner_job
+from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses, learner_job
 from dd_lightning.lab.launch.processes import scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
@@ -58,7 +58,6 @@ class Slurm:
         digest = hashlib.sha256(str(run).encode()).hexdigest()[:8]
         # of the jobs, by which Slurm finds them
         self.names = {part: f"dd-{digest}-{part}" for part in (HEAD, LEARNER)}
-        self._last: dict[str, str] = {}
 
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
         """Learners start after the syncer, so that none holds a GPU while that one is queued."""
@@ -74,18 +73,18 @@ class Slurm:
             raise
 
     def states(self) -> dict[str, str]:
-        """Of those that are queued or running; the last known ones where Slurm does not answer."""
+        """Of those that are queued or running."""
         names = ",".join(self.names.values())
         asked = _run("squeue", "--noheader", "--array", f"--name={names}", "--format=%j|%K|%T|%r")
         if asked.returncode:
-            return self._last
-        self._last = {}
+            raise NoAnswer(f"Slurm does not answer ({' '.join(asked.stderr.split())})")
+        found = {}
         for line in asked.stdout.splitlines():
             name, task, state, reason = line.strip().split("|")
             role = SYNCER if name == self.names[HEAD] else learner_role(task)
             waits = f" ({reason})" if reason != "None" else ""
-            self._last[role] = f"{state.lower()}{waits}"
-        return self._last
+            found[role] = f"{state.lower()}{waits}"
+        return found
 
     def cancel(self) -> None:
         """Running ones get SIGTERM first."""
