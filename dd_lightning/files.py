@@ -1,14 +1,45 @@
-"""Writing a file so that no reader ever sees half of it."""
+"""Local files: paths as users give them, and writing so that no reader ever sees half a file."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
+from urllib.parse import unquote
 
 PARTIAL = ".partial"  # end of the name under which a file is written
+# one slash is enough, since `Path` makes one of two; "a::b://" is a chain of fsspec's
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+(::[A-Za-z0-9+.-]+)*:/")
+_FILE_URL = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
+
+
+def is_url(value: str | os.PathLike[str]) -> bool:
+    """Whether it begins with a scheme, as `s3://bucket/run` and `file:///run` do."""
+    return _URL.match(os.fspath(value)) is not None
+
+
+def local_path(name: str, value: str | os.PathLike[str], fix: str = "") -> Path:
+    """`value` as a path of this machine, for wherever only a path works. `file:///x` is `/x`.
+
+    Args:
+        name: of the flag or setting, for the message.
+        fix: a sentence that says what to do instead.
+
+    Raises:
+        ValueError: it is another URL, of which `Path` would make a folder named `s3:`.
+    """
+    text = os.fspath(value)
+    if found := _FILE_URL.fullmatch(text):
+        return Path(unquote(found[1]))
+    if is_url(text):
+        raise ValueError(
+            f"{name} is {text!r}; allowed: a path on this machine or on mounted storage, not a "
+            f"URL. {fix}".rstrip()
+        )
+    return Path(text)
 
 
 @contextlib.contextmanager

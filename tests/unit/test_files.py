@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dd_lightning.files import write_atomically
+from dd_lightning.files import local_path, write_atomically
 
 pytestmark = pytest.mark.unit
 
@@ -34,3 +34,18 @@ def test_what_fails_leaves_the_old_file_and_nothing_else(
     with pytest.raises(OSError, match="disk full"):
         write_atomically(path, "new", fsync=True)
     assert path.read_text() == "old" and os.listdir(tmp_path) == ["file"]
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://bucket/run", "memory://run", Path("gs://b/r"), "cache::s3://b", "file://host/x"]
+)
+def test_a_url_is_refused_where_only_a_path_works(url) -> None:
+    with pytest.raises(ValueError, match=r"^--out is .*not a URL\. Copy it\.$"):
+        local_path("--out", url, "Copy it.")
+
+
+def test_paths_and_file_urls_are_paths() -> None:
+    for text in ("run", "/a/b", "12:30/run", "./memory:/run", "a:b"):
+        assert local_path("--out", text) == Path(text)
+    for url in ("file:///a/b%20c", "file://localhost/a/b c", Path("file:///a/b c")):
+        assert local_path("--out", url) == Path("/a/b c")
