@@ -161,6 +161,8 @@ class Join(Message):
     pending: tuple[tuple[Count, Count], ...] = ()  # (c_steps, c_tokens) per fragment
     unheard: tuple[ApplyDone, ...] = ()  # applies that may not be on the tape
     epoch: Count = 0  # in which it was admitted last, 0: never
+    started: Count = 0  # as the last `Welcome` said: tells two syncers of one epoch apart
+    config: dict[str, Any] = {}  # as the last `Welcome` said: for a syncer that lost its disk
     cut: OptionalName = ""
     former: OptionalName = ""
     state_from: str = "cold"  # self | checkpoint | peer | cold
@@ -349,10 +351,12 @@ class Welcome(Message):
     frozen: tuple[str, ...] = ()  # names that travel once a learner has trained them
     initialized: bool = False  # the first weights are there: other syncers may be joined at once
     waits_for_room: bool = False  # it sends nothing unasked before `RoomUpTo` allows it
+    started: int = 0  # Unix time in ms at which this start of the syncer began
 
 
 class Refused(Message):
-    """The join is refused. `fatal`: joining again will not help; else it may, for `retry_s`."""
+    """The join is refused. `fatal`: joining again will not help; else it may, for `retry_s`.
+    Neither: this syncer is the wrong one, so the learner trains on and dials again."""
 
     number: int
     reason: str
@@ -437,6 +441,7 @@ class Pong(OfGeneration):
     """Answer to `Progress.ping`."""
 
     ping: int
+    stalled: str = ""  # why none of this learner's work has been merged for long, if so
 
 
 # --------------------------------------------------------------------- consistent cuts
