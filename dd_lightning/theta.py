@@ -142,7 +142,19 @@ def load_theta(module: nn.Module, theta: Mapping[str, Tensor]) -> None:
     Raises:
         ValueError: the module lacks a tensor of Θ, or has it in another shape.
     """
+    build_network(module, theta)
     load_into(dict(_tensors(module)), theta, f"the module {type(module).__name__}")
+
+
+def build_network(module: Any, theta: Mapping[str, Tensor]) -> None:
+    """Let a module that makes its layers in a hook make them, unless it has some already.
+
+    `configure_for(theta)` is for a module whose shapes depend on the data that it was trained on.
+    """
+    if hasattr(module, "configure_for"):
+        module.configure_for(theta)
+    elif hasattr(module, "configure_model") and next(module.parameters(), None) is None:
+        module.configure_model()
 
 
 def load_into(own: Mapping[str, Tensor], theta: Mapping[str, Tensor], whose: str) -> None:

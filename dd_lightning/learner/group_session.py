@@ -6,11 +6,12 @@ summed and rank 0 says whether anything is due; only then do orders follow.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 from torch import Tensor
+from torch.optim import Optimizer
 
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checkpoints import RNG_OF_RANKS, packed, rng_states, unpacked
@@ -45,9 +46,9 @@ class LeadingSession(LearnerSession):
         with self._group.section(self._result):
             super().open()
 
-    def load(self) -> None:
+    def load(self, optimizers: Sequence[Optimizer] = ()) -> None:
         with self._group.section(self._result):
-            super().load()
+            super().load(optimizers)
 
     def exchange(self, state: InnerState) -> None:
         with self._group.section(self._result):
@@ -162,7 +163,7 @@ class FollowingSession:
     def open(self) -> None:
         self._follow()
 
-    def load(self) -> None:
+    def load(self, optimizers: Sequence[Optimizer] = ()) -> None:
         self._follow()
 
     def exchange(self, state: InnerState) -> None:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import itertools
 import logging
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from dd_lightning.algorithm import join_rows
 from dd_lightning.crash_points import reach
@@ -73,6 +74,8 @@ class LearnerSession:
         self._inner: InnerExchange | None = None
         self._told_to_stop = told_to_stop
         self._closed = self._is_out_of_step = False
+        # first weights that were asked for before `load`; None from then on
+        self._initial_asked: list[tuple[Attachment, Iterable[int]]] | None = []
 
     # What the first syncer said, and the core for it: there from `open` on.
 
@@ -123,8 +126,16 @@ class LearnerSession:
         if self.welcome is not None and self.welcome.initialized:
             self._join_others()
 
-    def load(self) -> None:
-        """Take over Θ: every fragment once, before the first step. Raises as `open`."""
+    def load(self, optimizers: Sequence[Optimizer] = ()) -> None:
+        """Right before the first step: hand in the module's weights if the run has none yet, then
+        take over the global ones. Raises as `open`.
+
+        Args:
+            optimizers: their master copies of the weights change with the module's.
+        """
+        asked, self._initial_asked = self._initial_asked or [], None
+        for syncer, fragments in asked:
+            self._send_initial(syncer, fragments)
         self._load(self._first)
         self._load_others()
         reach("learner.loaded")
@@ -435,6 +446,9 @@ class LearnerSession:
             self._send_initial(syncer, range(syncer.core.num_fragments))
 
     def _send_initial(self, syncer: Attachment, fragments: Iterable[int]) -> None:
+        if self._initial_asked is not None:
+            self._initial_asked.append((syncer, fragments))
+            return
         if syncer is self._first:
             self._load_others()
         syncer.send_initial(fragments)

@@ -87,6 +87,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "CutRecorded",
             "CutTaken",
             "DonateState",
+            "Extra",
             "Finish",
             "FinishNow",
             "Fragment",

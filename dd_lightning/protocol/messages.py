@@ -9,7 +9,7 @@ and nothing else (`dd_lightning/README.md`).
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -19,7 +19,7 @@ import xxhash
 if TYPE_CHECKING:
     from torch import Tensor
 
-PROTOCOL_VERSION = 10
+PROTOCOL_VERSION = 11
 
 HELD = "held"
 """`Pull.base` of a first pull after a re-attach: answer with whatever the learner holds."""
@@ -108,6 +108,21 @@ class TensorPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     length: int
 
 
+class Extra(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """An entry of the model's `state_dict` that the layout does not cover, or a remark on one that
+    it does. It travels in the header of a payload; `protocol/fates.py` has the rules."""
+
+    name: str
+    fate: str
+    why: str = ""
+    dtype: str = ""
+    shape: tuple[Count, ...] = ()
+    data: bytes | None = None  # its elements, raw and dense; None: too large, or not needed
+    digest: str = ""  # of a constant's values
+    same_as: str = ""  # the tensor that it is tied to, or began as a copy of
+    sparse: str = ""  # its layout, if that is not dense
+
+
 class Payload(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
 ):
@@ -122,6 +137,7 @@ class Payload(
     # Of what was frozen when the run began: those that both ends have by now. They are of `kind`
     # too; the others are values.
     unfrozen: tuple[str, ...] = ()
+    extra: tuple[Extra, ...] = ()
 
 
 NO_PAYLOAD = Payload(codec="none", kind="values", parts=(), num_bytes=0, digest="")
@@ -152,7 +168,7 @@ class Join(Message):
     takeover: bool = False
     tensors: tuple[TensorInfo, ...] = ()
     dtype: str = "float32"  # of the learner's own parameters
-    frozen: tuple[str, str] = ("", "")  # digests of names and values of those that never travel
+    frozen: tuple[str, str] = ("", "")  # unused: learners compare their constants by `Extra`
     step: Count = 0  # inner steps done, over all incarnations that state was carried through
     start_step: Count = 0  # of its schedule, before those; as its very first `Welcome` said
     odometer: Count = 0  # tokens of this incarnation
@@ -176,6 +192,7 @@ class Join(Message):
     max_steps: int | None = None
     host: str = ""
     pid: int = 0
+    release: OptionalName = ""  # of dd_lightning
 
 
 class Initial(OfGeneration):
@@ -304,6 +321,7 @@ class Contribution:
         owed: at the learner, what rounding left out of earlier ones: it goes with this difference.
         left_out: at the learner, what rounding leaves out of this one, `owed` included. Whoever
             encodes it fills this in, each time with the same.
+        extra: at the learner, makes `Payload.extra`; it may wait for copies from the device.
         learner, incarnation: at the syncer, who sent it.
         arrived_s, weight: at the syncer, when it came and what it counts in the merge.
     """
@@ -318,6 +336,7 @@ class Contribution:
     incarnation: str = ""
     arrived_s: float = 0.0
     weight: float = 0.0
+    extra: Callable[[], tuple[Extra, ...]] = tuple
 
 
 # --------------------------------------------------------------------- syncer to learner
@@ -351,6 +370,7 @@ class Welcome(Message):
     frozen: tuple[str, ...] = ()  # names that travel once a learner has trained them
     initialized: bool = False  # the first weights are there: other syncers may be joined at once
     waits_for_room: bool = False  # it sends nothing unasked before `RoomUpTo` allows it
+    release: OptionalName = ""  # of dd_lightning
     started: int = 0  # Unix time in ms at which this start of the syncer began
 
 
