@@ -178,3 +178,10 @@ def test_every_shipped_file_is_a_plan_that_fits_the_smoke_run(file, monkeypatch)
     assert plan.name == file.stem
     assert bool(plan.kinds) == (file.stem not in ("none", "plan"))
     assert all(plan.describe()) and len(plan.describe()) == bool(plan.kinds)
+
+
+def test_a_fault_may_come_after_days():
+    from dd_lightning.lab.chaos.faults import read_fault
+
+    fault = read_fault(0, {"kind": "kill", "target": 1, "at_s": 3e5}, ["0", "1"], "chaos.")
+    assert fault.at_s == 300_000

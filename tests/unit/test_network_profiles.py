@@ -151,6 +151,10 @@ WRONG = [
     ({"outages": [{"region": "a", "start_s": 1}]}, "seconds is missing"),
     ({"outages": [{"region": "a", "start_s": 1, "seconds": 9, "every_s": 9}]}, "every_s"),
     ({"outages": [{"region": "a", "start_s": 1, "seconds": 9, "every_s": 9.05}]}, "round trip"),
+    ({"links": [{"rtt_ms": 1, "mbit_s": 1}]}, "network.links is .* allowed: a mapping"),
+    ({"links": {"a-b": 80}}, "network.links.a-b is 80; allowed: a mapping"),
+    ({"regions": 3}, "network.regions is 3; allowed: a list"),
+    ({"outages": 3}, "network.outages is 3; allowed: a list"),
 ]
 
 

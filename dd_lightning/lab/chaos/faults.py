@@ -16,7 +16,7 @@ from dd_lightning.algorithm import check_choice, refuse
 from dd_lightning.protocol import check_keys, read_struct
 
 SYNCER = "syncer"  # as a target; all others are learners
-Duration = Annotated[float, Meta(gt=0, le=3600)]  # seconds
+Duration = Annotated[float, Meta(gt=0, le=365 * 86400)]  # seconds; the bound refuses infinity
 AtLeast1 = Annotated[int, Meta(ge=1)]
 
 # --- Settings of a kind of fault, with their defaults ---------------------------------------------

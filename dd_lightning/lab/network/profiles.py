@@ -187,6 +187,9 @@ class WanProfile(msgspec.Struct, frozen=True):
         """
         check_keys(config, cls.__struct_fields__, "network.")
         values = {name: value for name, value in config.items() if value is not None}
+        for name in ("regions", "learner_regions", "outages"):
+            if not isinstance(values.get(name, ()), list | tuple):
+                raise ValueError(f"network.{name} is {values[name]!r}; allowed: a list, as [a, b].")
         for region in values.get("regions", ()):
             if not isinstance(region, str) or not region or "-" in region:
                 raise ValueError(
@@ -210,6 +213,12 @@ def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
     `mbit_s` stands for `up_mbit_s` and `down_mbit_s`. The entry `default` fills in what the others
     leave out.
     """
+    example = "a-b: {rtt_ms: 80, mbit_s: 100}"
+    if not isinstance(config, Mapping):
+        raise ValueError(f"network.links is {config!r}; allowed: a mapping, as {example}.")
+    for key, own in config.items():
+        if not isinstance(own, Mapping | None):
+            raise ValueError(f"network.links.{key} is {own!r}; allowed: a mapping, as {example}.")
     links: dict[tuple[str, str], Link] = {}
     for key, own in config.items():
         where = f"network.links.{key}"

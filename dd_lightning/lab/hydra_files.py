@@ -1,0 +1,37 @@
+"""Makes Hydra read a user's files (`--config-dir`) with `dd_lightning.yaml_files`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hydra._internal.core_plugins import file_config_source
+from hydra._internal.sources_registry import SourcesRegistry
+from hydra.plugins.config_source import ConfigResult
+from omegaconf import OmegaConf
+
+from dd_lightning.yaml_files import parse_yaml, read_text
+
+
+class FileConfigSource(file_config_source.FileConfigSource):
+    """Hydra's source of `file://`. It has the same name, or Hydra would refuse to keep it."""
+
+    def load_config(self, config_path: str) -> ConfigResult:
+        """Raises ValueError, with file and line, for a file that is not what Hydra can compose."""
+        path = Path(self.path, self._normalize_file_name(config_path))
+        if not path.exists():
+            return super().load_config(config_path)  # Hydra's own error lists the choices
+        text = read_text(path)
+        values = parse_yaml(text, str(path))
+        if not isinstance(values, dict | list | None):
+            raise ValueError(f"{path} holds a single value; allowed: settings, as `key: value`.")
+        return ConfigResult(
+            config=OmegaConf.create({} if values is None else values),
+            path=f"{self.scheme()}://{self.path}",
+            provider=self.provider,
+            header=self._get_header_dict(text),
+        )
+
+
+def use_our_yaml_reader() -> None:
+    """From now on, in this process. Hydra has no public way to replace a source."""
+    SourcesRegistry.instance().types[FileConfigSource.scheme()] = FileConfigSource

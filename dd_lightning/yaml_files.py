@@ -1,0 +1,192 @@
+"""The one reader of YAML that people type: settings, network profiles, fault plans and keys.
+
+Numbers are those of YAML 1.2: `7e-1` is 0.7, `050` is 50, and `12:00:00` is text, as dates are. A
+repeated key is refused. Every error is a ValueError of one line that names file and line.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import yaml
+
+MAX_BYTES = 2**20  # of a file, and of its values once every alias is expanded
+MAX_VALUES = 50_000  # keys, scalars, lists and mappings, once every alias is expanded
+MAX_DEPTH = 32
+
+_TAG = "tag:yaml.org,2002:"
+_DIGITS = r"[0-9][0-9_]*"
+_EXPONENT = r"[eE][-+]?[0-9]+"
+_NUMBERS = {
+    f"{_TAG}int": rf"[-+]?(?:{_DIGITS}|0x[0-9a-fA-F_]+|0o[0-7_]+|0b[01_]+)",
+    f"{_TAG}float": (
+        rf"[-+]?(?:(?:{_DIGITS}\.[0-9_]*|\.{_DIGITS})(?:{_EXPONENT})?|{_DIGITS}{_EXPONENT}"
+        r"|\.(?:inf|Inf|INF))|\.(?:nan|NaN|NAN)"
+    ),
+}
+_BYTE_ORDER_MARKS = {  # UTF-32's begins with UTF-16's
+    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+}
+# YAML takes these for letters, so that an indented key would silently become another one
+_ODD_SPACES = re.compile(r"^ *(?:- *|[\w.-]+: *)?[\u00a0\u2000-\u200b\u202f\u3000]", re.MULTILINE)
+
+
+def read_yaml(path: str | os.PathLike[str]) -> Any:
+    """The values of a YAML file; None if it is empty.
+
+    Raises:
+        ValueError: it cannot be read, is no YAML, or is past one of this module's limits.
+    """
+    return parse_yaml(read_text(path), os.fspath(path))
+
+
+def read_text(path: str | os.PathLike[str]) -> str:
+    """A file of at most `MAX_BYTES`, in UTF-8 or as its byte order mark says.
+
+    Raises:
+        ValueError: it cannot be read, is larger, or is in another encoding.
+    """
+    try:
+        with open(path, "rb") as file:
+            data = file.read(MAX_BYTES + 1)
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror}.") from error
+    if len(data) > MAX_BYTES:
+        raise ValueError(f"{path} is too large; allowed: {MAX_BYTES // 2**20} MiB of YAML.")
+    marked = (name for name, marks in _BYTE_ORDER_MARKS.items() if data.startswith(marks))
+    encoding = next(marked, "utf-8")
+    try:
+        return data.decode(encoding).removeprefix("\ufeff")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ValueError(
+            f"{path}, line {line}: this is not {encoding.upper()}; save the file as UTF-8."
+        ) from None
+
+
+def parse_yaml(text: str, name: str) -> Any:
+    """The values of a YAML text, read as `read_yaml` does; `name` stands for it in errors."""
+
+    def refusal(line: int, problem: str) -> ValueError:  # no excerpt: the line may hold a secret
+        return ValueError(f"{name}, line {line + 1}: {' '.join(problem.split())}.")
+
+    if odd := _ODD_SPACES.search(text) or yaml.reader.Reader.NON_PRINTABLE.search(text):
+        problem = f"the invisible character U+{ord(odd[0][-1]):04X}; use plain spaces, and UTF-8"
+        raise refusal(text.count("\n", 0, odd.start()), problem)
+    try:
+        _check_limits(yaml.parse(text, _Loader))
+        return yaml.load(text, _Loader)
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line if error.problem_mark else 0
+        raise refusal(line, _explain(error, "".join(text.split("\n")[line : line + 1]))) from None
+
+
+def _explain(error: yaml.MarkedYAMLError, line: str) -> str:
+    if re.match(r" *\t", line):
+        return "a tab; YAML is indented with spaces"
+    if line.lstrip().startswith("```"):
+        return "a Markdown fence; take this line out"
+    if error.context and error.context_mark:
+        return f"{error.problem} ({error.context}, from line {error.context_mark.line + 1})"
+    return str(error.problem)
+
+
+def _error(problem: str, mark: Any) -> yaml.MarkedYAMLError:
+    return yaml.MarkedYAMLError(problem=problem, problem_mark=mark)
+
+
+@dataclass(slots=True)
+class _Size:
+    """Of a node, with its aliases expanded."""
+
+    anchor: str | None = None
+    values: int = 1
+    characters: int = 0
+    depth: int = 0
+
+
+def _check_limits(events: Iterable[yaml.Event]) -> None:
+    """Measure the document from the parser's events, before anything is built or expanded."""
+    anchors: dict[str | None, _Size] = {}
+    parents, total = [_Size()], _Size(values=0)
+    for event in events:
+        if isinstance(event, yaml.CollectionEndEvent):
+            done = parents.pop()
+            anchors[done.anchor] = done
+        elif isinstance(event, yaml.NodeEvent):
+            if isinstance(event, yaml.AliasEvent):
+                if event.anchor not in anchors:
+                    raise _error("an alias that names no complete value above it", event.start_mark)
+                done = anchors[event.anchor]
+            elif isinstance(event, yaml.ScalarEvent):
+                done = anchors[event.anchor] = _Size(characters=len(event.value))
+            else:
+                done = _Size(event.anchor, depth=1)
+            total.values += done.values
+            total.characters += done.characters
+            if len(parents) - 1 + done.depth > MAX_DEPTH:
+                raise _error(f"nested too deeply; allowed: {MAX_DEPTH} levels", event.start_mark)
+            if total.values > MAX_VALUES or total.characters > MAX_BYTES:
+                allowed = f"{MAX_VALUES:,} values and {MAX_BYTES // 2**20} MiB, aliases expanded"
+                raise _error(f"too much; allowed: {allowed}", event.start_mark)
+            if isinstance(event, yaml.CollectionStartEvent):
+                parents.append(done)
+                continue
+        else:
+            continue
+        parent = parents[-1]
+        parent.values += done.values
+        parent.characters += done.characters
+        parent.depth = max(parent.depth, done.depth + 1)
+
+
+_Base: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # PyYAML can be built without libyaml
+
+
+class _Loader(_Base):
+    """PyYAML's safe loader with the numbers of YAML 1.2, and without repeated keys."""
+
+    def construct_document(self, node: yaml.Node) -> Any:
+        self._check_keys(node)  # first: merging `<<` changes the nodes
+        return super().construct_document(node)
+
+    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
+        try:
+            return super().construct_object(node, deep)
+        except (ValueError, LookupError, AttributeError):  # as `!!int x`, or 5000 digits
+            raise _error(f"no valid {node.tag.removeprefix(_TAG)}", node.start_mark) from None
+
+    def construct_integer(self, node: yaml.ScalarNode) -> int:
+        text = node.value.replace("_", "")
+        return int(text, 10 if text.lstrip("+-").isdecimal() else 0)
+
+    def _check_keys(self, node: yaml.Node) -> None:
+        if isinstance(node, yaml.SequenceNode):
+            for item in node.value:
+                self._check_keys(item)
+        elif isinstance(node, yaml.MappingNode):
+            lines: dict[Hashable, int] = {}
+            for key, value in node.value:
+                if isinstance(key, yaml.ScalarNode) and key.tag != f"{_TAG}merge":
+                    name = self.construct_object(key)
+                    if name in lines:
+                        problem = f"the key {name!r} is repeated; line {lines[name]} has it too"
+                        raise _error(problem, key.start_mark)
+                    lines[name] = key.start_mark.line + 1
+                self._check_keys(value)
+
+
+_REPLACED = {*_NUMBERS, f"{_TAG}timestamp", f"{_TAG}value"}
+_Loader.yaml_implicit_resolvers = {
+    first: [(tag, pattern) for tag, pattern in resolvers if tag not in _REPLACED]
+    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+}
+for _tag, _pattern in _NUMBERS.items():
+    _Loader.add_implicit_resolver(_tag, re.compile(rf"(?:{_pattern})\Z"), list("-+.0123456789"))
+_Loader.add_constructor(f"{_TAG}int", _Loader.construct_integer)
