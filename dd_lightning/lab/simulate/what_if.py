@@ -15,8 +15,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import yaml
-
 from dd_lightning.lab.launch import Evaluator, Settings, check_settings
 from dd_lightning.lab.simulate.replay import Outcome, Replay
 from dd_lightning.lab.simulate.replay_script import (
@@ -26,6 +24,7 @@ from dd_lightning.lab.simulate.replay_script import (
     TapedContribution,
 )
 from dd_lightning.protocol import Contribution, MergeResult
+from dd_lightning.yaml_files import parse_yaml
 
 MERGE, OUTER, QUORUM = "algorithm.merge", "algorithm.outer", "algorithm.quorum"
 WEIGHTS = "algorithm.weights"
@@ -53,7 +52,7 @@ def read_set(text: str) -> tuple[str, Any]:
             f"--set is {text!r}; allowed keys: {ALLOWED}. Learners do what they did on the tape, "
             "so only what the syncer makes of their contributions can be changed."
         )
-    return key, yaml.safe_load(value)
+    return key, parse_yaml(value, key)
 
 
 def read_outer(text: str) -> dict[str, Any]:
@@ -74,7 +73,7 @@ def read_outer(text: str) -> dict[str, Any]:
             raise ValueError(
                 f"--outer is {text!r}; allowed: lr=1.0,momentum=0, or torch.optim.Adam,lr=0.01."
             )
-        spec[key.strip()] = yaml.safe_load(value)
+        spec[key.strip()] = parse_yaml(value, key)
     return spec
 
 
