@@ -34,6 +34,7 @@ from dd_lightning.transport import (
     part_folder,
     parts_in,
 )
+from dd_lightning.yaml_files import parse_yaml, read_yaml
 
 STAY_S = 365 * 86400  # timeouts.stay with --stay
 
@@ -145,8 +146,8 @@ def _load_loggers(given: list[str]) -> dict[str, dict[str, Any]]:
     for one in given:
         name, _, text = one.partition("=")
         try:
-            options = yaml.safe_load(text) or {}
-        except yaml.YAMLError as error:
+            options = parse_yaml(text, name) or {}
+        except ValueError as error:
             raise refuse("--logger", one, "NAME or NAME={...}", str(error)) from error
         if not isinstance(options, dict):
             raise refuse("--logger", one, "NAME or NAME={...}, such as 'aim={repo: DIR}'")
@@ -189,9 +190,9 @@ def _read(file: Path) -> Any:
     if not file.is_file():
         raise refuse("--config", str(file), "an existing YAML file")
     try:
-        found = yaml.safe_load(file.read_text())
-    except yaml.YAMLError as error:
-        raise refuse("--config", str(file), "YAML", str(error)) from error
+        found = read_yaml(file)
+    except ValueError as error:
+        raise ValueError(f"--config {error}") from error
     if not isinstance(found, dict | None):
         raise refuse("--config", str(file), "a mapping of settings")
     return found or {}
