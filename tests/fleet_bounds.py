@@ -31,7 +31,7 @@ BOUNDS: dict[str, Bound] = {
     "core.run.finished_learners": lambda m, p: m,
     "core.run.sessions": lambda m, p: 4 * m,  # who was replaced stays connected until it hears it
     "core.run.accounts": lambda m, p: m + 3 * m * p,  # the last life's, and what rounds still hold
-    "core.run.warned": lambda m, p: 2 * m + 8,
+    "core.run.warned": lambda m, p: 4 * m + 8,
     "core.run.versions": lambda m, p: p,
     "core.run.early": lambda m, p: 4 * p,
     "core.run.early[]": lambda m, p: m,
@@ -53,6 +53,8 @@ BOUNDS: dict[str, Bound] = {
     "core._handlers": lambda m, p: 64,
     # a learner
     "link._uploads": lambda m, p: 3 * p,  # one of each kind
+    "link._settings": lambda m, p: 64,
+    "link._settings[]": lambda m, p: 64,
     "link._actions": lambda m, p: 0,
     "link.progress._under_way": lambda m, p: progress.ROUND_TRIPS,
     "link.progress._unanswered": lambda m, p: progress.ROUND_TRIPS,

@@ -11,6 +11,7 @@ mixed     the share that `apply: mix` does not keep
 rollback  merged after the checkpoint that a syncer was restarted from, and held by nobody
 dead      held by a process that ended and was followed by another
 unsent    held by a learner when it left
+unrecorded  trained before the syncer's records were lost: in the weights, but in no known merge
 """
 
 from __future__ import annotations

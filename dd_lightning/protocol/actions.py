@@ -89,9 +89,16 @@ class WriteCheckpoint:
     """Write Θ, the outer optimizer and `state`; then call `core.checkpointed(state)`.
 
     Comes only while no merge is under way; merges that come later must be done after it. With a
-    `cut` in its state it is the syncer's part of that cut: call `Cuts.saved` instead."""
+    `cut` in its state it is the syncer's part of that cut: call `Cuts.saved` instead.
+    `free_room`: the disk was full, so remove all older checkpoints but the newest first."""
 
     state: dict[str, Any]
+    free_room: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CopyToMirror:
+    """Copy the newest checkpoint, cuts and the tape to the mirror; then call `core.mirrored`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +145,7 @@ Action = (
     | SetInitial
     | Record
     | WriteCheckpoint
+    | CopyToMirror
     | CutDone
     | CutFailed
     | Warn

@@ -6,9 +6,11 @@ are answered with `Rejoin` and do nothing else.
 
 from __future__ import annotations
 
+import itertools
 import math
 
 from dd_lightning.protocol.accounts import Account
+from dd_lightning.protocol.config import OF_LEARNERS
 from dd_lightning.protocol.layout import Layout, build_layout, first_transfer_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
@@ -16,9 +18,13 @@ from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, Send
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState
+from dd_lightning.version import __version__
 
 MOST_IDS = 64  # learner ids whose refusals are counted apart
 OTHERS = "(others)"  # all further ids together
+MOST_SHARING = 64  # learners beyond the data slots
+MOST_EPOCHS = 1 << 40
+FIXED = (*OF_LEARNERS, "fragments", "fragmentation", "average_tensors", "buffers")  # of `algorithm`
 
 
 class Admission:
@@ -38,7 +44,13 @@ class Admission:
             if message.number == holder.join.number and holder.live:
                 self._answer_again(holder, session, now)
             return None
-        reason = self._objection(message, holder, same_process, now)
+        if self._is_ahead(message) and message.started <= self.run.start.began_ms:
+            self.run.learners_epoch = message.epoch  # the next start answers it
+            return None
+        if reason := self._wrong_syncer(message):
+            self._refuse(session, message, reason, now, redial=True)
+            return None
+        reason = self._objection(message, holder, same_process)
         if reason is not None:
             self._refuse(session, message, reason, now)
             return None
@@ -51,6 +63,8 @@ class Admission:
             # The holder may be dead already; by the end of its lease we know.
             self._refuse(session, message, reason, now, retry_s=self.run.config.timeouts.lease)
             return None
+        if message.learner not in self.run.slots and not self._give_slot(session, message, now):
+            return None
         if holder is not None and holder.live:
             self.end(holder, LOST, "re-attached" if same_process else "taken over", now)
         return self._admit(session, message, now, peer_address, same_process)
@@ -62,9 +76,49 @@ class Admission:
         self.run.sessions[session] = (holder.learner, holder.generation)
         self._welcome(holder)
 
-    def _objection(
-        self, message: Join, holder: Member | None, same_process: bool, now: float
-    ) -> str | None:
+    def _is_ahead(self, message: Join) -> bool:
+        """Whether the learner has been with another start of this run's syncer whose epoch is not
+        below ours. Either we come from an older backup, or that one has replaced us."""
+        run = self.run
+        if message.run_id != run.run_id or message.epoch >= MOST_EPOCHS:
+            return False
+        is_other_start = message.started not in (0, run.start.began_ms)
+        return message.epoch > run.epoch or (message.epoch == run.epoch and is_other_start)
+
+    def _wrong_syncer(self, message: Join) -> str | None:
+        """Why a learner that is training cannot go on with this syncer, though with another one it
+        could. It must not end for that."""
+        run = self.run
+        if self._is_ahead(message):
+            later_s = (message.started - run.start.began_ms) / 1000
+            reason = (
+                f"a syncer of this run that started {later_s:.0f} s after this one has taken over "
+                f"(epoch {message.epoch}; this is {run.epoch}). End this one with SIGTERM; if the "
+                "other is gone, start this one again with --resume"
+            )
+            run.report_problem("replaced", reason)
+            return reason
+        if not message.generation:
+            return None
+        if message.run_id and message.run_id != run.run_id:
+            return (
+                f"it belongs to run {message.run_id}, this is run {run.run_id}. To go on with its "
+                "run, start the syncer with --resume: on that run's folder, with --mirror URL, or "
+                "with --from-learners"
+            )
+        theirs = message.config.get("algorithm")
+        if not isinstance(theirs, dict):
+            return None
+        ours = run.config.for_steps(message.max_steps).to_dict()["algorithm"]
+        for name in FIXED:
+            if theirs.get(name, ours[name]) != ours[name]:
+                return (
+                    f"it trains with algorithm.{name}={theirs[name]!r:.100}, this syncer has "
+                    f"{ours[name]!r}. Start the syncer with the run's settings"
+                )
+        return None
+
+    def _objection(self, message: Join, holder: Member | None, same_process: bool) -> str | None:
         run = self.run
         if message.protocol != PROTOCOL_VERSION:
             return (
@@ -93,30 +147,67 @@ class Admission:
             difference = run.layout.difference(message.tensors)
             if difference is not None:
                 return f"its model is not the run's: {difference}"
-        if message.learner not in run.slots and not self._has_free_slot(now):
-            return (
-                f"all {run.config.num_data_slots} data slots are taken "
-                f"({', '.join(sorted(run.slots))}); raise algorithm.max_learners"
-            )
         return None
 
-    def _has_free_slot(self, now: float) -> bool:
-        """Whether a newcomer may have a data slot. Where all are taken it is that of the learner
-        which is gone longest and not expected back."""
+    def _give_slot(self, session: str, message: Join, now: float) -> bool:
+        """Give a newcomer a data slot, or refuse it. In this order: a free one; that of a learner
+        which is gone; unless `max_learners` forbids it, one whose data it shares with another."""
+        run, count = self.run, self.run.config.num_data_slots
+        self._free_a_slot(range(count), now)
+        slot = self._choose_slot(message)
+        if slot >= count and not message.continues:
+            is_limited = run.config.algorithm.max_learners is not None
+            rejoin_s = run.config.timeouts.rejoin
+            may_free = any(now < lost_s + rejoin_s for lost_s in run.lost_at.values())
+            self._free_a_slot(range(count, count + MOST_SHARING), now)
+            slot = self._choose_slot(message)
+            if is_limited or may_free or slot >= count + MOST_SHARING:
+                reason = (
+                    f"all {count} data slots are taken ({', '.join(sorted(run.slots))}); raise "
+                    "algorithm.max_learners"
+                )
+                self._refuse(session, message, reason, now, retry_s=3 * rejoin_s * may_free)
+                return False
+        run.slots[message.learner] = slot
+        if slot >= count:
+            run.warn_once(
+                f"shares {slot}",
+                f"learner {message.learner} was not planned, and all {count} data slots are taken: "
+                f"unless it has data of its own, it repeats that of slot {slot % count}. A run "
+                "that begins with a higher algorithm.max_learners keeps data for more learners",
+            )
+        return True
+
+    def _free_a_slot(self, slots: range, now: float) -> None:
+        """If all of these are taken: that of the learner which is gone longest and not expected
+        back."""
         run = self.run
-        if len(run.slots) < run.config.num_data_slots:
-            return True
+        holders = [learner for learner, slot in run.slots.items() if slot in slots]
         gone = {
             learner: member.reported_s
-            for learner in run.slots
+            for learner in holders
             if (member := run.members.get(learner)) is not None
             and not member.live
             and now >= run.lost_at.get(learner, -math.inf) + run.config.timeouts.rejoin
         }
-        if not gone:
-            return False
-        del run.slots[min(gone, key=gone.__getitem__)]
-        return True
+        if gone and len(holders) >= len(slots):
+            del run.slots[min(gone, key=gone.__getitem__)]
+
+    def _choose_slot(self, message: Join) -> int:
+        """The slot that was asked for, else that of the learner's number, else the first free one.
+        Slot n + k of a run with n has the data of slot k, and a position of its own in it."""
+        taken = set(self.run.slots.values())
+        count = self.run.config.num_data_slots
+        wanted = message.data_slot
+        if wanted is None and message.learner.isdecimal():
+            wanted = int(message.learner)
+        slots = itertools.count()
+        if wanted is not None and 0 <= wanted < count:
+            if wanted not in taken:
+                return wanted
+            if message.continues:  # it goes on reading that data, whatever it is told
+                slots = itertools.count(wanted, count)
+        return next(slot for slot in slots if slot not in taken)
 
     def _wrong_part(self, message: Join) -> str | None:
         """Of several syncers: whether the learner takes this one for another. It joins the first
@@ -146,9 +237,15 @@ class Admission:
         return 0 < message.generation <= latest  # its account is folded, or of an undone epoch
 
     def _refuse(
-        self, session: str, message: Join, reason: str, now: float, retry_s: float = 0.0
+        self,
+        session: str,
+        message: Join,
+        reason: str,
+        now: float,
+        retry_s: float = 0.0,
+        redial: bool = False,
     ) -> None:
-        """`retry_s`: joining again may help for so long; 0: it will not."""
+        """`retry_s`: joining again may help for so long. `redial`: another syncer may take it."""
         self.run.refusals += 1
         self.refused.tick(now)
         minutes, learner = self.refused.minutes, message.learner
@@ -157,7 +254,8 @@ class Admission:
         if self.refused.has_row(learner, learner, reason, now):
             self.run.write_row("refused", reason=reason, count=1, learner=learner)
         text = f"learner {message.learner!r} is refused: {reason}"
-        refused = Refused(number=message.number, reason=text, fatal=not retry_s, retry_s=retry_s)
+        fatal = not (retry_s or redial)
+        refused = Refused(number=message.number, reason=text, fatal=fatal, retry_s=retry_s)
         self.run.say(session, refused)
 
     # ------------------------------------------------------------------ admitted
@@ -188,8 +286,6 @@ class Admission:
         generation = run.generations[learner] = run.generations.get(learner, 0) + 1
         account.generation = generation
         run.accounts[message.incarnation] = account
-        if learner not in run.slots:
-            run.slots[learner] = self._free_slot(message)
         slot = run.slots[learner]
         member = Member(
             learner,
@@ -243,10 +339,11 @@ class Admission:
             state_step=message.state_step,
             data_position=begins_at,
             incarnation=message.incarnation,
-            data_slot=slot,
+            data_slot=slot % run.config.num_data_slots,
             strategy=message.strategy,
             ranks=message.ranks,
             dtype=message.dtype,
+            release=message.release,
             step=message.step,
             planned=run.config.learners is None or slot < run.config.learners,
             former=message.former if resume is not None else "",
@@ -300,23 +397,12 @@ class Admission:
                 "(seed_everything), or load them from the same checkpoint",
             )
 
-    def _free_slot(self, message: Join) -> int:
-        """The slot that was asked for, else that of the learner's number, else any free one."""
-        taken = set(self.run.slots.values())
-        slots = self.run.config.num_data_slots
-        wanted = message.data_slot
-        if wanted is None and message.learner.isdecimal():
-            wanted = int(message.learner)
-        if wanted is not None and 0 <= wanted < slots and wanted not in taken:
-            return wanted
-        return next(slot for slot in range(slots) if slot not in taken)
-
     def _hand_over(self, member: Member, continues: bool) -> None:
         """Which fragments the learner gets, and which it gets only after it has contributed."""
         run, join = self.run, member.join
         fragments = range(len(run.versions))
         if not run.initialized:
-            if run.initial_from is None:
+            if run.initial_from is None and self._may_hand_in(member):
                 run.initial_from = member.learner
             if run.initial_from == member.learner:
                 run.initial_heard_s = member.joined_s
@@ -331,12 +417,14 @@ class Admission:
             run.reanchor = set(fragments)
         member.versions = [tuple(version) for version in join.versions]  # type: ignore[misc]
         member.account.saw(join.odometer)
-        is_new_epoch = any(version[0] < run.epoch for version in member.versions)
+        cause = "rollback" if any(version[0] < run.epoch for version in member.versions) else ""
+        if join.started < run.start.rebuilt_ms:
+            cause = "unrecorded"
         for fragment in fragments:
             if member.versions[fragment] != run.versions[fragment] or fragment in run.reanchor:
                 member.held_pull.add(fragment)  # else it has missed nothing, and sends as always
             if fragment < len(join.pending):
-                self._settle(member, fragment, "rollback" if is_new_epoch else "")
+                self._settle(member, fragment, cause)
             behind = run.versions[fragment][1] - member.versions[fragment][1]
             if behind > run.config.algorithm.max_stale:
                 member.outbox.offer(fragment)
@@ -364,7 +452,7 @@ class Admission:
         learners = self.run.config.learners
         planned = learners is not None and member.data_slot < learners
         is_first = member.generation == 1 and not member.join.continues
-        if is_first and (planned or not self.run.started):
+        if is_first and not self.run.start.rebuilt_ms and (planned or not self.run.started):
             return 0
         return self.run.clock.start_step(self.run.training)
 
@@ -389,13 +477,15 @@ class Admission:
             offset=run.book.offset,
             next_round=run.book.next_round,
             merged_upto=tuple(member.account.merged_upto),
-            data_slot=member.data_slot,
+            data_slot=member.data_slot % run.config.num_data_slots,
             num_data_slots=run.config.num_data_slots,
             data_position=member.data_position,
             start_step=member.start_step,
             peer_address=member.peer_address,
             reload=member.reload,
             waits_for_room=needs_places_ahead(run),
+            started=run.start.began_ms,
+            release=__version__,
         )
         run.say(member.session, Welcome(**fields | member.welcome))
         if hands_in and self._has_some_initial:
@@ -435,6 +525,11 @@ class Admission:
 
     # ------------------------------------------------------------------ version 0
 
+    def _may_hand_in(self, member: Member) -> bool:
+        """A run that is rebuilt from its learners must not begin with a newcomer's weights."""
+        allowed = self.run.start.weights_from
+        return not allowed or member.join.state_from in allowed
+
     def _hands_in_initial(self, learner: str | None) -> bool:
         return not self.run.initialized and self.run.initial_from == learner
 
@@ -451,7 +546,7 @@ class Admission:
         """The learner that was to hand in version 0 is gone."""
         run = self.run
         self.forget_initial(run.initial_from)
-        heir = next(iter(run.live), None)
+        heir = next(filter(self._may_hand_in, run.live), None)
         run.initial_from = None if heir is None else heir.learner
         if heir is not None:
             self._ask_for_initial(heir, now)

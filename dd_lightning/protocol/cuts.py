@@ -568,7 +568,7 @@ class CutRestore(SyncerPlugin):
     def attach(self, core: SyncerCore) -> None:
         super().attach(core)
         self._rounds = core.rounds
-        core.ending.want_checkpoint = True  # what `--resume` would find is of the run before
+        core.checkpoints.request()  # what `--resume` would find is of the run before
         core.restored_from = self._state["cut"]["id"]
         run = self.run
         run.reanchor = set(self._state["reanchor"])

@@ -12,11 +12,10 @@ others train on meanwhile, and get these versions after they have contributed wh
 
 from __future__ import annotations
 
-from typing import Any
-
 from msgspec.structs import replace
 
-from dd_lightning.protocol.actions import MOVED, Done, WriteCheckpoint
+from dd_lightning.protocol.actions import MOVED, Done
+from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import STAY_UNTIL_STOPPED_S
 from dd_lightning.protocol.members import FINISHING, JOINING, Final, Member, median_step
 from dd_lightning.protocol.messages import (
@@ -31,25 +30,14 @@ from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
 
-DISK = "checkpoint"  # key of the warning that one was not written
-RETRY_S = (1.0, 60.0)  # first and longest pause before it is tried again
-
 
 class RunEnding:
-    """Last contributions, release of learners, checkpoints, and the run's end."""
+    """Last contributions, release of learners, and the run's end."""
 
-    def __init__(self, run: RunState, rounds: Rounds, schedule: Schedule) -> None:
-        self.run, self.rounds, self.schedule = run, rounds, schedule
-        self.want_checkpoint = False
-        self.checkpoint_out = False  # handed out, not yet reported
-        is_restored = run.restored_training is not None
-        self.saved_merges = run.merges if is_restored else -1  # in the newest checkpoint
-        self.saved_finished = set(run.finished_learners)  # learners that it knows to be done
-        self.asked_merges = -1  # in the one that is handed out
-        self.asked_s = 0.0  # when that was
-        self.write_s = 0.0  # how long the longest took
-        self.failures = 0  # writes in a row that the disk refused
-        self.retry_s = 0.0  # none is handed out before
+    def __init__(
+        self, run: RunState, rounds: Rounds, schedule: Schedule, checkpoints: Checkpoints
+    ) -> None:
+        self.run, self.rounds, self.schedule, self.checkpoints = run, rounds, schedule, checkpoints
         self.resumed_s: float | None = None  # since when a resumed run waits for learners
         self.ending_s: float | None = None  # since when the end waits for the last checkpoint
         self.alone_s: float | None = None  # since when all learners but one are done
@@ -226,13 +214,7 @@ class RunEnding:
             if member.released:
                 continue
             flushed = now >= member.handed_in_s + run.config.timeouts.flush
-            done = member.has_handed_in
-            # the checkpoint must know that the learner is done: a syncer that is resumed from it
-            # would wait for one that has left
-            known = member.learner in self.saved_finished
-            safe = done and known and self.saved_merges >= run.merges
-            if done and not safe and not self.checkpoint_out:
-                self.want_checkpoint = True
+            safe = member.has_handed_in and not self.checkpoints.request_for(member.learner)
             if safe or flushed:
                 member.released = True
                 run.say(member.session, Released(generation=member.generation))
@@ -261,7 +243,7 @@ class RunEnding:
                 member.told_to_finish = reason
                 self.run.say(member.session, FinishNow(generation=member.generation, reason=reason))
 
-    # ------------------------------------------------------------------ checkpoint and end
+    # ------------------------------------------------------------------ the end
 
     def stop(self, reason: str) -> None:
         """End now: everyone is told and let go, open rounds are given up, then a checkpoint."""
@@ -290,45 +272,6 @@ class RunEnding:
     def is_moving(self) -> bool:
         """The run goes on, with another start of the syncer."""
         return self.decided is not None and self.decided[0] == MOVED
-
-    def hand_out_checkpoint(self, now: float) -> None:
-        """Have a wanted checkpoint written, as soon as no merge is under way. One at a time:
-        what is asked for meanwhile is one more after it."""
-        if self.checkpoint_out or not self.want_checkpoint or not self.run.initialized:
-            return
-        if now < self.retry_s:
-            return
-        if not self.rounds.pause_merges():
-            return
-        self.want_checkpoint = False
-        self.checkpoint_out = True
-        self.asked_merges, self.asked_s = self.run.merges, now
-        self.run.actions.append(WriteCheckpoint(self.run.state()))
-        if not self.is_moving:
-            self.rounds.resume_merges()
-
-    def checkpointed(self, state: dict[str, Any], now: float) -> None:
-        """The checkpoint with that state is on disk."""
-        self.checkpoint_out = False
-        self.write_s = max(self.write_s, now - self.asked_s)
-        self.saved_merges = max(self.saved_merges, state["merges"])
-        self.saved_finished = set(state["finished"])
-        if self.failures:
-            self.failures, self.retry_s = 0, 0.0
-            self.run.warned.pop(DISK, None)
-            self.run.write_row("warning", text="checkpoints are written again")
-
-    def not_checkpointed(self, reason: str, now: float) -> None:
-        """The disk did not take it: tried again after a pause that doubles. Nothing is lost yet;
-        learners that have finished stay, at most `timeouts.flush`, until one is written."""
-        self.checkpoint_out = False
-        self.want_checkpoint = True
-        pause_s = min(RETRY_S[0] * 2.0 ** min(self.failures, 16), RETRY_S[1])
-        self.failures += 1
-        self.retry_s = now + pause_s
-        self.run.warn_once(
-            DISK, f"no checkpoint: {reason} It is tried again; until then the run goes on without."
-        )
 
     def end(self, now: float) -> None:
         """Decide and carry out the end of the run."""
@@ -407,25 +350,18 @@ class RunEnding:
         run = self.run
         if self.ending_s is None:
             self.ending_s = now
-        unsaved = run.initialized and self.saved_merges < run.merges
-        if not unsaved and not self.checkpoint_out:
+        within_s = self.checkpoints.last_write_s(run.config.timeouts.flush)
+        if not self.checkpoints.request_last():
             return False
-        if now < self.ending_s + self.last_write_s(run.config.timeouts.flush):
-            covered = self.checkpoint_out and self.asked_merges >= run.merges
-            self.want_checkpoint = self.want_checkpoint or (unsaved and not covered)
+        if now < self.ending_s + within_s:
             return True
         self.decided = (
             "failed",
-            f"the last checkpoint is not on the disk "
-            f"{self.last_write_s(run.config.timeouts.flush):g} s after the end (timeouts.flush, or "
-            f"three times the longest write so far); the one before it stands, with "
-            f"{max(0, self.saved_merges)} of {run.merges} merges",
+            f"the last checkpoint is not on the disk {within_s:g} s after the end (timeouts.flush, "
+            f"or three times the longest write so far); the one before it stands, with "
+            f"{max(0, self.checkpoints.saved_merges)} of {run.merges} merges",
         )
         return False
-
-    def last_write_s(self, least_s: float) -> float:
-        """How long the last checkpoint may take: by those before it, or else by its size."""
-        return max(least_s, 3 * self.write_s or self.run.whole_state_s)
 
     def _nobody_came_back(self, now: float) -> tuple[str, str] | None:
         """How a resumed run ends that no learner joins; None: it may still come. Nothing is lost by
@@ -461,12 +397,10 @@ class RunEnding:
             times.append(self.schedule.reanchor_by(now))
         if self.alone_s is not None:
             times.append(self.alone_s + timeouts.finish)
-        if self.want_checkpoint and self.failures:
-            times.append(self.retry_s)
         if self.resumed_s is not None and not run.ever_joined:
             times += [self.resumed_s + self._last_words_s, self.resumed_s + timeouts.resume]
         if self.ending_s is not None:
-            times.append(self.ending_s + self.last_write_s(timeouts.flush))
+            times.append(self.ending_s + self.checkpoints.last_write_s(timeouts.flush))
         if run.rests_since_s is not None:
             times.append(run.rests_since_s + timeouts.stay)
         for member in run.in_state(FINISHING):

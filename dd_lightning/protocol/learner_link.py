@@ -165,6 +165,8 @@ class LearnerLink:
         self._applies = UnacknowledgedApplies()
         self._plugins = plugins
         self._number = 0
+        self._started = 0  # of the last welcome, like the settings
+        self._settings: dict[str, Any] = {}
         self.address, self._via = address, via
         elements = sum(math.prod(tensor.shape) for tensor in join.tensors)
         if join.state_from == "checkpoint":  # the syncer may be reading its own too
@@ -251,6 +253,9 @@ class LearnerLink:
             return
         if not self.generation and not self.first_join.step:
             self.first_join = replace(self.first_join, start_step=welcome.start_step)
+        # for a syncer that has lost its records
+        self.first_join = replace(self.first_join, data_slot=welcome.data_slot)
+        self._started, self._settings = welcome.started, welcome.config
         self.phase, self.generation, self.epoch = ATTACHED, welcome.generation, welcome.epoch
         self._retry = JoinRetry()
         self.run_id, self.fingerprint = welcome.run_id, welcome.fingerprint
@@ -277,7 +282,9 @@ class LearnerLink:
         if self.phase != JOINING or refused.number != self._number:
             return
         self.last_error = refused.reason
-        if refused.fatal or not self._retry.refused(self._join_sent_s, refused.retry_s, now):
+        if not refused.fatal and not refused.retry_s:  # the right syncer may come to this address
+            self._reconnect(refused.reason)
+        elif refused.fatal or not self._retry.refused(self._join_sent_s, refused.retry_s, now):
             self._fail(f"the syncer at {self.address} refused it: {refused.reason}")
 
     def _is_for_training(self, message: Message, now: float) -> bool:
@@ -456,6 +463,8 @@ class LearnerLink:
             run_id=self.run_id,
             generation=self.generation,
             epoch=self.epoch,
+            started=self._started,
+            config=self._settings,
             continues=continues,
             step=held.step,
             odometer=held.odometer,

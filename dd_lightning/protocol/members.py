@@ -106,7 +106,7 @@ class Member:
     session: str
     join: Join
     account: Account
-    data_slot: int
+    data_slot: int  # beyond the run's slots where it shares the data of another learner
     joined_s: float
     state: str = JOINING
     peer_address: str = ""
@@ -131,6 +131,7 @@ class Member:
     rejected_in_a_row: int = 0
     given_up: int = 0  # rounds in a row that did not wait for it any longer
     last_error: str = ""
+    stalled: str = ""  # why none of its work has been merged for long, if so
     # what it holds and gets
     versions: list[Version] = field(default_factory=list)  # applied, as far as we know
     on_tape: dict[int, Version] = field(default_factory=dict)  # newest apply on the tape

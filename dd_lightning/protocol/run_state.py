@@ -36,6 +36,7 @@ from dd_lightning.protocol.members import (
     RunClock,
 )
 from dd_lightning.protocol.messages import ApplyDone, Contribution, Join, Message, RoundKey, Version
+from dd_lightning.version import __version__
 
 MINUTE_S = 60.0
 
@@ -311,11 +312,25 @@ class SyncerPlugin:
 # --------------------------------------------------------------------- the run
 
 
+@dataclass(frozen=True, slots=True)
+class Start:
+    """What the driver knows of this start of the syncer. Times are Unix time in ms; they order
+    starts whose epochs cannot, as after a backup was restored."""
+
+    began_ms: int = 0
+    has_mirror: bool = False
+    rebuilt_ms: int = 0  # when the run was rebuilt from its learners; 0: never
+    weights_from: tuple[str, ...] = ()  # `Join.state_from` of those who may give version 0; (): any
+
+
 class RunState:
     """State of one run on the syncer, in one epoch (one start of the syncer)."""
 
-    def __init__(self, config: SyncerConfig, run_id: str, epoch: int) -> None:
+    def __init__(
+        self, config: SyncerConfig, run_id: str, epoch: int, start: Start | None = None
+    ) -> None:
         self.config = config
+        self.start = start or Start()
         self.run_id = run_id
         self.first_run = ""  # of several syncers: the run id of the first, from the first join on
         self.epoch = epoch
@@ -364,7 +379,9 @@ class RunState:
         self.resumed = False  # an earlier epoch of the run has been
         self.restored_training: int | None = None  # learners that trained at the checkpoint
         self.lineage_epoch = 0  # last restore from a cut: what learners did before it may be undone
+        self.learners_epoch = 0  # a learner's, which this one is not above: start again above it
         # what operators see
+        self.problems: set[str] = set()  # keys of the warnings that last, and need somebody
         self.warned: dict[str, str] = {}  # in the order they were said
         self.notes: list[str] = []
         self.refusals = 0
@@ -436,6 +453,19 @@ class RunState:
             self.warned[key] = text
             self.actions.append(Warn(text))
             self.write_row("warning", text=text)
+
+    def report_problem(self, key: str, text: str) -> None:
+        """Warn once; the run is unwell until `end_problem`."""
+        self.problems.add(key)
+        self.warn_once(key, text)
+
+    def end_problem(self, key: str, text: str = "") -> None:
+        """If there was such a problem, it is over; `text` says so on the tape."""
+        if key in self.problems:
+            self.problems.remove(key)
+            del self.warned[key]
+            if text:
+                self.write_row("warning", text=text)
 
     def book_loss(self, account: Account, fragment: int, tokens: int, cause: str) -> None:
         """An account has lost tokens: every loss is on the tape."""
@@ -587,6 +617,7 @@ class RunState:
     def state(self) -> dict[str, Any]:
         """Plain values; with Θ and the outer optimizer they are the whole syncer."""
         return {
+            "package_version": __version__,
             "epoch": self.epoch,
             "run_id": self.run_id,
             "first_run": self.first_run,

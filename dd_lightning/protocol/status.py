@@ -198,9 +198,19 @@ def run_status(
         if run.layout
         else [],
         "warnings": list(run.warned.values()),
+        "problems": _problems(run, is_ending),
         "notes": list(run.notes),
         "learners": {name: _learner(one, run, now) for name, one in sorted(run.members.items())},
     }
+
+
+def _problems(run: RunState, is_ending: bool) -> list[str]:
+    """Why the run is unwell now."""
+    found = [text for key, text in run.warned.items() if key in run.problems]
+    is_deserted = not run.live and bool(run.slots.keys() - run.finished_learners)
+    if is_deserted and not is_ending and (run.in_state(LOST) or not run.members):
+        found.append("no learner is connected")
+    return found
 
 
 def _round(round_: Round, now: float) -> dict[str, Any]:
@@ -238,7 +248,8 @@ def _learner(member: Member, run: RunState, now: float) -> dict[str, Any]:
         "rho_s": member.rho_s,
         "peer": member.peer_address,
         "strategy": member.join.strategy,
-        "data_slot": member.data_slot,
+        "data_slot": member.data_slot % run.config.num_data_slots,
+        "stalled": member.stalled,
         **_tokens(run, member.learner),
         "last_error": member.last_error,
     }

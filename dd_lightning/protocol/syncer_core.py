@@ -2,8 +2,9 @@
 
 No clock, socket, thread or tensor. Whoever drives it (server, simulation, test) passes `now`
 in seconds since the run's start, never falling, and carries out `take()` in order. Joins are
-handled in `admission.py`, rounds in `schedule.py` and `rounds.py`, the end of a run in `ending.py`.
-Consistent cuts and donated optimizer state are plug-ins: `cuts.py`, `donations.py`.
+handled in `admission.py`, rounds in `schedule.py` and `rounds.py`, checkpoints in
+`checkpoints.py`, the end of a run in `ending.py`. Consistent cuts and donated optimizer state are
+plug-ins: `cuts.py`, `donations.py`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Any
 
 from dd_lightning.protocol.actions import Action, Merge, MergeResult, SendFragment, SetInitial
 from dd_lightning.protocol.admission import Admission
+from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.layout import first_transfer_s, restored_layout
@@ -41,8 +43,9 @@ from dd_lightning.protocol.messages import (
     TensorInfo,
 )
 from dd_lightning.protocol.rounds import Rounds
-from dd_lightning.protocol.run_state import RunState, SyncerPlugin
+from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
 from dd_lightning.protocol.schedule import Schedule
+from dd_lightning.protocol.stalls import Stalls
 from dd_lightning.protocol.status import Advice, learner_stats, run_status
 
 STATS_EVERY_S = 2.0
@@ -70,10 +73,11 @@ class SyncerCore:
         restored: dict[str, Any] | None = None,
         resumed: bool = False,
         plugins: Sequence[SyncerPlugin] = (),
+        start: Start | None = None,
     ) -> None:
         if restored is not None:
             config = config.as_before(restored["config"])
-        self.run = RunState(config, run_id, epoch)
+        self.run = RunState(config, run_id, epoch, start)
         self.run.resumed = resumed or restored is not None
         if restored is not None:
             tensors = [TensorInfo(n, tuple(s), k, m) for n, s, k, m in restored["tensors"]]
@@ -81,7 +85,9 @@ class SyncerCore:
         self.rounds = Rounds(self.run)
         self.admission = Admission(self.run, self.rounds)
         self.schedule = Schedule(self.run, self.rounds)
-        self.ending = RunEnding(self.run, self.rounds, self.schedule)
+        self.checkpoints = Checkpoints(self.run, self.rounds)
+        self.ending = RunEnding(self.run, self.rounds, self.schedule, self.checkpoints)
+        self.stalls = Stalls(self.run)
         self.advice = Advice(self.run, self.schedule)
         self.restored_from = ""  # the cut that the run goes on from, for the tape
         self._handlers: dict[type[Message], Callable[[Member, Any, Any, float], None]] = {
@@ -131,6 +137,8 @@ class SyncerCore:
                 member = self.admission.join(session, message, now, peer_address)
                 if member is not None:
                     self.rounds.ask_again(member, now)
+                if epoch := self.run.learners_epoch:
+                    self.ending.move(f"its learners have been in epoch {epoch}")
                 self.rounds.book_losses()  # of a process that this one follows
                 self.settle(now)
             return
@@ -162,6 +170,7 @@ class SyncerCore:
             return False
         in_full = True
         if isinstance(message, ContributionHeader):
+            self.stalls.uploaded(member)
             in_full = self.rounds.refuse(member, message, reason, now)
         else:
             self.run.warn_once(
@@ -201,7 +210,7 @@ class SyncerCore:
             for p in range(len(run.versions)):
                 if p not in member.withheld:
                     member.outbox.offer(p)
-        self.ending.want_checkpoint = True
+        self.checkpoints.request()
         self.settle(now)
 
     def merged(self, merge: Merge, result: MergeResult, now: float) -> None:
@@ -212,17 +221,22 @@ class SyncerCore:
 
     def request_checkpoint(self, now: float) -> None:
         """Write one as soon as no merge is under way."""
-        self.ending.want_checkpoint = True
+        self.checkpoints.request()
         self.settle(now)
 
     def checkpointed(self, state: dict[str, Any], now: float) -> None:
         """The checkpoint of `WriteCheckpoint(state)` is on disk."""
-        self.ending.checkpointed(state, now)
+        self.checkpoints.written(state, now)
         self.settle(now)
 
-    def not_checkpointed(self, reason: str, now: float) -> None:
+    def not_checkpointed(self, reason: str, now: float, is_disk_full: bool = False) -> None:
         """The disk did not take it, and why: a sentence that says what to do."""
-        self.ending.not_checkpointed(reason, now)
+        self.checkpoints.not_written(reason, now, is_disk_full)
+        self.settle(now)
+
+    def mirrored(self, now: float, error: str = "") -> None:
+        """`CopyToMirror` is done; or `error` says why not."""
+        self.checkpoints.copied(now, error)
         self.settle(now)
 
     def stop(self, reason: str, now: float) -> None:
@@ -257,7 +271,7 @@ class SyncerCore:
         if self.rounds.is_overdue(now):
             return now
         times = self.rounds.deadlines() + self.schedule.deadlines(now) + self.ending.deadlines(now)
-        times += self.admission.refused.deadlines()
+        times += self.admission.refused.deadlines() + self.checkpoints.deadlines()
         if self.admission.initial_deadline is not None:
             times.append(self.admission.initial_deadline)
         for plugin in self.run.plugins:
@@ -297,6 +311,7 @@ class SyncerCore:
         self, member: Member, message: ContributionHeader, payload: Any, now: float
     ) -> None:
         self.advice.contributed(member, message)
+        self.stalls.uploaded(member)
         self.ending.came(member, message.fragment, now)
         self.rounds.contribute(member, Contribution(message, payload), now)
 
@@ -347,7 +362,8 @@ class SyncerCore:
         if message.rtt_ms is not None:
             member.rtt_ms = message.rtt_ms
         if message.ping:
-            run.say(member.session, Pong(generation=member.generation, ping=message.ping))
+            pong = Pong(generation=member.generation, ping=message.ping, stalled=member.stalled)
+            run.say(member.session, pong)
             if member.waits_for_room:  # not at each report, since it is answered by one
                 run.say(member.session, Stay(generation=member.generation))
             elif member.room_upto and member.waiting:
@@ -427,15 +443,16 @@ class SyncerCore:
         if self.ending.decided is None:
             self.schedule.open_due(now)
             self.ending.advance(now)
+            self.stalls.check(now)
         for plugin in run.plugins:
             plugin.after_event(now)
-        self.ending.hand_out_checkpoint(now)
+        self.checkpoints.hand_out(now, merges_follow=not self.ending.is_moving)
         self.ending.end(now)
         if self.ending.over:
             self.admission.refused.close()
             for plugin in run.plugins:
                 plugin.close()
-        self.ending.hand_out_checkpoint(now)
+        self.checkpoints.hand_out(now, merges_follow=not self.ending.is_moving)
         self._send_fragments(now)
         for member in run.live:
             if member.state != JOINING and now - member.stats_s >= STATS_EVERY_S:

@@ -11,6 +11,7 @@ that cut and nothing else.
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
@@ -39,7 +40,7 @@ from dd_lightning.algorithm import refuse
 from dd_lightning.crash_points import reach
 from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
 from dd_lightning.protocol import CutDone, WriteCheckpoint
-from dd_lightning.syncer.folder import Disk, list_checkpoints, number_of
+from dd_lightning.syncer.folder import Disk, list_checkpoints, newest_checkpoint, number_of
 from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 
 log = logging.getLogger(__name__)
@@ -370,7 +371,12 @@ class Saved:
     file: str
     num_bytes: int  # of its tensors
     error: BaseException | None = None
-    free_bytes: int = 0  # that the disk had then
+    free_bytes: int | None = 0  # that the disk had then; None: it does not say
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether it failed for want of space."""
+        return getattr(self.error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
 
     @property
     def refused(self) -> str:
@@ -379,6 +385,8 @@ class Saved:
         if self.error is None:
             return ""
         said = getattr(self.error, "strerror", None) or str(self.error)
+        if isinstance(self.error, FileNotFoundError) or self.free_bytes is None:
+            return f"{self.file} cannot be written ({said}). Bring the run's folder back."
         return (
             f"{self.file} was refused by the disk ({said}); it needs {self.num_bytes / 2**20:.1f} "
             f"MiB, and {self.free_bytes / 2**20:.1f} MiB are free. Free space in the run's folder."
@@ -417,12 +425,19 @@ class CheckpointWriter(Callback):
         """Begin to write."""
         if not isinstance(batch, WriteCheckpoint):
             return
-        self._check()
-        reach("checkpoint.asked")
         file = f"step-{batch.state['epoch']}-{batch.state['merges']}.ckpt"
         if cut := cut_of(batch):
             file = cut_file(cut)
-            (self._folder / file).parent.mkdir(exist_ok=True)
+        try:
+            self._check()
+            reach("checkpoint.asked")
+            if cut:
+                (self._folder / CUTS).mkdir(exist_ok=True)
+            if batch.free_room:
+                self._free_room()
+        except OSError as error:
+            self._written(batch, file, error, 0)
+            return
         trainer.save_checkpoint(
             self._folder / file,
             weights_only=False,
@@ -433,17 +448,27 @@ class CheckpointWriter(Callback):
         self, job: WriteCheckpoint, file: str, error: BaseException | None, num_bytes: int
     ) -> None:
         if error is not None:
-            free_bytes = self._disk.free_bytes(self._folder)
+            try:
+                free_bytes = self._disk.free_bytes(self._folder)
+            except OSError:
+                free_bytes = None
             self._deliver(Saved(job, file, num_bytes, error, free_bytes))
             return
         try:
-            self._remove_old()
+            self._remove(list_checkpoints(self._folder)[self._keep :])
         except OSError as refused:  # space is lost, no work
             log.warning("an old checkpoint could not be removed: %s", refused)
         self._deliver(Saved(job, file, num_bytes))
 
-    def _remove_old(self) -> None:
-        for path in list_checkpoints(self._folder)[self._keep :]:
+    def _free_room(self) -> None:
+        """Remove all that are older than the newest whole one."""
+        found, newest = list_checkpoints(self._folder), newest_checkpoint(self._folder)
+        if newest in found:
+            self._remove(found[found.index(newest) + 1 :])
+
+    @staticmethod
+    def _remove(paths: Iterable[Path]) -> None:
+        for path in paths:
             if number_of(path)[1] > 0:
                 path.unlink()
                 reach("checkpoint.removed_old")

@@ -68,7 +68,6 @@ from dd_lightning.transport import (
 log = logging.getLogger(__name__)
 LONGEST_POLL_S = 0.25  # a signal handler cannot wake the poll: its flag is read this often
 SHORTEST_POLL_S = 0.001
-RESTS = 4  # times as long as the longest write of a large model, between two checkpoints
 FAREWELL_S = 0.5  # after the end, for learners to read it and to close
 
 
@@ -168,7 +167,6 @@ class SyncerServer:
         self._asked_to_end: tuple[str, str] | None = None  # (status, reason)
         self._end_by_s: float | None = None
         self._aborted: BaseException | None = None
-        self._checkpoint_due_s, self._saved_merges = 0.0, core.run.merges
         self._thread = runtime.thread(self._run, "syncer-server")
 
     # ------------------------------------------------------------------ from other threads
@@ -240,7 +238,7 @@ class SyncerServer:
                 self._give_up("failed", f"training failed: {self._aborted}", now)
                 break
             self._end_if_asked(now)
-            self._checkpoint_if_due(now)
+            self._core.checkpoints.request_if_due(now)
             self._core.tick(now)
             self._carry_out(now)
             if self._status.due(now):
@@ -352,28 +350,17 @@ class SyncerServer:
         if cut:
             self._cuts.saved(cut, now, refused)
         elif refused:
-            self._core.not_checkpointed(refused, now)
+            self._core.not_checkpointed(refused, now, saved.is_disk_full)
         else:
             self._board.checkpoint = (saved.file, now)
-            self._saved_merges = state["merges"]
             self._core.checkpointed(state, now)
-            # a disk that has hung counts as a slow one
-            took_s = min(self._core.ending.write_s, self._core.run.whole_state_s)
-            self._checkpoint_due_s = now + max(self._core.config.checkpoint_every_s, RESTS * took_s)
-
-    def _checkpoint_if_due(self, now: float) -> None:
-        """Counted from the end of the last write, so that the disk rests between large ones."""
-        is_due = now >= self._checkpoint_due_s and self._core.run.merges > self._saved_merges
-        if is_due and not self._core.ending.checkpoint_out:
-            self._checkpoint_due_s = now + self._core.config.checkpoint_every_s
-            self._core.request_checkpoint(now)
 
     # ------------------------------------------------------------------ ends
 
     def _end_if_asked(self, now: float) -> None:
         if self._asked_to_end is None:
             return
-        timeout_s = self._core.ending.last_write_s(self._core.config.timeouts.shutdown)
+        timeout_s = self._core.checkpoints.last_write_s(self._core.config.timeouts.shutdown)
         status, reason = self._asked_to_end
         if self._end_by_s is None:
             self._end_by_s = now + timeout_s
@@ -490,6 +477,8 @@ class SyncerServer:
             fields = fields | {"bytes_up": up, "bytes_down": down}
         elif event == "note":
             log.info("%s", fields["text"])
+        elif event == "refused":
+            log.warning("learner %(learner)r is refused (%(count)d times): %(reason)s", fields)
         self._feed.write(event, now, fields)
 
     def _write_status(self, now: float) -> None:

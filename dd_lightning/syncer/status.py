@@ -19,6 +19,7 @@ from dd_lightning.protocol import Answer, Query
 from dd_lightning.records import MOST_WAITING_BYTES, TapeError, TapeWriter
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.transport import SyncerChannel
+from dd_lightning.version import __version__
 
 MOST_A_SECOND = 5
 FRESH_S = 0.2  # a status so old is given again
@@ -30,7 +31,7 @@ STATUS_S = 1.0  # between two writes of status.json
 RETRY_S = 0.1  # at the end of a run, while its last rows wait for space
 ODD_PEER_EVERY_S = 60.0
 MOST_ODD_PEERS = 1024  # that are remembered
-PACKAGES = ("torch", "lightning", "msgspec", "pyzmq", "numpy", "dd-lightning")
+PACKAGES = ("torch", "lightning", "msgspec", "pyzmq", "numpy")
 Listener = Callable[[Mapping[str, Any]], None]
 
 
@@ -339,7 +340,7 @@ def package_versions() -> dict[str, str]:
             found[name] = importlib.metadata.version(name)
         except importlib.metadata.PackageNotFoundError:
             found[name] = "source"
-    return found
+    return found | {"dd-lightning": __version__}
 
 
 def without_paths(value: Any) -> Any:

@@ -464,7 +464,8 @@ def test_the_operator_hears_where_no_contribution_ever_comes_in_time() -> None:
     while len(core.events("round_cancelled")) < 8:
         core.step("0")
         core.advance(40.0, beats=("0",), stepping=True)
-    assert ["rounds in a row" in warning.text for warning in core.warnings] == [True]
+    assert ["rounds in a row" in warning.text for warning in core.warnings] == [False, True]
+    assert "trains, but none of its last" in core.warnings[0].text
 
 
 def test_rounds_that_the_last_learner_leaves_behind_are_no_reason_to_warn() -> None:

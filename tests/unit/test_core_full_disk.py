@@ -63,11 +63,11 @@ def test_tried_again_with_a_pause_that_doubles_and_said_once() -> None:
 def test_nobody_is_released_on_a_checkpoint_that_does_not_exist() -> None:
     driven = finishing()
     driven.advance(20.0, beats=("0",))
-    assert driven.core.ending.saved_merges < driven.core.run.merges
+    assert driven.core.checkpoints.saved_merges < driven.core.run.merges
     assert driven.sent("0", msg.Released) == [] and driven.done is None
     driven.full = False  # space was freed
     driven.advance(20.0, beats=("0",))
-    assert driven.core.ending.saved_merges == driven.core.run.merges
+    assert driven.core.checkpoints.saved_merges == driven.core.run.merges
     assert driven.sent("0", msg.Released)
     assert driven.events("warning")[-1]["text"] == "checkpoints are written again"
 
@@ -119,7 +119,6 @@ def test_a_write_under_way_is_the_only_one_and_requests_meanwhile_are_one() -> N
 
 def test_the_last_checkpoint_may_take_as_long_as_large_ones_do() -> None:
     driven = FullDisk().started("0")
-    ending = driven.core.ending
-    asked_s = ending.asked_s
-    ending.checkpointed({"merges": 0, "finished": []}, asked_s + 100.0)
-    assert ending.last_write_s(3.0) == 300.0 and ending.last_write_s(400.0) == 400.0
+    checkpoints = driven.core.checkpoints
+    checkpoints.written({"merges": 0, "finished": []}, checkpoints.write.began_s + 100.0)
+    assert checkpoints.last_write_s(3.0) == 300.0 and checkpoints.last_write_s(400.0) == 400.0

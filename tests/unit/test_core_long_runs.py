@@ -78,10 +78,10 @@ def test_the_last_learners_of_a_large_model_get_the_time_to_read_their_checkpoin
 
 
 def test_a_disk_may_refuse_checkpoints_for_days():
-    ending = ScriptedCore(1).started("0").core.ending
+    checkpoints = ScriptedCore(1).started("0").core.checkpoints
     for _ in range(5000):
-        ending.not_checkpointed("It is full.", ending.retry_s)
-    assert ending.retry_s <= 5000 * 60
+        checkpoints.not_written("It is full.", checkpoints.write.retry_s)
+    assert checkpoints.write.retry_s <= 5000 * 60
 
 
 def test_a_donor_of_a_large_model_may_be_further_ahead(billions):

@@ -65,7 +65,7 @@ def test_refused_joins_leave_a_row_a_minute_with_their_count() -> None:
 
 
 def test_refused_joins_under_ever_new_ids_are_counted_together() -> None:
-    core = ScriptedCore(learners=2).started("0", "1")
+    core = ScriptedCore(learners=2, max_learners=2).started("0", "1")
     for number in range(2, 1002):
         core.join(str(number))
     rows = core.events("refused")
@@ -122,7 +122,7 @@ def test_a_join_that_does_not_fit(change, said) -> None:
 
 
 def test_beyond_max_learners() -> None:
-    core = ScriptedCore(learners=2).started("0", "1")
+    core = ScriptedCore(learners=2, max_learners=2).started("0", "1")
     core.join("2")
     assert "all 2 data slots are taken (0, 1)" in refusal(core, "2")
     assert "algorithm.max_learners" in refusal(core, "2")

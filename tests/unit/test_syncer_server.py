@@ -23,6 +23,7 @@ class SlowCore:
         self.run = types.SimpleNamespace(
             merges=0, initialized=False, sessions={"s": ("0", 1)}, layout=None
         )
+        self.checkpoints = types.SimpleNamespace(request_if_due=lambda now: None)
         self.told: list[tuple[str, float]] = []
         self._clock = clock
         self._done = False

@@ -1,0 +1,148 @@
+"""When the syncer writes a checkpoint, tries again, frees room, and copies one to its mirror.
+
+The driver does the work that `WriteCheckpoint` and `CopyToMirror` ask for, and reports back. One
+write and one copy are in flight at a time; whatever is asked for meanwhile is one more after it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
+from dd_lightning.protocol.rounds import Rounds
+from dd_lightning.protocol.run_state import RunState
+
+DISK, MIRROR = "checkpoint", "mirror"  # keys of their problems
+RETRY_S = (1.0, 60.0)  # first and longest pause after a failure
+RESTS = 4  # between two checkpoints the disk rests so many times as long as the longest write
+
+
+@dataclass(slots=True)
+class Job:
+    """Work that is wanted now and then, and retried with exponential back-off."""
+
+    wanted: bool = False
+    in_flight: bool = False
+    began_s: float = 0.0
+    longest_s: float = 0.0  # of those that succeeded
+    failures: int = 0  # in a row
+    retry_s: float = 0.0  # it does not begin before
+
+    def is_due(self, now: float) -> bool:
+        """Whether it is to begin."""
+        return self.wanted and not self.in_flight and now >= self.retry_s
+
+    def begin(self, now: float) -> None:
+        """It is handed to the driver."""
+        self.wanted, self.in_flight, self.began_s = False, True, now
+
+    def succeeded(self, now: float) -> None:
+        """The driver has done it."""
+        self.in_flight, self.failures, self.retry_s = False, 0, 0.0
+        self.longest_s = max(self.longest_s, now - self.began_s)
+
+    def failed(self, now: float) -> None:
+        """It is wanted again, after a pause."""
+        self.in_flight, self.wanted = False, True
+        self.retry_s = now + min(RETRY_S[0] * 2.0 ** min(self.failures, 16), RETRY_S[1])
+        self.failures += 1
+
+
+class Checkpoints:
+    """Decides on the checkpoints of one start of the syncer. Those of consistent cuts are asked
+    for by `cuts.py`."""
+
+    def __init__(self, run: RunState, rounds: Rounds) -> None:
+        self.run, self.rounds = run, rounds
+        self.write = Job()
+        self.copy = Job(wanted=True)  # the mirror learns of this start at once
+        is_restored = run.restored_training is not None
+        self.saved_merges = run.merges if is_restored else -1  # in the newest checkpoint
+        self.saved_finished = set(run.finished_learners)  # learners that it knows to be done
+        self._asked_merges = -1  # in the one that is being written
+        self._due_s = 0.0
+        self._is_disk_full = False
+
+    def request(self) -> None:
+        """Have one written as soon as no merge is under way."""
+        self.write.wanted = True
+
+    def request_if_due(self, now: float) -> None:
+        """The periodic one: `checkpoint_every_s` after the last, if anything was merged since."""
+        has_news = self.run.merges > max(0, self.saved_merges)
+        if has_news and now >= self._due_s and not self.write.in_flight:
+            self._due_s = now + self.run.config.checkpoint_every_s
+            self.request()
+
+    def request_last(self) -> bool:
+        """Have all merges saved. Returns whether a checkpoint is still to come."""
+        run, write = self.run, self.write
+        unsaved = run.initialized and self.saved_merges < run.merges
+        if unsaved and not (write.in_flight and self._asked_merges >= run.merges):
+            self.request()
+        return unsaved or write.in_flight
+
+    def request_for(self, learner: str) -> bool:
+        """Have it saved that a learner has finished, with all its work: a syncer that is resumed
+        from an older checkpoint would wait for it. Returns whether that is still to come."""
+        is_saved = learner in self.saved_finished and self.saved_merges >= self.run.merges
+        if not is_saved and not self.write.in_flight:
+            self.request()
+        return not is_saved
+
+    def hand_out(self, now: float, *, merges_follow: bool = True) -> None:
+        """Begin what is due. `merges_follow` is False for a syncer that moves."""
+        run = self.run
+        if run.initialized and self.write.is_due(now) and self.rounds.pause_merges():
+            self.write.begin(now)
+            self._asked_merges = run.merges
+            run.actions.append(WriteCheckpoint(run.state(), free_room=self._is_disk_full))
+            if merges_follow:
+                self.rounds.resume_merges()
+        if run.start.has_mirror and self.copy.is_due(now):
+            self.copy.begin(now)
+            run.actions.append(CopyToMirror())
+
+    def written(self, state: dict[str, Any], now: float) -> None:
+        """The checkpoint with that state is on disk."""
+        run = self.run
+        self.write.succeeded(now)
+        self.saved_merges = max(self.saved_merges, state["merges"])
+        self.saved_finished = set(state["finished"])
+        self._is_disk_full, self.copy.wanted = False, True
+        took_s = min(self.write.longest_s, run.whole_state_s)  # a disk that hung counts as slow
+        self._due_s = now + max(run.config.checkpoint_every_s, RESTS * took_s)
+        run.end_problem(DISK, "checkpoints are written again")
+
+    def not_written(self, reason: str, now: float, is_disk_full: bool = False) -> None:
+        """The disk did not take it. Nothing is lost yet: learners that have finished stay until
+        one is written, at most `timeouts.flush`."""
+        self.write.failed(now)
+        self._is_disk_full = is_disk_full
+        self.run.report_problem(
+            DISK, f"no checkpoint: {reason} It is tried again; until then the run goes on without."
+        )
+
+    def copied(self, now: float, error: str = "") -> None:
+        """The mirror is up to date; or `error` says why not."""
+        if not error:
+            self.copy.succeeded(now)
+            self.run.end_problem(MIRROR, "the mirror is up to date again")
+            return
+        self.copy.failed(now)
+        self.run.report_problem(
+            MIRROR, f"the mirror is behind: {error}. It is tried again, and the run goes on."
+        )
+
+    def last_write_s(self, least_s: float) -> float:
+        """How long the last checkpoint may take: by those before it, or else by its size."""
+        return max(least_s, 3 * self.write.longest_s or self.run.whole_state_s)
+
+    def last_copy_s(self, least_s: float) -> float:
+        """How long the last copy may take, with one that is still in flight before it."""
+        return max(least_s, 3 * self.copy.longest_s, 2 * self.run.whole_state_s)
+
+    def deadlines(self) -> list[float]:
+        """When a failed job is tried again."""
+        return [job.retry_s for job in (self.write, self.copy) if job.wanted and job.failures]
