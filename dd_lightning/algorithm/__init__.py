@@ -1,8 +1,10 @@
 """The arithmetic of Decoupled DiLoCo: pure functions on tensors, which need torch alone."""
 
+from typing import Any
+
 import lazy_loader
 
-__getattr__, __dir__, __all__ = lazy_loader.attach(
+_find, __dir__, __all__ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "checks": [
@@ -84,3 +86,11 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
         "outer": ["DEFAULT_OUTER", "build_outer_optimizer", "check_outer", "step_in_pieces"],
     },
 )
+
+
+def __getattr__(name: str) -> Any:
+    if name in __all__:
+        return _find(name)
+    from dd_lightning.deprecated import algorithm_name
+
+    return algorithm_name(name)
