@@ -57,6 +57,7 @@ _find, __dir__, __all__ = lazy_loader.attach(
             "lateness_window",
             "quantile",
         ],
+        "heads": ["head_names"],
         "merge": [
             "Average",
             "MergeRule",

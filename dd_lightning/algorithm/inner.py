@@ -6,8 +6,10 @@ from that than AdamW's, see docs/results.
 
 from __future__ import annotations
 
+import functools
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import chain
 from typing import Any
 
 import torch
@@ -16,6 +18,9 @@ from torch.optim import AdamW, Muon, Optimizer
 
 from dd_lightning.algorithm.checks import DEFAULT_AVERAGE_PATTERN
 from dd_lightning.algorithm.fragments import canonical_name, embedding_names
+from dd_lightning.algorithm.heads import head_names
+
+Split = tuple[list[nn.Parameter], list[dict[str, Any]]]
 
 
 class WideMuon(Muon):
@@ -139,22 +144,48 @@ def muon(module: nn.Module, **options: Any) -> MuonWithAdamW:
         ValueError: the module has no such matrix, as under FSDP1, which flattens parameters.
     """
     embeddings = embedding_names(module)
-    trained = [(canonical_name(n), p) for n, p in module.named_parameters() if p.requires_grad]
-    matrices = [
-        p
-        for n, p in trained
-        if p.ndim == 2 and n not in embeddings and not re.search(DEFAULT_AVERAGE_PATTERN, n)
-    ]
+    trained = {canonical_name(n): p for n, p in module.named_parameters() if p.requires_grad}
+    matrices, others = _split(trained, embeddings | head_names(module))
     if not matrices:
         raise ValueError(
             "Muon found no matrix to train: it works on weights with two dimensions that are no "
             'embedding or head. Under inner="fsdp" use "fsdp2", which does not flatten them; else '
             "use torch.optim.AdamW."
         )
-    taken = set(map(id, matrices))
-    rest = [p for _, p in trained if id(p) not in taken]
-    groups = [
+    optimizer = MuonWithAdamW(matrices, others, **options)
+    by_name = {name for name in trained if re.search(DEFAULT_AVERAGE_PATTERN, name)}
+    optimizer.register_load_state_dict_pre_hook(
+        functools.partial(_regroup_as_saved, _split(trained, embeddings | by_name))
+    )
+    return optimizer
+
+
+def _split(trained: Mapping[str, nn.Parameter], excluded: Collection[str]) -> Split:
+    """Muon's matrices, and AdamW's groups."""
+    matrices = {name: p for name, p in trained.items() if p.ndim == 2 and name not in excluded}
+    rest = [p for name, p in trained.items() if name not in matrices]
+    groups: list[dict[str, Any]] = [
         {"params": [p for p in rest if p.ndim >= 2]},
         {"params": [p for p in rest if p.ndim < 2], "weight_decay": 0.0},
     ]
-    return MuonWithAdamW(matrices, [group for group in groups if group["params"]], **options)
+    return list(matrices.values()), [group for group in groups if group["params"]]
+
+
+def _regroup_as_saved(by_name: Split, optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    """Version 0.1 found heads by their names. Its checkpoints go on with the groups they have."""
+    matrices, others = by_name
+    groups = [matrices, *(group["params"] for group in others)]
+    own = [group["params"] for group in optimizer.param_groups]
+    if not _fits(own, saved) and _fits(groups, saved):
+        optimizer.param_groups = [{"params": list(group)} for group in groups]
+
+
+def _fits(groups: list[list[nn.Parameter]], saved: dict[str, Any]) -> bool:
+    """Whether an optimizer's saved state is of such groups, by their sizes and shapes."""
+    indices = [group["params"] for group in saved["param_groups"]]
+    return list(map(len, groups)) == list(map(len, indices)) and all(
+        moment.shape == parameter.shape
+        for parameter, index in zip(chain(*groups), chain(*indices), strict=True)
+        for name, moment in saved["state"].get(index, {}).items()
+        if name in ("momentum_buffer", "exp_avg")
+    )
