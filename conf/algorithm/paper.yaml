@@ -12,6 +12,7 @@ apply: overwrite  # what a learner did since its copy: overwrite | rebase | mix 
 mix_alpha: 0.5  # apply=mix: share of the learner's own values that is kept
 wait: never  # never | overlap: a learner stands still when a merge is not there after tau steps
 average_tensors: '(^|\.)(lm_head|head|unembed|output)\.weight$'  # tensors that are always averaged
+local_tensors: ''  # pattern of tensors that each learner keeps for itself; '': none
 buffers: true  # merge buffers too (BatchNorm's statistics); false: every learner keeps its own
 grace_safety: 0.8  # share of the time until the merge is due that the grace may use
 grace_cap: null  # longest grace, in median steps; null: max(2, H/6)

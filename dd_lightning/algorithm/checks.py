@@ -18,6 +18,7 @@ from typing import Any
 
 
 WEIGHTS = ("tokens", "uniform")  # `algorithm.weights`
+# the default of `algorithm.average_tensors` in version 0.1, whose stored runs still have it
 DEFAULT_AVERAGE_PATTERN = r"(^|\.)(lm_head|head|unembed|output)\.weight$"
 # classes, or functions, by name: their dotted paths
 MERGE_RULES = {
@@ -140,10 +141,15 @@ def resolve(kind: str, spec: Any, registry: Mapping[str, str]) -> Any:
         cls = import_class(f"{kind}._target_", spec["_target_"])
         if not _defines(cls, methods):
             raise refuse(f"{kind}._target_", spec["_target_"], f"a class with {', '.join(methods)}")
-        return build(kind, cls, {key: value for key, value in spec.items() if key != "_target_"})
-    if isinstance(spec, type) or not _defines(type(spec), methods):
+        spec = build(kind, cls, {key: value for key, value in spec.items() if key != "_target_"})
+    elif isinstance(spec, type) or not _defines(type(spec), methods):
         allowed = f"{' | '.join(registry)}, a mapping with _target_, or an object with "
         raise refuse(kind, spec, allowed + ", ".join(methods))
+    if registry is CODECS and getattr(spec, "makes_up", False) and not hasattr(spec, "open"):
+        raise ValueError(
+            f"{kind} {type(spec).__name__} has makes_up = True and no method `open`, which error "
+            "feedback needs. Add `open` (see dd_lightning.algorithm.InPieces), or remove makes_up."
+        )
     return spec
 
 

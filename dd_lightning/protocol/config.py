@@ -38,9 +38,14 @@ APPLY_MODES = (AUTO, "overwrite", "rebase", "mix")
 GRACE_RULES = ("lateness", "paper", "none")
 WAIT_MODES = ("never", "overlap")
 LOST_QUORUM = ("degrade", "wait")
-OF_LEARNERS = ("sync_every", "overlap", "apply", "mix_alpha", "wait", "codec")  # never change
+# what learners keep to once they have joined, so that a resumed run cannot change it
+OF_LEARNERS = ("sync_every", "overlap", "apply", "mix_alpha", "wait", "codec", "local_tensors")
 DEFAULT_MIX_ALPHA = 0.5
 LEAST_SILENCE_S = 1.0
+MOST_LEARNERS = 10_000
+MOST_FRAGMENTS = 10_000
+MOST_MERGE_THREADS = 1024
+MOST_COUNT = 2**63 - 1  # of steps and tokens: what a message can carry
 STAY_UNTIL_STOPPED_S = 7 * 86400.0  # timeouts.stay where a launcher ends the syncer
 LATE_SHARE = 0.2  # of H: a merge that comes back after more steps than that comes late
 MERGES_BELOW_WHICH_MOMENTUM_HURTS = 30
@@ -51,6 +56,11 @@ MOMENTUM = ((300, 0.9), (0, 0.3))  # least merges of a fragment, outer momentum
 
 def _fail(name: str, value: object, allowed: str, fix: str = "") -> None:
     raise ValueError(f"{name} is {value!r}; allowed: {allowed}.{' ' + fix if fix else ''}")
+
+
+def _at_most(name: str, value: object, most: int) -> None:
+    if isinstance(value, int) and value > most:
+        _fail(name, value, f"at most {most:,}")
 
 
 class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -71,6 +81,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     mix_alpha: float = DEFAULT_MIX_ALPHA  # share of local kept, under `apply: mix`
     wait: str = "never"
     average_tensors: str = DEFAULT_AVERAGE_PATTERN
+    local_tensors: str = ""  # pattern of tensors that each learner keeps for itself; "": none
     buffers: bool = True  # False keeps all buffers local
     outer: dict[str, Any] = msgspec.field(default_factory=lambda: {"lr": 0.7, "momentum": 0.9})
     codec: str | dict[str, Any] = "int4"  # none | bf16 | int8 | int4 | {_target_: ...}
@@ -85,6 +96,11 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         for name, least in (("fragments", 1), ("sync_every", 2), ("overlap", 0), ("max_stale", 1)):
             if getattr(self, name) < least:
                 _fail(f"algorithm.{name}", getattr(self, name), f"an integer >= {least}")
+        for name in ("fragments", "max_in_flight"):
+            _at_most(f"algorithm.{name}", getattr(self, name), MOST_FRAGMENTS)
+        for name in ("sync_every", "overlap", "max_stale"):
+            _at_most(f"algorithm.{name}", getattr(self, name), MOST_COUNT)
+        _at_most("algorithm.max_learners", self.max_learners, MOST_LEARNERS)
         for name, allowed in (
             ("grace_rule", GRACE_RULES),
             ("apply", APPLY_MODES),
@@ -113,15 +129,11 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             _fail("algorithm.min_learners", least, "an integer >= 1, all, or null for the quorum")
         if self.max_norm_ratio is not None and self.max_norm_ratio <= 1:
             _fail("algorithm.max_norm_ratio", self.max_norm_ratio, "above 1, or null for no guard")
-        try:
-            re.compile(self.average_tensors)
-        except re.error as error:
-            _fail(
-                "algorithm.average_tensors",
-                self.average_tensors,
-                "a regular expression",
-                str(error),
-            )
+        for name in ("average_tensors", "local_tensors"):
+            try:
+                re.compile(getattr(self, name))
+            except re.error as error:
+                _fail(f"algorithm.{name}", getattr(self, name), "a regular expression", str(error))
 
     def cautions(self) -> list[str]:
         """What is allowed but rarely wanted, or without effect: one sentence each."""
@@ -225,9 +237,11 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             value = getattr(self, name)
             if value is not None and value < 1:
                 _fail(name, value, "an integer >= 1, or null")
+            _at_most(name, value, MOST_LEARNERS if name == "learners" else MOST_COUNT)
+        _at_most("merge_threads", self.merge_threads, MOST_MERGE_THREADS)
         if self.merge_threads < 1:
             _fail("merge_threads", self.merge_threads, "an integer >= 1")
-        if self.checkpoint_every_s <= 0 or self.checkpoint_keep < 1:
+        if not self.checkpoint_every_s > 0 or self.checkpoint_keep < 1:
             _fail(
                 "checkpoint_every_s, checkpoint_keep",
                 (self.checkpoint_every_s, self.checkpoint_keep),
@@ -272,7 +286,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def as_before(self, config: Mapping[str, Any]) -> SyncerConfig:
         """With what an earlier start of the run has chosen; `config`: its `to_dict`. Raises
         ValueError where learners that go on would do otherwise than this says."""
-        before = config["algorithm"]
+        before = msgspec.to_builtins(AlgorithmConfig()) | config["algorithm"]  # with newer settings
         found = self._decided(before | {MOMENTUM_NAME: before["outer"].get("momentum")})
         for name in OF_LEARNERS:
             now = getattr(found.algorithm, name)

@@ -6,6 +6,7 @@ The lab's settings are read with this too, also by processes that must not impor
 from __future__ import annotations
 
 import difflib
+import math
 import re
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
@@ -47,7 +48,11 @@ def read_struct(kind: type[T], values: Any, prefix: str = "") -> T:
             found[field.name] = _read_setting(name, field.type, values[field.name])
         elif field.required:
             raise ValueError(f"{name} is missing, and has no default.")
-    return kind(**found)
+    struct = kind(**found)  # its own checks first: they know what is allowed
+    for name, value in found.items():
+        if isinstance(value, float) and math.isnan(value):
+            raise ValueError(f"{prefix}{name} is nan; allowed: a number.")
+    return struct
 
 
 def check_keys(values: Mapping[Any, Any], allowed: Iterable[str], prefix: str = "") -> None:
@@ -70,6 +75,8 @@ def did_you_mean(given: object, allowed: Iterable[str], prefix: str = "") -> str
 def _read_setting(name: str, kind: Any, value: Any) -> Any:
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return read_struct(kind, value, f"{name}.")
+    if _is_whole(value) and not _takes_floats(kind):
+        value = int(value)  # as 1e10
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
@@ -79,6 +86,14 @@ def _read_setting(name: str, kind: Any, value: Any) -> Any:
         if not isinstance(value, list | dict):  # of those, it says what in them is wrong
             text = re.sub(r"^Expected `([^`]+)`(.*?)(, got .*)?$", _allowed, text)
         raise ValueError(f"{name} is {value!r}; {text[0].lower()}{text[1:]}.") from error
+
+
+def _is_whole(value: Any) -> bool:
+    return isinstance(value, float) and value.is_integer() and abs(value) < 2**63
+
+
+def _takes_floats(kind: Any) -> bool:
+    return kind in (float, Any) or any(map(_takes_floats, get_args(kind)))
 
 
 def _allowed(expected: re.Match[str]) -> str:
