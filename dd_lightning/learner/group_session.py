@@ -184,6 +184,9 @@ class FollowingSession:
         self.clock.leave_out(self.now())
         self._follow()
 
+    def stand_aside(self) -> None:
+        self.clock.leave_out(self.now())
+
     def resume(self) -> None:
         self.clock.resume(self.now())
 

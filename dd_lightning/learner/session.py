@@ -299,6 +299,13 @@ class LearnerSession:
         self._boundary(unlimited=True)
         self._report("paused")
 
+    def stand_aside(self) -> None:
+        """As `pause`, but nothing is exchanged: the module may hold other weights than those it
+        trains. No collective, so one rank of a group may call it alone."""
+        if all(one.is_admitted and one.core.loaded for one in self.syncers):
+            self.clock.leave_out(self.now())
+            self._report("paused")
+
     def resume(self) -> None:
         """Validation is over; training again from the next finished step."""
         self.clock.resume(self.now())

@@ -78,6 +78,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "Answer",
             "Applied",
             "Checkpointed",
+            "FirstBatches",
             "Closed",
             "Contribution",
             "Contributed",

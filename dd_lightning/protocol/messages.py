@@ -290,6 +290,12 @@ class Checkpointed(OfGeneration):
     data_position: Count
 
 
+class FirstBatches(OfGeneration):
+    """A digest of the first batches of this process: learners with the same one are warned of."""
+
+    digest: Annotated[str, msgspec.Meta(max_length=64)]
+
+
 STOPPED_EARLY = "stopped early"  # reason of a Finish: others need not end for it
 
 
@@ -620,6 +626,7 @@ TO_SYNCER = (
     | Received
     | Applied
     | Checkpointed
+    | FirstBatches
     | Finish
     | Inner
     | StateChunk
