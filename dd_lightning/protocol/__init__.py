@@ -18,6 +18,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
         ],
         "actions": [
             "Action",
+            "CopyToMirror",
             "CutDone",
             "CutFailed",
             "Done",
@@ -33,7 +34,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "Warn",
             "WriteCheckpoint",
         ],
-        "admission": ["MOST_IDS"],
+        "admission": ["FIXED", "MOST_EPOCHS", "MOST_IDS"],
         "config": [
             "AUTO",
             "AlgorithmConfig",
@@ -138,7 +139,15 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
         "read_settings": ["check_keys", "did_you_mean", "read_struct"],
         "room": ["room_bytes"],
         "rounds": ["KEPT_CHANGES", "KEPT_VERSIONS", "MOST_ROWS"],
-        "run_state": ["MINUTE_S", "Round", "RoundBook", "RunState", "SentPull", "SyncerPlugin"],
+        "run_state": [
+            "MINUTE_S",
+            "Round",
+            "RoundBook",
+            "RunState",
+            "SentPull",
+            "Start",
+            "SyncerPlugin",
+        ],
         "syncer_core": ["SyncerCore"],
     },
 )
