@@ -28,14 +28,22 @@ class WideMuon(Muon):
     slower. Its state is the same.
 
     It also steps parameters that FSDP2 shards, which torch's refuses: every rank gathers a matrix,
-    computes the same step, and takes its own rows of it.
+    computes the same step, and takes its own rows of it. And it takes weights of three dimensions
+    as a stack of matrices (experts), and those of four as a convolution's flattened kernels.
     """
+
+    def __init__(self, params: Iterable[Any], *args: Any, **options: Any) -> None:
+        super().__init__([torch.empty(0, 0, dtype=torch.float32)], *args, **options)
+        self.param_groups = []  # torch's constructor refuses more than two dimensions
+        given = list(params)
+        for group in given if given and isinstance(given[0], dict) else [{"params": given}]:
+            self.add_param_group(group)
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
         """One step."""
         parameters = [p for group in self.param_groups for p in group["params"]]
-        if all(p.device.type != "cpu" and not _is_sharded(p) for p in parameters):
+        if all(p.device.type != "cpu" and p.ndim == 2 and not _is_sharded(p) for p in parameters):
             super().step()
             return
         for group in self.param_groups:
@@ -50,10 +58,15 @@ class WideMuon(Muon):
                 move = gradient.lerp(buffer, momentum) if group["nesterov"] else buffer
                 whole = move.full_tensor() if _is_sharded(move) else move
                 whole = whole.to(torch.float32 if whole.device.type == "cpu" else torch.bfloat16)
-                whole = _orthogonal(
-                    whole, group["ns_coefficients"], group["ns_steps"], group["eps"]
+                whole = whole.flatten(1) if whole.ndim > 3 else whole
+                length = 0.2 * max(whole.shape[-2:]) ** 0.5  # adjust_lr_fn="match_rms_adamw"
+                each = _orthogonal
+                if whole.ndim == 3:
+                    each = torch.vmap(_orthogonal, in_dims=(0, None, None, None))
+                whole = each(
+                    whole, tuple(group["ns_coefficients"]), group["ns_steps"], group["eps"]
                 )
-                length = 0.2 * max(parameter.shape) ** 0.5  # adjust_lr_fn="match_rms_adamw"
+                whole = whole.reshape(parameter.shape)
                 move = _sharded_as(parameter, whole) if _is_sharded(parameter) else whole
                 parameter.mul_(1 - lr * group["weight_decay"]).add_(move, alpha=-lr * length)
 
@@ -89,7 +102,7 @@ class MuonWithAdamW(Optimizer):
     """Both as one optimizer, for Lightning's automatic optimization. Its state is theirs.
 
     Args:
-        matrices: parameters with two dimensions, for Muon.
+        matrices: for Muon; see `WideMuon` for those with more than two dimensions.
         others: groups of parameters for AdamW.
         lr: of Muon. Its steps are as long as AdamW's would be with this rate, so weight decay and
             schedules carry over.
