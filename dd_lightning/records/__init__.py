@@ -5,6 +5,7 @@ import lazy_loader
 __getattr__, __dir__, __all__ = lazy_loader.attach(
     __name__,
     submod_attrs={
+        "data_account": ["ACCOUNT", "Account", "read_account"],
         "live": ["plain_line", "render"],
         "loggers": ["LOGGER_KINDS", "RunLog", "STATES", "check_loggers", "close_logs", "open_logs"],
         "points": ["describe_fault"],

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dd_lightning.files import write_atomically
+from dd_lightning.records.data_account import read_account
 from dd_lightning.records.tape import SUMMARY, Event, Observer, finite
 
 Round = tuple[int, int]  # epoch of the syncer, number of the round
@@ -514,8 +515,10 @@ def summarize(events: Iterable[Event]) -> dict[str, Any]:
 
 
 def write_summary(run_dir: str | os.PathLike[str], summary: Mapping[str, Any]) -> Path:
-    """Write `summary.json` into the folder of a run."""
-    path = Path(run_dir) / SUMMARY
+    """Write `summary.json` into the folder of a run, with the account of its data."""
+    path, account = Path(run_dir) / SUMMARY, read_account(run_dir)
+    if account is not None:
+        summary = {**summary, "data": account.to_dict()}
     write_atomically(path, json.dumps(summary, indent=1, allow_nan=False) + "\n")
     return path
 
