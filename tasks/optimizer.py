@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # else imported where it is used: settings are checked before torch is there
@@ -12,7 +13,7 @@ if TYPE_CHECKING:  # else imported where it is used: settings are checked before
     import torch
 
 KINDS = ("adamw", "muon")
-SCHEDULES = ("cosine", "constant")
+SCHEDULES = ("cosine", "wsd", "constant")
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,9 +24,12 @@ class OptimizerConfig:
         kind: "adamw", or "muon": Muon for matrices, AdamW for the rest.
         lr: peak learning rate of AdamW, reached after `warmup_steps` of linear growth.
         muon_lr: that of Muon.
-        schedule: "cosine" falls to `lr * final_ratio` at `total_steps`; "constant" stays.
+        schedule: "cosine" falls to `lr * final_ratio` at `total_steps`; "wsd" (warmup, stable,
+            decay) stays, and falls there in a line over the last `decay_share` of the steps;
+            "constant" stays.
         total_steps: 0 takes the Trainer's own limit.
         weight_decay: on matrices only; norms are left alone.
+        eps: of AdamW.
     """
 
     kind: str = "adamw"
@@ -38,11 +42,16 @@ class OptimizerConfig:
     weight_decay: float = 0.1
     beta1: float = 0.9
     beta2: float = 0.95
+    decay_share: float = 0.2
+    eps: float = 1e-8
 
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
             raise ValueError(f"optimizer.kind is {self.kind!r}, allowed are {KINDS}")
-        for name in ("lr", "muon_lr"):
+        for name in sorted(self.__dataclass_fields__.keys() - {"kind", "schedule"}):
+            if not isinstance(value := getattr(self, name), Real):
+                raise ValueError(f"optimizer.{name} is {value!r}, allowed is a number")
+        for name in ("lr", "muon_lr", "eps"):
             if not getattr(self, name) > 0:
                 raise ValueError(f"optimizer.{name} is {getattr(self, name)!r}, allowed is > 0")
         if self.schedule not in SCHEDULES:
@@ -59,6 +68,10 @@ class OptimizerConfig:
             raise ValueError(
                 f"optimizer.final_ratio is {self.final_ratio!r}, allowed is 0 <= final_ratio <= 1"
             )
+        if not 0 < self.decay_share <= 1:
+            raise ValueError(
+                f"optimizer.decay_share is {self.decay_share!r}, allowed is 0 < decay_share <= 1"
+            )
 
     def factor(self, step: int, total_steps: int) -> float:
         """Learning rate of the step after `step` finished ones, as a share of `lr`."""
@@ -66,22 +79,32 @@ class OptimizerConfig:
             return (step + 1) / self.warmup_steps
         if self.schedule == "constant":
             return 1.0
+        if self.schedule == "wsd":
+            left = (total_steps - step) / (self.decay_share * total_steps)
+            return self.final_ratio + (1 - self.final_ratio) * min(1.0, max(0.0, left))
         progress = (step - self.warmup_steps) / max(1, total_steps - self.warmup_steps)
         cosine = 0.5 * (1 + math.cos(math.pi * min(1.0, progress)))
         return self.final_ratio + (1 - self.final_ratio) * cosine
 
 
-def optimizer_of(module: pl.LightningModule, config: OptimizerConfig) -> dict[str, Any]:
+def optimizer_of(
+    module: pl.LightningModule,
+    config: OptimizerConfig,
+    matrices: Sequence[torch.nn.Parameter] | None = None,
+) -> dict[str, Any]:
     """What `configure_optimizers` returns: the optimizer of the trainable parameters, and its rate
     for each step.
 
+    Args:
+        matrices: what Muon trains; None: all weights of two dimensions but embeddings and heads.
+
     Raises:
-        ValueError: a cosine without an end.
+        ValueError: a schedule without an end, or Muon without a matrix.
     """
     import torch
 
-    optimizer = _muon(module, config) if config.kind == "muon" else _adamw(module, config)
-    total_steps = _total_steps(module, config) if config.schedule == "cosine" else 0
+    optimizer = _muon(module, config, matrices) if config.kind == "muon" else _adamw(module, config)
+    total_steps = _total_steps(module, config) if config.schedule != "constant" else 0
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: config.factor(step, total_steps)
     )
@@ -94,20 +117,45 @@ def optimizer_of(module: pl.LightningModule, config: OptimizerConfig) -> dict[st
 def _adamw(module: pl.LightningModule, config: OptimizerConfig) -> torch.optim.Optimizer:
     import torch
 
-    parameters = [p for p in module.parameters() if p.requires_grad]
-    groups = [
+    groups = _adamw_groups(module, config)
+    return torch.optim.AdamW(groups, config.lr, (config.beta1, config.beta2), config.eps)
+
+
+def _adamw_groups(
+    module: pl.LightningModule, config: OptimizerConfig, without: Sequence[torch.Tensor] = ()
+) -> list[dict[str, Any]]:
+    taken = set(map(id, without))
+    parameters = [p for p in module.parameters() if p.requires_grad and id(p) not in taken]
+    return [
         {"params": [p for p in parameters if p.ndim >= 2], "weight_decay": config.weight_decay},
         {"params": [p for p in parameters if p.ndim < 2], "weight_decay": 0.0},
     ]
-    return torch.optim.AdamW(groups, lr=config.lr, betas=(config.beta1, config.beta2))
 
 
-def _muon(module: pl.LightningModule, config: OptimizerConfig) -> torch.optim.Optimizer:
+def _muon(
+    module: pl.LightningModule,
+    config: OptimizerConfig,
+    matrices: Sequence[torch.nn.Parameter] | None,
+) -> torch.optim.Optimizer:
     # not above: a learner is seeded before it imports its task, and would then draw other numbers
-    from dd_lightning.algorithm import muon
+    from dd_lightning.algorithm import MuonWithAdamW, muon
 
     betas, decay = (config.beta1, config.beta2), config.weight_decay
-    return muon(module, lr=config.muon_lr, adamw_lr=config.lr, betas=betas, weight_decay=decay)
+    options = {"lr": config.muon_lr, "adamw_lr": config.lr, "betas": betas, "weight_decay": decay}
+    if matrices is None:
+        optimizer = muon(module, **options)
+    elif matrices:
+        others = [group for group in _adamw_groups(module, config, matrices) if group["params"]]
+        optimizer = MuonWithAdamW(matrices, others or [{"params": []}], **options)
+    else:
+        raise ValueError(
+            "optimizer.kind is 'muon', but the model trains no matrix in repeated blocks; allowed "
+            "for it is 'adamw'"
+        )
+    for group in optimizer.param_groups:
+        if "betas" in group:
+            group["eps"] = config.eps
+    return optimizer
 
 
 def _total_steps(module: pl.LightningModule, config: OptimizerConfig) -> int:
@@ -118,8 +166,8 @@ def _total_steps(module: pl.LightningModule, config: OptimizerConfig) -> int:
         steps = module.trainer.estimated_stepping_batches
     if not 0 < steps < math.inf:
         raise ValueError(
-            f"optimizer.schedule=cosine needs to know where it ends, but the Trainer's number "
-            f"of steps is {steps}: set Trainer(max_steps=...), optimizer.total_steps, or "
+            f"optimizer.schedule={config.schedule} needs to know where it ends, but the Trainer's "
+            f"number of steps is {steps}: set Trainer(max_steps=...), optimizer.total_steps, or "
             "optimizer.schedule=constant"
         )
     return int(steps)
