@@ -1,0 +1,169 @@
+"""What the four pretraining tasks share: how a network is built, trained, timed and validated."""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any, ClassVar, TypeVar
+
+import lightning.pytorch as pl
+import torch.distributed as dist
+from lightning.pytorch.strategies import FSDPStrategy
+from lightning.pytorch.trainer.states import TrainerFn
+from torch import Tensor, nn
+
+from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimizer_of
+
+from . import blocks
+from .settings import check_flag, check_number
+from .speed import Speedometer, peak_flops
+
+Batch = Mapping[str, Tensor]
+Sums = dict[str, tuple[Tensor, Tensor | int]]  # by metric: a sum, and the number of its terms
+T = TypeVar("T")
+
+
+class PretrainingModule(pl.LightningModule):
+    """A LightningModule around a network of another library, which it holds as `model`.
+
+    A task defines `build`, `loss`, `measure` and `count_tokens`. The network exists only after
+    `configure_model`, so making the module is cheap, and checks its settings. Training logs
+    `train_loss`, `tokens_per_s` and, where the device's peak is known, `mfu`.
+
+    Args:
+        optimizer: fields of `OptimizerConfig`.
+        compile: `torch.compile` each block for training.
+        activation_checkpointing: recompute each block's activations in the backward pass.
+        peak_tflops: of one device, for the MFU; None looks the device up in Lightning's table.
+    """
+
+    export_format: ClassVar[str]  # of `dd-lightning export`, that the network's library loads
+    model: Any
+
+    def __init__(
+        self,
+        optimizer: Mapping[str, Any] | None = None,
+        compile: bool = False,
+        activation_checkpointing: bool = False,
+        peak_tflops: float | None = None,
+    ) -> None:
+        super().__init__()
+        self.optimizer_config = build_config(OptimizerConfig, "optimizer", optimizer or {})
+        self._for_training = []  # applied to the network before its first fit
+        if check_flag("activation_checkpointing", activation_checkpointing):
+            self._for_training.append(blocks.checkpoint_activations)
+        if check_flag("compile", compile):
+            self._for_training.append(blocks.compile_blocks)
+        self._peak = None
+        if peak_tflops is not None:
+            self._peak = 1e12 * check_number("peak_tflops", peak_tflops, 1e-6)
+        self._sums: defaultdict[str, list[float]] = defaultdict(functools.partial(list, (0.0, 0.0)))
+
+    # --- What a task defines ----------------------------------------------------------------------
+
+    def build(self, weights: bool) -> nn.Module:
+        """Make the network on the CPU.
+
+        Args:
+            weights: False if only its shapes are needed: pretrained files are then not read.
+        """
+        raise NotImplementedError
+
+    def loss(self, batch: Batch) -> Tensor:
+        """The training loss of a batch."""
+        raise NotImplementedError
+
+    def measure(self, batch: Batch) -> Sums:
+        """What a validation batch adds to each metric. `val_loss` judges the global weights."""
+        raise NotImplementedError
+
+    def count_tokens(self, batch: Batch) -> int | Tensor:
+        """How much a batch counts in merges, budgets and rates."""
+        raise NotImplementedError
+
+    def summarize(self, means: dict[str, float]) -> dict[str, float]:
+        """The metrics of a validation, from the means of `measure` over all batches and ranks."""
+        return means
+
+    # --- Building ---------------------------------------------------------------------------------
+
+    def configure_model(self) -> None:
+        """Build the network, once: in shards under FSDP2 (`ModelParallelStrategy`), else whole."""
+        trainer = self._trainer
+        if trainer is not None and isinstance(trainer.strategy, FSDPStrategy):
+            raise ValueError(
+                "learner is fsdp (FSDP1), which this task does not support; allowed: single, ddp, "
+                "fsdp2."
+            )
+        if not hasattr(self, "model"):
+            network = self.build(weights=True) if self.device_mesh is None else self._build_shards()
+            self.model = network.train(self.training)  # pretrained ones come in eval mode
+        while self._for_training and trainer is not None and trainer.state.fn == TrainerFn.FITTING:
+            self._for_training.pop(0)(self.model)
+
+    def _build_shards(self) -> nn.Module:
+        assert self.device_mesh is not None
+        mesh = self.device_mesh["data_parallel"]
+        whole = self.build(weights=True) if mesh.get_local_rank() == 0 else None
+        with blocks.parameters_on_meta():
+            network = self.build(weights=False)
+        blocks.shard(network, whole, mesh, self.trainer.strategy.root_device)
+        return network
+
+    def configure_optimizers(self) -> Any:
+        return optimizer_of(self, self.optimizer_config, blocks.hidden_matrices(self.model))
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        return self.model(*args, **kwargs)
+
+    # --- Training ---------------------------------------------------------------------------------
+
+    def on_train_start(self) -> None:
+        peak = self._peak or peak_flops(self.device, str(self.trainer.precision))
+        trained = sum(weight.numel() for weight in self.parameters() if weight.requires_grad)
+        self._speed = Speedometer(peak, trained / sum(one.numel() for one in self.parameters()))
+
+    def training_step(self, batch: Batch, batch_index: int) -> Tensor:
+        with self._speed.forward(self.count_tokens(batch)):
+            loss = self.loss(batch)
+        self.log("train_loss", loss.detach(), batch_size=1)
+        return loss
+
+    def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
+        trainer = self.trainer
+        every = trainer.log_every_n_steps
+        has_stepped = (batch_index + 1) % trainer.accumulate_grad_batches == 0
+        if has_stepped and every and trainer.global_step % every == 0:
+            self.log_dict(self._speed.report(trainer.world_size), batch_size=1)
+
+    # --- Validation -------------------------------------------------------------------------------
+
+    def on_validation_epoch_start(self) -> None:
+        self._sums.clear()
+
+    def validation_step(self, batch: Batch, batch_index: int, dataloader_idx: int = 0) -> None:
+        for name, (total, count) in self.measure(batch).items():
+            self._sums[name][0] += float(total)
+            self._sums[name][1] += float(count)
+
+    def on_validation_epoch_end(self) -> None:
+        ranks = self.from_all_ranks(dict(self._sums))
+        means = {}
+        for name in sorted({name for sums in ranks for name in sums}):
+            totals, counts = zip(*(sums[name] for sums in ranks if name in sums), strict=True)
+            if sum(counts):
+                means[name] = sum(totals) / sum(counts)
+        # equal on all ranks already; without sync_dist Lightning warns that they might not be
+        self.log_dict(self.summarize(means), sync_dist=True)
+
+    def on_validation_end(self) -> None:
+        if hasattr(self, "_speed"):
+            self._speed.restart()  # validation is no part of the training rate
+
+    def from_all_ranks(self, own: T) -> list[T]:
+        """What each rank of this learner passes, in the order of the ranks. All must call it."""
+        gathered = [own] * self.trainer.world_size
+        if len(gathered) > 1:
+            dist.all_gather_object(gathered, own)
+        return gathered

@@ -1,0 +1,110 @@
+"""What is applied to a network block by block: activation checkpointing, `torch.compile`, FSDP2.
+
+All three work in place and keep the parameters' names, so learners with and without them can take
+part in one run.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.utils.checkpoint import checkpoint
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+_LISTS = (nn.ModuleList, nn.Sequential)
+
+
+def blocks_of(network: nn.Module) -> list[nn.Module]:
+    """The repeated parts of a network, such as transformer layers and residual blocks: the
+    outermost members of its lists that consist of several layers."""
+    found = []
+    for child in network.children():
+        is_member = isinstance(network, _LISTS) and not isinstance(child, _LISTS)
+        if is_member and any(list(layer.parameters()) for layer in child.children()):
+            found.append(child)
+        else:
+            found += blocks_of(child)
+    return found
+
+
+def hidden_matrices(network: nn.Module) -> list[nn.Parameter]:
+    """The weights that Muon trains: the blocks' matrices, convolution kernels and stacked experts.
+
+    Embeddings, heads, norms and biases are not among them.
+    """
+    return [
+        weight
+        for block in blocks_of(network)
+        for name, weight in block.named_parameters()
+        if weight.requires_grad and "bias" not in name
+        if weight.ndim in (2, 4) or (weight.ndim == 3 and "experts" in name)
+    ]
+
+
+def checkpoint_activations(network: nn.Module) -> None:
+    """Keep only each block's input, and compute its activations again in the backward pass."""
+    for block in blocks_of(network) or [network]:
+        block.forward = functools.partial(checkpoint, block.forward, use_reentrant=False)
+
+
+def compile_blocks(network: nn.Module) -> None:
+    """Compile each block. Equal blocks share their code, so the depth adds no compile time."""
+    for block in blocks_of(network) or [network]:
+        block.compile()
+
+
+@contextmanager
+def parameters_on_meta() -> Iterator[None]:
+    """Parameters that this thread makes meanwhile are on the meta device, and take no memory.
+
+    Unlike under `torch.device("meta")`, constructors can still compute with tensors, as some of
+    torchvision's and timm's do.
+    """
+    thread = threading.get_ident()
+
+    def to_meta(module: nn.Module, name: str, value: nn.Parameter) -> nn.Parameter | None:
+        if value.is_meta or threading.get_ident() != thread:  # a tied one stays the same object
+            return None
+        return nn.Parameter(value.to("meta"), value.requires_grad)
+
+    with register_module_parameter_registration_hook(to_meta):
+        yield
+
+
+@torch.no_grad()
+def shard(
+    empty: nn.Module, whole: nn.Module | None, mesh: DeviceMesh, device: torch.device
+) -> None:
+    """Apply FSDP2 to a network on the meta device, and fill its shards one tensor at a time.
+
+    No accelerator ever holds the whole network. All ranks of `mesh` must call this.
+
+    Args:
+        whole: on rank 0 the same network with its values, in host memory; None on the others.
+    """
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import DTensor, distribute_tensor
+
+    for unit in (*blocks_of(empty), empty):
+        fully_shard(unit, mesh=mesh)
+    empty.to_empty(device=device)
+    for name, own in empty.named_parameters():
+        assert isinstance(own, DTensor)
+        value = torch.empty(own.shape, dtype=own.dtype, device=device)
+        if whole is not None:
+            value.copy_(whole.get_parameter(name))
+        own.copy_(distribute_tensor(value, mesh, own.placements, src_data_rank=0))
+    for name, buffer in empty.named_buffers():
+        if whole is not None:
+            buffer.copy_(whole.get_buffer(name))
+        dist.broadcast(buffer, group=mesh.get_group(), group_src=0)

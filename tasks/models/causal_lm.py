@@ -1,0 +1,164 @@
+"""Next-token prediction with any causal language model of transformers, dense or with experts.
+
+Shapes: B sequences, L tokens, V the vocabulary.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from dd_lightning.tasks.vision.extra import require
+
+from . import hub
+from .base import Batch, PretrainingModule, Sums
+from .settings import check_flag, check_number, require_packages
+
+IGNORED = -100  # a label that does not count
+
+
+def next_token_loss(logits_BLV: Tensor, labels_BL: Tensor) -> tuple[Tensor, Tensor]:
+    """The summed cross-entropy of each next token in nats, and the number of these tokens.
+
+    Args:
+        labels_BL: not shifted, as in transformers.
+    """
+    targets = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
+    total = F.cross_entropy(logits_BLV.flatten(0, 1).float(), targets, reduction="sum")
+    return total, (targets != IGNORED).sum()
+
+
+def with_perplexity(means: dict[str, float]) -> dict[str, float]:
+    """The metrics, and `perplexity` where they have a `val_loss`."""
+    if "val_loss" not in means:
+        return means
+    return means | {"perplexity": math.exp(min(means["val_loss"], 80.0))}  # finite in float32
+
+
+def check_length(config: Any, length: int, setting: str) -> None:
+    """Raises ValueError if a model has fewer positions than a sequence has tokens."""
+    most = getattr(config.get_text_config(), "max_position_embeddings", None)
+    if most is not None and 0 < most < length:
+        raise ValueError(
+            f"a sequence has {length} tokens, but the model has {most} positions; lower {setting}, "
+            "or raise them with +task.module.config.max_position_embeddings."
+        )
+
+
+class CausalLMModule(PretrainingModule):
+    """Trains on batches `{"input_ids": [B, L]}`; optional `labels` are -100 at padding.
+
+    Validation logs `val_loss` (nats a token, without auxiliary losses) and `perplexity`.
+
+    Args:
+        model: a hub name, a folder, or one of `hub.LANGUAGE_PRESETS`.
+        pretrained: start from its weights, not from random ones.
+        tokenizer: a hub name, a folder or "bytes"; None takes the model's.
+        config: fields of its transformers configuration that are to differ.
+        lora: fields of peft's `LoraConfig`; only the adapters are then trained and sent.
+        z_loss: weight of the squared log of the softmax's normalizer in the training loss.
+        training: arguments of `PretrainingModule`.
+    """
+
+    export_format = "hf"
+
+    def __init__(
+        self,
+        model: str = "tiny",
+        pretrained: bool = False,
+        tokenizer: str | None = None,
+        config: Mapping[str, Any] | None = None,
+        lora: Mapping[str, Any] | None = None,
+        z_loss: float = 0.0,
+        **training: Any,
+    ) -> None:
+        require_packages("CausalLMModule")
+        super().__init__(**training)
+        self.save_hyperparameters()
+        self._name, self._pretrained = model, check_flag("pretrained", pretrained)
+        if pretrained and model in hub.LANGUAGE_PRESETS:
+            raise ValueError(
+                f"pretrained is true, but the preset {model} has no weights; allowed: a hub name "
+                "or a folder as model, or pretrained=false."
+            )
+        self._z_loss = check_number("z_loss", z_loss, 0)
+        self._lora = None if lora is None else _lora_config(lora, pretrained)
+        self.config, self.tokenizer = hub.language_model(
+            "model", model, pretrained, tokenizer, config or {}
+        )
+        self.vocab_size: int = self.config.get_text_config().vocab_size
+        self._balance = getattr(self.config.get_text_config(), "router_aux_loss_coef", 0.0)
+
+    def build(self, weights: bool) -> nn.Module:
+        from transformers import AutoModelForCausalLM
+
+        config = copy.deepcopy(self.config)
+        if weights and self._pretrained:
+            network = hub.load_weights(AutoModelForCausalLM, "model", self._name, config)
+        else:
+            network = AutoModelForCausalLM.from_config(config, dtype=torch.get_default_dtype())
+        if self._lora is None:
+            return network
+        from peft import get_peft_model
+
+        return get_peft_model(network, copy.deepcopy(self._lora), autocast_adapter_dtype=False)
+
+    def _predict(self, batch: Batch, **options: Any) -> tuple[Any, Tensor, Tensor]:
+        ids_BL = batch["input_ids"]
+        check_length(self.config, ids_BL.shape[1], "task.data.sequence_length")
+        output = self.model(input_ids=ids_BL, use_cache=False, **options)
+        return output, *next_token_loss(output.logits, batch.get("labels", ids_BL))
+
+    def loss(self, batch: Batch) -> Tensor:
+        options = {"output_router_logits": True} if self._balance else {}
+        output, total, count = self._predict(batch, **options)
+        loss = total / count.clamp(min=1)
+        if self._balance:
+            loss = loss + self._balance * output.aux_loss
+        if self._z_loss:
+            loss = loss + self._z_loss * output.logits.float().logsumexp(-1).square().mean()
+        return loss
+
+    def measure(self, batch: Batch) -> Sums:
+        _, total, count = self._predict(batch)
+        return {"val_loss": (total, count)}
+
+    def summarize(self, means: dict[str, float]) -> dict[str, float]:
+        return with_perplexity(means)
+
+    def count_tokens(self, batch: Batch) -> int | Tensor:
+        if "labels" in batch:
+            return (batch["labels"] != IGNORED).sum()
+        return batch["input_ids"].numel()
+
+    def export_hf(self, folder: Path) -> None:
+        """Write what `AutoModelForCausalLM` and `AutoTokenizer` load.
+
+        LoRA adapters are merged into the weights, also in this module; `adapter/` has them alone.
+        """
+        if hasattr(self.model, "merge_and_unload"):
+            self.model.save_pretrained(folder / "adapter", save_embedding_layers=False)
+            self.model = self.model.merge_and_unload()
+        self.model.save_pretrained(folder)
+        self.tokenizer.save_pretrained(folder)
+
+
+def _lora_config(fields: Mapping[str, Any], pretrained: bool) -> Any:
+    if not isinstance(fields, Mapping):
+        raise ValueError(f"lora is {fields!r}; allowed: null, or fields of LoraConfig: {{r: 8}}.")
+    if not pretrained:
+        raise ValueError(
+            "lora is set, but pretrained is false: the frozen weights would stay random. Set "
+            "pretrained=true, or lora=null."
+        )
+    require("peft", "task.module.lora", "hf")
+    from peft import LoraConfig
+
+    return LoraConfig(**{"task_type": "CAUSAL_LM", "target_modules": "all-linear", **fields})

@@ -1,0 +1,246 @@
+"""Contrastive training of an image and a text encoder, with open_clip's models and losses."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor, nn
+
+from . import hub
+from .base import Batch, PretrainingModule, Sums
+from .blocks import parameters_on_meta
+from .classifier import top_k_hits
+from .retrieval import recalls
+from .settings import did_you_mean, require_packages
+
+LOSSES = ("clip", "siglip")
+MAX_LOGIT_SCALE = math.log(100)  # as in CLIP
+SIGLIP_START = {"init_logit_scale": math.log(10), "init_logit_bias": -10.0}  # as in SigLIP
+PRESETS = Path(__file__).with_name("open_clip_configs")  # ours, in open_clip's format
+
+
+class CLIPModule(PretrainingModule):
+    """Trains on `{"pixel_values": [B, 3, H, W], "input_ids": [B, L]}`. Each pair is contrasted with
+    the batches of all ranks of its learner; not with other learners' or accumulated batches.
+
+    Validation logs `val_loss` (within each batch) and recall at 1, 5 and 10 in both directions
+    over all pairs. Batches with `labels` and `class_names` in place of `input_ids`
+    give `zero_shot_accuracy`. An image with its caption counts as one token.
+
+    Args:
+        model: a name of `open_clip.list_models()`, "tiny", `hf-hub:NAME`, or an export's folder.
+        pretrained: True for the weights in that folder or on the hub; for a model of open_clip's
+            list one of its tags, such as "laion2b_s34b_b79k", or a file.
+        loss: "clip" (softmax) or "siglip" (sigmoid).
+        config: fields of its open_clip configuration that are to differ.
+        training: arguments of `PretrainingModule`.
+    """
+
+    export_format = "open_clip"
+
+    def __init__(
+        self,
+        model: str = "ViT-B-32",
+        pretrained: bool | str = False,
+        loss: str = "clip",
+        config: Mapping[str, Any] | None = None,
+        **training: Any,
+    ) -> None:
+        require_packages("CLIPModule")
+        super().__init__(**training)
+        self.save_hyperparameters()
+        import open_clip
+
+        if loss not in LOSSES:
+            raise ValueError(f"loss is {loss!r}; allowed: {', '.join(LOSSES)}.")
+        self._name, self.config = _find(model)
+        self._pretrained, self._loss = _checked_weights(self._name, pretrained), loss
+        for name, value in (config or {}).items():
+            is_part = isinstance(value, Mapping)
+            self.config[name] = {**self.config.get(name, {}), **value} if is_part else value
+        if loss == "siglip" and self.config.get("init_logit_bias") is None:
+            self.config |= SIGLIP_START
+        if isinstance(pretrained, str):
+            tag = open_clip.get_pretrained_cfg(self._name, pretrained)
+            self.config |= {"quick_gelu": True} if tag.get("quick_gelu") else {}
+        self._preprocess = self._check_model()
+        length = self.config["text_cfg"].get("context_length", 77)
+        with hub.loading("model", model, "a model whose tokenizer can be read"):
+            self.tokenizer = open_clip.get_tokenizer(self._name, context_length=length)
+        self.encode_caption: Callable[[str], tuple[Tensor, bool]] = functools.partial(
+            _encode_caption, self.tokenizer
+        )
+        self._pairs: list[tuple[Tensor, ...]] = []  # of a validation: embeddings, and keys
+        self._class_embeddings: Tensor | None = None
+
+    def _check_model(self) -> dict[str, Any]:
+        """Build the network without memory, and return its settings for preprocessing."""
+        import open_clip
+
+        theirs = logging.getLogger("open_clip.factory")
+        level = theirs.level
+        theirs.setLevel(logging.ERROR)  # it would warn that no weights are loaded
+        try:
+            with parameters_on_meta():
+                network = self.build(weights=False)
+        finally:
+            theirs.setLevel(level)
+        if type(network) not in (open_clip.CLIP, open_clip.CustomTextCLIP):
+            raise ValueError(
+                f"model is {self._name!r}, a {type(network).__name__}; allowed: a contrastive "
+                "model of images and text, such as ViT-B-32."
+            )
+        return dict(open_clip.get_model_preprocess_cfg(network))
+
+    def image_transform(self, train: bool) -> Callable[[Any], Tensor]:
+        """open_clip's preprocessing of a PIL image; for training with a random crop."""
+        from open_clip.transform import PreprocessCfg, image_transform_v2
+
+        return image_transform_v2(PreprocessCfg(**self._preprocess), is_train=train)
+
+    def build(self, weights: bool) -> nn.Module:
+        import open_clip
+
+        config = copy.deepcopy(self.config)
+        config.pop("custom_text", None)  # open_clip chooses the class by its own copy
+        tag = self._pretrained if isinstance(self._pretrained, str) else None
+        loads = weights and bool(self._pretrained)
+        return open_clip.create_model(
+            self._name,
+            pretrained=tag,
+            load_weights=loads,
+            require_pretrained=loads,
+            pretrained_text=False,
+            device="cpu" if weights else "meta",
+            output_dict=True,
+            **config | {"nonscalar_logit_scale": True},  # FSDP2 cannot shard a scalar
+        )
+
+    def _contrast(self, output: Mapping[str, Tensor], rank: int, ranks: int) -> Tensor:
+        from open_clip.loss import ClipLoss, SigLipLoss
+
+        if self._loss == "siglip":
+            return SigLipLoss(rank=rank, world_size=ranks)(**output)
+        loss = ClipLoss(local_loss=True, gather_with_grad=True, rank=rank, world_size=ranks)
+        return loss(**output)
+
+    def loss(self, batch: Batch) -> Tensor:
+        if self._loss == "clip" and len(batch["input_ids"]) * self.trainer.world_size < 2:
+            raise ValueError(
+                "a batch has one pair, whose contrastive loss is always 0; raise "
+                "task.data.batch_size."
+            )
+        output = self.model(batch["pixel_values"], batch["input_ids"])
+        return self._contrast(output, self.global_rank, self.trainer.world_size)
+
+    def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
+        super().on_train_batch_end(outputs, batch, batch_index)
+        if self._loss == "clip":
+            with torch.no_grad():
+                self.model.logit_scale.clamp_(0, MAX_LOGIT_SCALE)
+
+    def count_tokens(self, batch: Batch) -> int:
+        return len(batch["pixel_values"])
+
+    def on_validation_epoch_start(self) -> None:
+        super().on_validation_epoch_start()
+        self._pairs, self._class_embeddings = [], None
+
+    def measure(self, batch: Batch) -> Sums:
+        images = batch["pixel_values"]
+        if "labels" in batch:
+            scores = self.model(images)["image_features"] @ self._embed_classes(
+                batch["class_names"]
+            )
+            return top_k_hits("zero_shot_accuracy", scores, batch["labels"])
+        output = self.model(images, batch["input_ids"])
+        embeddings = (output[name].float().cpu() for name in ("image_features", "text_features"))
+        self._pairs.append((*embeddings, _keys(images), _keys(batch["input_ids"])))
+        return {"val_loss": (self._contrast(output, 0, 1) * len(images), len(images))}
+
+    def _embed_classes(self, classes: Iterable[Any]) -> Tensor:
+        """`[D, classes]`: the mean embedding of each class's name in open_clip's prompts."""
+        import open_clip
+
+        if self._class_embeddings is None:
+            self._class_embeddings = open_clip.build_zero_shot_classifier(
+                self.model,
+                self.tokenizer,
+                [name.replace("_", " ") for name in classes],
+                open_clip.SIMPLE_IMAGENET_TEMPLATES,
+                device=self.device,
+            )
+        return self._class_embeddings
+
+    def summarize(self, means: dict[str, float]) -> dict[str, float]:
+        batches = [batch for pairs in self.from_all_ranks(self._pairs) for batch in pairs]
+        self._pairs = []
+        return means | recalls(*map(torch.cat, zip(*batches, strict=True))) if batches else means
+
+    def export_open_clip(self, folder: Path) -> None:
+        """Write what `open_clip.create_model_and_transforms(f"local-dir:{folder}")` loads."""
+        from open_clip.push_to_hf_hub import save_for_hf
+
+        config = self.config | {"nonscalar_logit_scale": True}
+        save_for_hf(self.model, self.tokenizer, config, folder, safe_serialization=True)
+
+
+def _find(model: str) -> tuple[str, dict[str, Any]]:
+    """open_clip's name for a model, and its configuration. Raises ValueError."""
+    import open_clip
+
+    name = hub.located(model)
+    if (PRESETS / name).parent == PRESETS and (PRESETS / name).is_dir():
+        name = f"local-dir:{PRESETS / name}"
+    elif name not in open_clip.list_models() and Path(name).is_dir():
+        name = f"local-dir:{name}"
+    allowed = "a name of open_clip.list_models(), tiny, hf-hub:NAME, the folder of an export"
+    with hub.loading("model", model, allowed):
+        config = open_clip.get_model_config(name)
+    if config is None:
+        near = did_you_mean(model, open_clip.list_models())
+        raise ValueError(f"model is {model!r}; allowed: {allowed}.{near}")
+    return name, config
+
+
+def _checked_weights(name: str, pretrained: bool | str) -> bool | str:
+    """Return `pretrained`. Raises ValueError if the model has no such weights."""
+    import open_clip
+
+    if pretrained is False:
+        return False
+    if name.startswith(f"local-dir:{PRESETS}"):
+        allowed = "false, since a preset has no weights"
+    elif ":" in name:
+        if pretrained is True:
+            return True
+        allowed = "true, false"
+    else:
+        tags = open_clip.list_pretrained_tags_by_model(name)
+        if pretrained in tags or Path(hub.located(pretrained)).is_file():
+            return hub.located(pretrained)
+        allowed = ", ".join(["false", "a file", *tags])
+    raise ValueError(f"pretrained is {pretrained!r}; allowed for this model: {allowed}.")
+
+
+def _encode_caption(tokenizer: Any, text: str) -> tuple[Tensor, bool]:
+    """The ids of a caption, padded to the context length, and whether it was cut."""
+    ids, mask = tokenizer([text], output_mask=True)
+    if not mask.all():
+        return ids[0], False
+    _, longer = tokenizer([text], context_length=ids.shape[1] + 1, output_mask=True)
+    return ids[0], bool(longer.all())
+
+
+def _keys(rows: Tensor) -> Tensor:
+    """A hash of each row, by which equal images and equal captions are known."""
+    flat = rows.flatten(1).cpu().contiguous().view(torch.uint8).numpy()
+    return torch.tensor([xxhash.xxh3_64_intdigest(row.data) >> 1 for row in flat])

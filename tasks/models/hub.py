@@ -1,0 +1,214 @@
+"""Configurations and tokenizers of transformers, by a preset's name, a hub name or a folder."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from .settings import did_you_mean
+
+BYTES = "bytes"  # the tokenizer that needs no download
+C4_TOKENIZER = "google-t5/t5-small"  # SentencePiece, 32,000 pieces learned from C4
+VOCABULARY_MULTIPLE = 128  # matrix products of such sizes are the fastest
+
+
+def _transformer(layers: int, heads: int, width: int) -> dict[str, Any]:
+    """A decoder with QK-norm, rotary positions and tied embeddings. Its gated MLP has as many
+    weights as a plain one of four times the width."""
+    return {
+        "model_type": "qwen3",
+        "num_hidden_layers": layers,
+        "num_attention_heads": heads,
+        "num_key_value_heads": heads,
+        "hidden_size": width,
+        "head_dim": width // heads,
+        "intermediate_size": 32 * round(width / 12),
+        "max_position_embeddings": 2048,
+        "tie_word_embeddings": True,
+    }
+
+
+_EXPERTS = {
+    "model_type": "qwen3_moe",
+    "num_local_experts": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 64,
+    "norm_topk_prob": True,
+    "router_aux_loss_coef": 0.01,
+}
+# by name: the fields of the configuration, and the tokenizer
+LANGUAGE_PRESETS: dict[str, tuple[dict[str, Any], str]] = {
+    "tiny": (_transformer(2, 4, 64), BYTES),
+    "tiny_moe": (_transformer(2, 4, 64) | _EXPERTS, BYTES),
+    # the sizes of "Scaling Laws for DiLoCo" (arXiv 2503.09799, table 3)
+    "ladder_35m": (_transformer(6, 8, 512), C4_TOKENIZER),
+    "ladder_180m": (_transformer(12, 16, 1024), C4_TOKENIZER),
+    "ladder_1300m": (_transformer(24, 32, 2048), C4_TOKENIZER),
+}
+
+
+@contextmanager
+def loading(setting: str, name: object, allowed: str) -> Iterator[None]:
+    """Turn a library's failure to load `name` into a ValueError of one line about the setting."""
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        reason = str(error).strip().partition("\n")[0].rstrip(".")
+        raise ValueError(
+            f"{setting} is {name!r}, which cannot be loaded: {reason}. Allowed: {allowed}."
+        ) from error
+
+
+def located(name: object) -> str:
+    """A hub name as it is, a folder with `~` expanded."""
+    return str(Path(str(name)).expanduser()) if str(name).startswith("~") else str(name)
+
+
+def load_config(setting: str, name: str, presets: Mapping[str, Mapping[str, Any]]) -> Any:
+    """The configuration of a preset, a hub model or a folder. Raises ValueError."""
+    from transformers import AutoConfig
+
+    if name in presets:
+        return AutoConfig.for_model(**presets[name])
+    with loading(setting, name, f"a hub name, a folder with a config.json, {', '.join(presets)}"):
+        return AutoConfig.from_pretrained(located(name), trust_remote_code=False)
+
+
+def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
+    """A configuration with other values, and with what follows from them, as the layers' types.
+
+    Raises:
+        ValueError: it has no such field. transformers would keep a mistyped one, without effect.
+    """
+    if not fields:
+        return config
+    values = config.to_dict()
+    for name, value in fields.items():
+        if not hasattr(config, name):
+            raise ValueError(
+                f"{setting}.{name} is no field of a {config.model_type} configuration."
+                + did_you_mean(name, values)
+            )
+        values[config.attribute_map.get(name, name)] = value
+    if "layer_types" not in fields and values.get("layer_types"):
+        kinds, depth = values["layer_types"], values["num_hidden_layers"]
+        values["layer_types"] = [kinds[layer % len(kinds)] for layer in range(depth)]
+    try:
+        return type(config).from_dict(values)
+    except Exception as error:  # its validators raise classes of their own
+        raise ValueError(f"{setting} is {dict(fields)}: {' '.join(str(error).split())}") from error
+
+
+def load_tokenizer(name: str) -> Any:
+    """The tokenizer "bytes", or that of a hub model, a folder or a tokenizer.json in a folder.
+
+    Raises:
+        ValueError: it cannot be loaded, or has no token for the end of a document.
+    """
+    from transformers import AutoTokenizer
+
+    if name == BYTES:
+        return _byte_tokenizer()
+    path = Path(located(name))
+    source = str(path.parent) if path.is_file() else located(name)
+    with loading("tokenizer", name, f"a hub name, a folder with a tokenizer, {BYTES}"):
+        tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        if len(tokenizer) <= len(tokenizer.all_special_ids):  # made up from a config.json alone
+            raise ValueError("it has no vocabulary")
+    if tokenizer.eos_token_id is None and tokenizer.sep_token_id is not None:  # as BERT's
+        tokenizer.eos_token = tokenizer.sep_token
+    if tokenizer.eos_token_id is None:
+        raise ValueError(
+            f"tokenizer is {name!r}, which has no eos_token to end a document with; name one in "
+            "its tokenizer_config.json."
+        )
+    return tokenizer
+
+
+def _byte_tokenizer() -> Any:
+    """Ids 0 to 255 are the bytes of UTF-8; 256 ends a document."""
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+    from transformers.convert_slow_tokenizer import bytes_to_unicode
+
+    vocabulary = {letter: byte for byte, letter in bytes_to_unicode().items()}
+    tokenizer = Tokenizer(models.BPE(vocabulary, merges=[]))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<|endoftext|>")
+
+
+def language_model(
+    setting: str, name: str, pretrained: bool, tokenizer: str | None, fields: Mapping[str, Any]
+) -> tuple[Any, Any]:
+    """The configuration of a causal language model, and its tokenizer.
+
+    A model that starts from random weights gets the vocabulary of the tokenizer.
+
+    Args:
+        tokenizer: None takes the model's own.
+        fields: of the configuration, that are to differ.
+
+    Raises:
+        ValueError: it is no causal language model, or the tokenizer does not fit it.
+    """
+    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
+
+    config = load_config(setting, name, {key: one[0] for key, one in LANGUAGE_PRESETS.items()})
+    if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING or _sees_ahead(config):
+        raise ValueError(
+            f"{setting} is {name!r}, a {config.model_type} model; allowed: a causal language "
+            "model, such as GPT-2, Llama or Qwen."
+        )
+    own = LANGUAGE_PRESETS[name][1] if name in LANGUAGE_PRESETS else name
+    loaded = load_tokenizer(tokenizer or own)
+    if not pretrained and (tokenizer or own) != name:
+        text = config.get_text_config()
+        text.vocab_size = padded(len(loaded))
+        text.bos_token_id, text.eos_token_id = loaded.bos_token_id, loaded.eos_token_id
+        text.pad_token_id = None  # its embedding would never be trained
+    config = with_fields(config, "config", fields)
+    if len(loaded) > (size := config.get_text_config().vocab_size):
+        raise ValueError(
+            f"tokenizer is {tokenizer or own!r} with {len(loaded):,} tokens, but {name!r} has a "
+            f"vocabulary of {size:,}; allowed: a tokenizer that is no larger."
+        )
+    return config, loaded
+
+
+def _sees_ahead(config: Any) -> bool:
+    """Whether it is an encoder. BERT and its kin load as causal models, and then copy the label."""
+    return bool(config.is_encoder_decoder) or (
+        not getattr(config, "is_decoder", True)
+        and any("MaskedLM" in name for name in config.architectures or ())
+    )
+
+
+def padded(vocabulary: int) -> int:
+    """The next size of a vocabulary that is fast."""
+    return -(-vocabulary // VOCABULARY_MULTIPLE) * VOCABULARY_MULTIPLE
+
+
+def load_weights(auto_class: Any, setting: str, name: str, config: Any, **options: Any) -> Any:
+    """A pretrained model in the dtype that is trained in, whatever its files have.
+
+    Raises:
+        ValueError: its files cannot be read, or lack weights that `config` has.
+    """
+    import torch
+
+    with loading(setting, name, "with pretrained=true a model whose weights fit its settings"):
+        model, report = auto_class.from_pretrained(
+            located(name),
+            config=config,
+            dtype=torch.get_default_dtype(),
+            trust_remote_code=False,
+            output_loading_info=True,
+            ignore_mismatched_sizes=True,  # reported below
+            **options,
+        )
+        if lacking := sorted({*report["missing_keys"], *(k[0] for k in report["mismatched_keys"])}):
+            raise ValueError(f"{len(lacking)} weights are missing or differ in shape: {lacking[0]}")
+    return model

@@ -1,0 +1,53 @@
+"""What can be checked of a model's settings without importing torch or the model's library."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
+from dd_lightning.tasks.vision.extra import require
+
+# by class: its task, the extra of dd-lightning that brings its packages, and these
+NEEDS = {
+    "CausalLMModule": ("causal_lm", "hf", ("transformers",)),
+    "VLMModule": ("vlm", "hf", ("transformers", "torchvision")),
+    "CLIPModule": ("clip", "clip", ("open_clip",)),
+    "ClassifierModule": ("classifier", "vision", ("torchvision",)),
+}
+
+
+def require_packages(class_name: str) -> None:
+    """Raises ValueError, naming the extra to install, if a package of this module is missing."""
+    task, extra, packages = NEEDS[class_name]
+    for package in packages:
+        require(package, f"task={task}", extra)
+
+
+def check_module(settings: Mapping[str, Any]) -> None:
+    """Check `task.module` before the run starts. Raises the ValueError that the module would."""
+    if (class_name := settings["_target_"].rpartition(".")[2]) in NEEDS:
+        require_packages(class_name)
+    build_config(OptimizerConfig, "optimizer", settings.get("optimizer") or {})
+
+
+def check_flag(name: str, value: object) -> bool:
+    """Return `value`. Raises ValueError unless it is a bool: the text "no" would count as true."""
+    if not isinstance(value, bool):
+        raise ValueError(f"{name} is {value!r}; allowed: true, false.")
+    return value
+
+
+def check_number(name: str, value: object, low: float, high: float = float("inf")) -> float:
+    """Return `value`. Raises ValueError unless it is a number with `low <= value < high`."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not low <= value < high:
+        below = f" and < {high}" if high < float("inf") else ""
+        raise ValueError(f"{name} is {value!r}; allowed: a number >= {low}{below}.")
+    return value
+
+
+def did_you_mean(given: object, known: Collection[str]) -> str:
+    """A sentence with the known names nearest to a mistyped one; "" if none is near."""
+    near = difflib.get_close_matches(str(given), list(known))
+    return f" Did you mean {' or '.join(near)}?" if near else ""

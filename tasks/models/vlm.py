@@ -1,0 +1,273 @@
+"""A vision-language model: an image's patches become tokens at the start of a language model's
+input, which then predicts the caption. It is transformers' LLaVA, made of two models by name.
+
+Shapes: B captions, C tokens of a caption, L tokens of a whole sequence.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from . import hub
+from .base import Batch, PretrainingModule, Sums
+from .causal_lm import IGNORED, check_length, next_token_loss, with_perplexity
+from .settings import check_flag, check_number, require_packages
+
+IMAGE_TOKEN = "<image>"
+VISION_PRESETS: dict[str, dict[str, Any]] = {
+    "tiny": {
+        "model_type": "siglip_vision_model",
+        "image_size": 32,
+        "patch_size": 8,
+        "hidden_size": 64,
+        "intermediate_size": 128,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 4,
+    },
+    "siglip_b16": {"model_type": "siglip_vision_model"},  # the defaults: ViT-B/16 at 224 pixels
+}
+# by type of image encoder: whether its first token is a class token, which is dropped
+HAS_CLASS_TOKEN = {
+    "siglip_vision_model": False,
+    "clip_vision_model": True,
+    "dinov2": True,
+    "vit": True,
+}
+# Weights of these encoders that no patch passes. They are frozen, since DDP waits for a gradient
+# of all others.
+UNUSED = ("post_layernorm.", "layernorm.", "pooler.", "embeddings.mask_token")
+PARTS = ("vision", "language")
+
+
+class VLMModule(PretrainingModule):
+    """Trains on `{"pixel_values": [B, 3, H, W], "input_ids": [B, C]}`, the captions as
+    `encode_caption` makes them. Plain text in `text_ids` is trained on in the same step; the loss
+    is the mean over the tokens of both.
+
+    Validation logs `val_loss` (nats a token of the captions) and `perplexity`.
+
+    Args:
+        vision: a SigLIP, CLIP, DINOv2 or ViT by hub name or folder, or one of `VISION_PRESETS`.
+        language: a causal language model, as `CausalLMModule` takes it.
+        pretrained: start from the weights of those two that are no presets.
+        tokenizer, config: of the language model, as in `CausalLMModule`.
+        caption_length: tokens of a caption with its end; longer ones are cut.
+        freeze: pretrained parts that are not trained: "vision", "language".
+        training: arguments of `PretrainingModule`.
+    """
+
+    export_format = "hf"
+
+    def __init__(
+        self,
+        vision: str = "tiny",
+        language: str = "tiny",
+        pretrained: bool = False,
+        tokenizer: str | None = None,
+        config: Mapping[str, Any] | None = None,
+        caption_length: int = 64,
+        freeze: Sequence[str] = (),
+        **training: Any,
+    ) -> None:
+        require_packages("VLMModule")
+        super().__init__(**training)
+        self.save_hyperparameters()
+        self._sources = _sources(vision, language, check_flag("pretrained", pretrained), freeze)
+        self._frozen = tuple(freeze)
+        self._text_config, self.tokenizer = hub.language_model(
+            "language", language, "language" in self._sources, tokenizer, config or {}
+        )
+        if getattr(self._text_config, "router_aux_loss_coef", 0.0):
+            raise ValueError(
+                f"language is {language!r}, a mixture of experts, whose balancing loss LLaVA does "
+                "not return; allowed: a dense model."
+            )
+        vision_config, images = _image_encoder(vision)
+        self.processor = _processor(vision_config, images, self.tokenizer)
+        self._prefix = _image_prefix(self.processor)
+        self.config = _llava_config(vision_config, self._text_config, self.processor, self._prefix)
+        self.vocab_size: int = self.config.text_config.vocab_size
+        length = int(check_number("caption_length", caption_length, 2))
+        check_length(self.config, len(self._prefix) + length, "task.module.caption_length")
+        self.encode_caption: Callable[[str], tuple[Tensor, bool]] = functools.partial(
+            _encode_caption, self.tokenizer, self.config.image_token_id, length
+        )
+
+    def image_transform(self, train: bool) -> Callable[[Any], Tensor]:
+        """From a PIL image to `pixel_values`, by the image processor that is exported."""
+        return functools.partial(_pixel_values, self.processor.image_processor)
+
+    def build(self, weights: bool) -> nn.Module:
+        from transformers import AutoModel, AutoModelForCausalLM, AutoModelForImageTextToText
+
+        network = AutoModelForImageTextToText.from_config(
+            copy.deepcopy(self.config), dtype=torch.get_default_dtype()
+        )
+        tower, decoder = network.model.vision_tower, network.model.language_model
+        if weights and (name := self._sources.get("vision")):
+            config = copy.deepcopy(self.config.vision_config)
+            options = {"add_pooling_layer": False} if config.model_type == "vit" else {}
+            _copy(hub.load_weights(AutoModel, "vision", name, config, **options), tower)
+        if weights and (name := self._sources.get("language")):
+            config = copy.deepcopy(self._text_config)
+            source = hub.load_weights(AutoModelForCausalLM, "language", name, config)
+            _copy(source.base_model, decoder)
+            _copy(source.get_output_embeddings(), network.lm_head)
+        for name, weight in tower.named_parameters():
+            weight.requires_grad_("vision" not in self._frozen and not name.startswith(UNUSED))
+            if name.startswith("pooler."):
+                nn.init.zeros_(weight)  # frozen weights must be the same in all learners
+        if "language" in self._frozen:
+            decoder.requires_grad_(False)
+            network.lm_head.requires_grad_(False)
+        return network
+
+    def _caption_loss(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        captions_BC = batch["input_ids"]
+        prefix = captions_BC.new_tensor(self._prefix).expand(len(captions_BC), -1)
+        # padding needs no mask: it comes last, and attention is causal
+        ids_BL = torch.cat([prefix, captions_BC.clamp(min=0)], dim=1)
+        labels = nn.functional.pad(captions_BC, (1, 0), value=IGNORED)
+        output = self.model(
+            input_ids=ids_BL,
+            pixel_values=batch["pixel_values"],
+            logits_to_keep=labels.shape[1],  # from the image's last token on
+            use_cache=False,
+        )
+        return next_token_loss(output.logits, labels)
+
+    def loss(self, batch: Batch) -> Tensor:
+        total, count = self._caption_loss(batch)
+        if (text := batch.get("text_ids")) is not None:
+            check_length(self.config, text.shape[1], "the length of the plain text's sequences")
+            more = next_token_loss(self.model(input_ids=text, use_cache=False).logits, text)
+            total, count = total + more[0], count + more[1]
+        return total / count
+
+    def measure(self, batch: Batch) -> Sums:
+        return {"val_loss": self._caption_loss(batch)}
+
+    def summarize(self, means: dict[str, float]) -> dict[str, float]:
+        return with_perplexity(means)
+
+    def count_tokens(self, batch: Batch) -> Tensor:
+        """Tokens of the images, the captions and the plain text."""
+        captions_BC = batch["input_ids"]
+        text = batch["text_ids"].numel() if "text_ids" in batch else 0
+        return (captions_BC != IGNORED).sum() + len(captions_BC) * len(self._prefix) + text
+
+    def export_hf(self, folder: Path) -> None:
+        """Write what `AutoModelForImageTextToText` and `AutoProcessor` load."""
+        self.model.generation_config.eos_token_id = self.tokenizer.eos_token_id
+        self.model.save_pretrained(folder)
+        self.processor.save_pretrained(folder)
+
+
+def _sources(vision: str, language: str, pretrained: bool, freeze: Sequence[str]) -> dict[str, str]:
+    """Where the weights of each pretrained part come from. Raises ValueError."""
+    named = {"vision": (vision, VISION_PRESETS), "language": (language, hub.LANGUAGE_PRESETS)}
+    sources = {
+        part: name for part, (name, presets) in named.items() if pretrained and name not in presets
+    }
+    if pretrained and not sources:
+        raise ValueError(
+            f"pretrained is true, but the presets {vision} and {language} have no weights; "
+            "allowed: a hub name or a folder as vision or language, or pretrained=false."
+        )
+    if isinstance(freeze, str) or not set(freeze) <= sources.keys():
+        raise ValueError(
+            f"freeze is {freeze!r}; allowed: a list of parts ({', '.join(PARTS)}) that are "
+            f"pretrained, which here are {list(sources)}."
+        )
+    return sources
+
+
+def _image_encoder(name: str) -> tuple[Any, Any]:
+    """Its configuration and its image processor. Raises ValueError."""
+    from transformers import AutoImageProcessor, SiglipImageProcessor
+
+    config = hub.load_config("vision", name, VISION_PRESETS)
+    if config.model_type in ("siglip", "clip"):  # both towers
+        config = config.vision_config
+    if config.model_type not in HAS_CLASS_TOKEN:
+        raise ValueError(
+            f"vision is {name!r}, a {config.model_type} model; allowed: SigLIP, CLIP, DINOv2, ViT."
+        )
+    if config.model_type == "siglip_vision_model":
+        config.vision_use_head = False
+    if name in VISION_PRESETS:
+        size = {"height": config.image_size, "width": config.image_size}
+        return config, SiglipImageProcessor(size=size)
+    with hub.loading("vision", name, "a model with a preprocessor_config.json"):
+        return config, AutoImageProcessor.from_pretrained(hub.located(name))
+
+
+def _processor(vision: Any, images: Any, tokenizer: Any) -> Any:
+    """LLaVA's processor. Only its copy of the tokenizer gains the image token."""
+    from transformers import LlavaProcessor
+
+    tokenizer = copy.deepcopy(tokenizer)
+    tokenizer.add_tokens([IMAGE_TOKEN], special_tokens=True)
+    has_class_token = HAS_CLASS_TOKEN[vision.model_type]
+    return LlavaProcessor(
+        images,
+        tokenizer,
+        patch_size=vision.patch_size,
+        vision_feature_select_strategy="default" if has_class_token else "full",
+        num_additional_image_tokens=int(has_class_token),
+    )
+
+
+def _image_prefix(processor: Any) -> list[int]:
+    """The ids that the processor puts before a caption: a beginning, if any, and the image's."""
+    from PIL import Image
+
+    ids = [*map(int, processor(Image.new("RGB", (64, 64)), IMAGE_TOKEN)["input_ids"][0])]
+    return ids[: ids.index(processor.image_token_id) + ids.count(processor.image_token_id)]
+
+
+def _llava_config(vision: Any, text: Any, processor: Any, prefix: list[int]) -> Any:
+    from transformers import LlavaConfig
+
+    text = copy.deepcopy(text)
+    if processor.image_token_id >= text.vocab_size:
+        text.vocab_size = hub.padded(processor.image_token_id + 1)
+    if text.model_type == "gpt2":  # LLaVA ties its head to embeddings of Llama's name only
+        text.tie_word_embeddings = False
+    return LlavaConfig(
+        vision_config=vision,
+        text_config=text,
+        image_token_index=processor.image_token_id,
+        image_seq_length=prefix.count(processor.image_token_id),
+        vision_feature_layer=-1,
+        vision_feature_select_strategy=processor.vision_feature_select_strategy,
+    )
+
+
+@torch.no_grad()
+def _copy(source: nn.Module, target: nn.Module) -> None:
+    """Copy weights by name. Rows that the vocabulary has gained get the mean of the others."""
+    own = target.state_dict()
+    for name, value in source.state_dict().items():
+        if own[name].shape != value.shape:
+            own[name][len(value) :] = value.mean(0)
+            own[name] = own[name][: len(value)]
+        own[name].copy_(value)
+
+
+def _pixel_values(image_processor: Any, image: Any) -> Tensor:
+    return image_processor(image, return_tensors="pt")["pixel_values"][0]
+
+
+def _encode_caption(tokenizer: Any, image_id: int, length: int, text: str) -> tuple[Tensor, bool]:
+    """`length` ids, of which -100 is padding, and whether the caption was cut."""
+    ids = [one for one in tokenizer.encode(text, add_special_tokens=False) if one != image_id]
+    ids.append(tokenizer.eos_token_id)
+    return torch.tensor((ids + [IGNORED] * length)[:length]), len(ids) > length
