@@ -14,7 +14,8 @@ $(STAMP): pyproject.toml
 	touch $(STAMP)
 
 demo: $(STAMP)
-	$(BIN)/dd-lightning launch experiment=demo
+	@test -x $(BIN)/aim || echo "Aim has no build for this Python: the run gets a report, and no dashboard."
+	$(BIN)/dd-lightning launch experiment=demo $$(test -x $(BIN)/aim && echo 'logger=[csv,aim]')
 
 lint: $(STAMP)
 	$(BIN)/ruff check .
@@ -39,9 +40,8 @@ test test-all: lint
 test-gpu: $(STAMP)
 	$(BIN)/python -m pytest -rs tests/gpu
 
-# Ctrl-C ends `aim up` but not the server it starts: hence a session of its own, ended as a group.
 dashboard: $(STAMP)
-	$(BIN)/python scripts/dashboard.py --port $(AIM_PORT)
+	$(BIN)/dd-lightning dashboard --port $(AIM_PORT)
 
 clean:
 	rm -rf build dist *.egg-info .pytest_cache .ruff_cache .mypy_cache .hypothesis

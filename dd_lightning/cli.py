@@ -6,6 +6,7 @@ import importlib
 import sys
 
 from dd_lightning.algorithm import wants_traceback
+from dd_lightning.extras import missing_extra
 from dd_lightning.version import __version__
 
 COMMANDS = {
@@ -19,10 +20,14 @@ COMMANDS = {
         "train with any Lightning program, once for each learner, on this machine",
     ),
     "syncer": ("dd_lightning.syncer.command", "run the syncer alone; learners dial in"),
+    "learner": ("dd_lightning.lab.launch.learner", "one more learner of an experiment"),
+    "prepare": ("dd_lightning.lab.commands.prepare", "prepare a task's data before a run"),
     "status": ("dd_lightning.commands.status", "a running run, live, from any machine"),
-    "checkpoint": ("dd_lightning.commands.checkpoint", "a consistent cut of a running run"),
+    "checkpoint": ("dd_lightning.commands.checkpoint", "a distributed checkpoint of a run"),
     "stop": ("dd_lightning.commands.stop", "end a running run; its learners leave"),
     "report": ("dd_lightning.lab.commands.report", "summary, figures and report.html from a tape"),
+    "dashboard": ("dd_lightning.lab.commands.dashboard", "Aim's pages of runs with logger=aim"),
+    "evaluate": ("dd_lightning.lab.commands.evaluate", "measure a trained model of a task"),
     "estimate": (
         "dd_lightning.lab.commands.estimate",
         "bytes, times and memory of a run beforehand",
@@ -63,13 +68,13 @@ def main(argv: list[str] | None = None) -> int:
         return 0
     if name not in COMMANDS:
         return _refuse(f"command is {name!r}; allowed: {' | '.join(COMMANDS)}.")
-    module = importlib.import_module(COMMANDS[name][0])
     try:
-        return module.main(rest) or 0
-    except ValueError as error:
-        if wants_traceback():
+        return importlib.import_module(COMMANDS[name][0]).main(rest) or 0
+    except Exception as error:
+        said = str(error) if isinstance(error, ValueError) else missing_extra(error)
+        if said is None or wants_traceback():
             raise
-        return _refuse(" ".join(str(error).split()))
+        return _refuse(" ".join(said.split()))
 
 
 def _refuse(text: str) -> int:

@@ -57,7 +57,11 @@ class MovedPackages:
     def exec_module(self, module: ModuleType) -> None:
         home = importlib.import_module(module.__name__.replace(".", ".lab.", 1))
         _warn(module.__name__, f"import {home.__name__}", stacklevel=3)
-        vars(module)["__getattr__"] = lambda name: getattr(home, RENAMED.get(name, name))
+
+        def forward(name: str) -> Any:
+            return getattr(home, RENAMED.get(name, name))
+
+        vars(module)["__getattr__"] = forward
 
 
 def find_moved_packages() -> None:
@@ -171,7 +175,7 @@ def warn_few_merges(max_steps: int, sync_every: int, momentum: float) -> bool:
 def preset(name: str) -> dict[str, Any]:
     from dd_lightning.protocol.config import PRESETS, SyncerConfig
 
-    given = {"algorithm": {"preset": check_choice("algorithm", name, PRESETS)}}
+    given = {"learners": 1, "algorithm": {"preset": check_choice("algorithm", name, PRESETS)}}
     values = SyncerConfig.load(given).to_dict()["algorithm"]
     return {key: value for key, value in values.items() if key != "preset"}
 

@@ -6,7 +6,6 @@
 defaults:
   - override /algorithm: short_run
   - override /network: three_continents
-  - override /logger: [csv, aim]
 
 learners: 4
 algorithm: {sync_every: 24, grace_cap: 4, min_learners: all}

@@ -1,14 +1,13 @@
-"""`scripts/evaluate.py` on what a run leaves: its folder, a checkpoint, both formats of export."""
+"""`dd-lightning evaluate` on what a run leaves: its folder, a checkpoint, both exports."""
 
 from __future__ import annotations
 
-import importlib.util
 import json
-from pathlib import Path
 
 import pytest
 
 from dd_lightning.cli import main as dd_lightning
+from dd_lightning.lab.commands.evaluate import main as evaluate_main
 from dd_lightning.lab.launch import check_task
 from dd_lightning.lab.simulate import DataParallelRun
 from dd_lightning.syncer import newest_checkpoint
@@ -16,15 +15,11 @@ from dd_lightning.tasks.evaluation.reviews import PACKAGE, Review, write_reviews
 from tests.simulated_runs import TINY, Silent, settings_of, simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
-SCRIPT = Path(__file__).parents[2] / "scripts" / "evaluate.py"
 
 
 @pytest.fixture(scope="module")
 def script():
-    spec = importlib.util.spec_from_file_location("evaluate_script", SCRIPT)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module.main
+    return evaluate_main
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,9 @@
 
 Contributors and the steps of snapshots and applies are the tape's; every gradient, counter, weight
 and merge is computed anew and compared, up to the first difference. Exit code: 0 equal, 1 not, 2
-the tape cannot be replayed. With --merge, --outer, --quorum or --set it also answers "what if": the
+the tape cannot be replayed, as one of an earlier version whose arithmetic has changed.
+
+With --merge, --outer, --quorum or --set it also answers "what if": the
 same arrivals at the same steps under another merge rule, outer optimizer or quorum, reported
 beside the original (validation loss of both, and each round's contributors, norm and agreement).
 """
@@ -20,9 +22,15 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.commands import OneLineParser
-from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, read_outer, read_set
+from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, CannotReplay, read_outer, read_set
+from dd_lightning.records import read_tape
+from dd_lightning.version import __version__
 
 TAPE = "tape.jsonl"
+EARLIER = (
+    "this tape is of an earlier version, dd-lightning {0}, whose arithmetic this one does not "
+    "repeat bit for bit; replay it with the commit of {0} that wrote it."
+)
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -37,9 +45,26 @@ def main(argv: list[str] | None = None) -> int:
     sets += [(MERGE, arguments.merge)] if arguments.merge else []
     sets += [(OUTER, read_outer(arguments.outer))] if arguments.outer else []
     sets += [(QUORUM, arguments.quorum)] if arguments.quorum is not None else []
-    found = _replay(tape, sets)
+    release = _earlier_release(tape)
+    try:
+        found = _replay(tape, sets)
+    except CannotReplay as error:
+        if release is None:
+            raise
+        raise ValueError(f"{EARLIER.format(release)} Here: {error}.") from error
+    if release is not None and not found["equal"]:
+        raise ValueError(EARLIER.format(release))
     print(json.dumps(found) if arguments.json else _in_words(found))
     return 0 if found["equal"] else 1
+
+
+def _earlier_release(tape: Path) -> str | None:
+    """A release other than this one that wrote the tape, or a part of it."""
+    for event in read_tape(tape):
+        release = event.get("versions", {}).get("dd-lightning", __version__)
+        if release not in (__version__, "source"):
+            return release
+    return None
 
 
 def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -48,7 +73,6 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
     from dd_lightning.lab.launch import check_settings
     from dd_lightning.lab.simulate import Replay, Script, what_if_settings
     from dd_lightning.lab.simulate import run_what_if as run_what_if
-    from dd_lightning.records import read_tape
 
     for name in ("lightning.pytorch.utilities.rank_zero", "lightning.fabric.utilities.seed"):
         logging.getLogger(name).setLevel(logging.ERROR)

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from dd_lightning.commands import OneLineParser
-from dd_lightning.lab.report import OVERRIDES, recorded_overrides, report_run, report_study
+from dd_lightning.lab.report import report_run
 from dd_lightning.records import PAGE, SUMMARY, TAPE, runs_in
 
 
@@ -38,6 +38,8 @@ def main(argv: list[str]) -> int:
             print(f"{page}: {summary['status']}, validation loss {measured}")
     study = None
     if len(runs) > 1:
+        from dd_lightning.lab.report import OVERRIDES, recorded_overrides, report_study  # pandas
+
         if all(recorded_overrides(run) is not None for run in runs):
             study = report_study(arguments.folder, runs)
         else:

@@ -25,7 +25,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "VirtualSyncerChannel"],
         "processes": ["VirtualChildren", "VirtualDisk", "VirtualProcess"],
         "replay": ["Replay"],
-        "replay_script": ["MergeStep", "Script"],
+        "replay_script": ["CannotReplay", "MergeStep", "Script"],
         "run": ["SimulatedRun"],
         "time": ["Actor", "BOUNDARIES_LAST", "MESSAGES_FIRST", "RandomState", "SYNCER_NEXT",
             "VirtualTime"],

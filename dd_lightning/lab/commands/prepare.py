@@ -1,0 +1,59 @@
+"""`dd-lightning prepare task.data.source=sotu`: prepares a task's data before a run.
+
+Done already, it only checks every shard against its checksum. Prints the folder as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import hydra
+from hydra.errors import InstantiationException
+from hydra.utils import instantiate
+from omegaconf import DictConfig
+
+from dd_lightning.algorithm import wants_traceback
+from dd_lightning.extras import missing_extra
+from dd_lightning.lab.hydra_files import use_our_yaml_reader
+from dd_lightning.tasks.data import read_manifest
+
+
+def prepare_data(task: DictConfig) -> dict[str, object]:
+    """Build and verify the data of `cfg.task`; what to tell about it."""
+    datamodule = instantiate(task.data, _convert_="all")
+    datamodule.prepare_data()
+    datamodule.fetch_shards()
+    folder = datamodule.folder
+    manifest = read_manifest(folder, verify=True)
+    shards = manifest.train + manifest.validation
+    return {
+        "folder": str(folder),
+        "train_samples": sum(shard.samples for shard in manifest.train),
+        "validation_samples": sum(shard.samples for shard in manifest.validation),
+        "shards": len(shards),
+        "bytes": sum(shard.bytes for shard in shards),
+        "licence": manifest.info["licence"],
+        "attribution": manifest.info["attribution"],
+    }
+
+
+def main(argv: list[str]) -> None:
+    """Takes the settings of `dd-lightning launch`. Raises ValueError for a wrong one."""
+    sys.argv = ["dd-lightning prepare", *argv]
+    use_our_yaml_reader()
+    _job()
+
+
+@hydra.main(config_path="pkg://dd_lightning.conf", config_name="config", version_base="1.3")
+def _job(config: DictConfig) -> None:
+    try:
+        print(json.dumps(prepare_data(config.task), indent=1))
+    except (ValueError, ImportError, InstantiationException) as error:
+        reason = error.__cause__ if isinstance(error, InstantiationException) else error
+        said = str(reason) if isinstance(reason, ValueError) else missing_extra(reason)
+        if said is None or wants_traceback():
+            raise
+        # a setting that cannot work: one line, no traceback
+        print(f"prepare_data: {' '.join(said.split())}", file=sys.stderr)
+        raise SystemExit(2) from None

@@ -1,0 +1,45 @@
+"""A package of an extra that is missing is one line, which names the extra."""
+
+import sys
+import tomllib
+
+import pytest
+
+from dd_lightning import cli
+from dd_lightning.extras import EXTRAS, how_to_install, missing_extra
+from tests.pages import ROOT
+
+pytestmark = pytest.mark.unit
+
+
+def test_the_table_names_extras_that_exist():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert EXTRAS.keys() <= project["optional-dependencies"].keys()
+
+
+def test_a_command_says_it_in_one_line(monkeypatch, capsys, tmp_path):
+    (tmp_path / "needy.py").write_text("import pandas")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "pandas", None)
+    monkeypatch.setitem(cli.COMMANDS, "needy", ("needy", ""))
+    assert cli.main(["needy"]) == 2
+    told = "the package pandas is missing; do: pip install 'dd-lightning[kit]'\n"
+    assert capsys.readouterr().err == told
+
+
+def test_causes_are_followed_and_other_imports_keep_their_traceback():
+    wrapped = RuntimeError()
+    wrapped.__cause__ = ModuleNotFoundError(name="peft")
+    assert "[hf]" in missing_extra(wrapped)
+    assert missing_extra(ModuleNotFoundError(name="a_users_own")) is None
+
+
+def test_aim_is_not_advised_where_it_cannot_be_installed(monkeypatch):
+    monkeypatch.setattr(sys, "version_info", (3, 13, 0))
+    assert "logger=tensorboard" in how_to_install("aim")
+
+
+def test_the_version(capsys):
+    assert cli.main(["--version"]) == 0
+    version = capsys.readouterr().out.split()[1]
+    assert f"\n## {version}" in (ROOT / "CHANGELOG.md").read_text()
