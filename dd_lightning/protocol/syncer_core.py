@@ -29,6 +29,7 @@ from dd_lightning.protocol.messages import (
     ContributionHeader,
     Finish,
     FinishNow,
+    FirstBatches,
     Goodbye,
     Initial,
     Join,
@@ -99,6 +100,7 @@ class SyncerCore:
             Received: self._received,
             Applied: self._applied,
             Checkpointed: self._checkpointed,
+            FirstBatches: self._first_batches,
             Finish: self._finish,
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
@@ -335,6 +337,18 @@ class SyncerCore:
             step=message.step,
             data_position=message.data_position,
         )
+
+    def _first_batches(self, member: Member, message: FirstBatches, _: Any, now: float) -> None:
+        member.first_batches = message.digest
+        for other in self.run.members.values():
+            if other is not member and other.first_batches == message.digest:
+                self.run.warn_once(
+                    "same batches",
+                    f"learners {other.learner} and {member.learner} train on the same batches, so "
+                    "one of them adds nothing. Shuffle the data, give each a part of it "
+                    '(data="shard"), or split a stream by the data slot (strategy.given_slot, '
+                    "learner.data_slot)",
+                )
 
     def _finish(self, member: Member, message: Finish, _: Any, now: float) -> None:
         if member.state == FINISHING:
