@@ -52,6 +52,7 @@ def embedding_names(module: nn.Module) -> set[str]:
     return {
         canonical_name(name)
         for name, parameter in module.named_parameters(remove_duplicate=False)
+        if not nn.parameter.is_lazy(parameter) and parameter.layout == torch.strided
         # a shard may have no elements, and so overlap nothing
         if any(parameter is one or _overlap(_extent(parameter), _extent(one)) for one in embeddings)
     }

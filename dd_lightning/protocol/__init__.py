@@ -58,8 +58,16 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "TransferError",
             "WINDOW",
         ],
+        "fates": [
+            "Fate",
+            "FateReport",
+            "MOST_EXTRA_BYTES",
+            "SMALL_CONSTANT_BYTES",
+            "Why",
+            "some_names",
+        ],
         "layout": ["Layout", "as_cut", "build_layout"],
-        "learner_core": ["JoinState", "LearnerCore", "NON_FINITE", "Outgoing"],
+        "learner_core": ["JoinState", "LearnerCore", "NON_FINITE", "NOTHING_HELD", "Outgoing"],
         "learner_link": [
             "ATTACHED",
             "Deliver",

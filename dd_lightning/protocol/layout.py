@@ -57,6 +57,7 @@ class Layout:
     fragments: tuple[tuple[str, ...], ...]
     averaged: frozenset[str]
     fingerprint: str
+    local: str = ""  # pattern of the tensors that are left out
 
     @property
     def num_fragments(self) -> int:
@@ -84,11 +85,22 @@ class Layout:
         sizes = {t.name: math.prod(t.shape) for t in self.tensors if t.is_trained}
         return tuple(sum(sizes.get(name, 0) for name in names) for names in self.fragments)
 
-    def difference(self, tensors: Sequence[TensorInfo]) -> str | None:
-        """The first difference between these tensors and ours, in words; None when equal."""
-        ours = {tensor.name: tensor for tensor in in_one_piece(self.tensors)}
-        theirs = {tensor.name: tensor for tensor in tensors}
-        for name in sorted({*ours, *theirs}):
+    def other_buffers(self, tensors: Sequence[TensorInfo]) -> tuple[TensorInfo, ...]:
+        """Our buffers that are not among these tensors, or not in that shape."""
+        theirs = {(one.name, one.shape) for one in tensors if one.kind == "buffer"}
+        buffers = (one for one in self.tensors if one.kind == "buffer")
+        return tuple(one for one in buffers if (one.name, one.shape) not in theirs)
+
+    def difference(self, tensors: Sequence[TensorInfo], has_grown: bool = False) -> str | None:
+        """The first difference between these parameters and ours, in words; None when equal.
+        Buffers do not count: they come, go and change their shape while a model trains.
+
+        Args:
+            has_grown: they may be more, since they are of a learner's checkpoint of this run.
+        """
+        ours = {one.name: one for one in in_one_piece(self.tensors) if one.kind != "buffer"}
+        theirs = {one.name: one for one in _shared(tensors, self.local) if one.kind != "buffer"}
+        for name in sorted(ours if has_grown else {*ours, *theirs}):
             if name not in theirs:
                 return f"it lacks {name} {list(ours[name].shape)}"
             if name not in ours:
@@ -102,6 +114,11 @@ class Layout:
                     f"the run's is {mine.kind} {list(mine.shape)}"
                 )
         return None
+
+
+def _shared(tensors: Iterable[TensorInfo], local: str) -> list[TensorInfo]:
+    """Without those that each learner keeps for itself."""
+    return [one for one in tensors if not (local and re.search(local, split_name(one.name)[0]))]
 
 
 def in_one_piece(tensors: Iterable[TensorInfo]) -> list[TensorInfo]:
@@ -156,7 +173,14 @@ def build_layout(
         ValueError: no trainable tensor, a name twice, one that parts of tensors have, or fewer
             fragments than syncers.
     """
-    if not any(t.is_trained for t in tensors):
+    if any(t.is_trained for t in tensors):
+        tensors = _shared(tensors, algorithm.local_tensors)
+        if not any(t.is_trained for t in tensors):
+            raise ValueError(
+                f"algorithm.local_tensors is {algorithm.local_tensors!r}, which matches every "
+                "trained parameter; allowed: a pattern that leaves some to be merged"
+            )
+    else:
         raise ValueError("the model has no trainable tensor; unfreeze what is to be trained")
     if len({t.name for t in tensors}) != len(tensors):
         raise ValueError("two tensors of the model have one canonical name")
@@ -206,4 +230,5 @@ def build_layout(
             kind = rule if tensor.is_trained else tensor.kind
             rows.append((tensor.name, list(tensor.shape), kind, index))
     digest = hashlib.sha256(json.dumps(rows, separators=(",", ":")).encode()).hexdigest()[:16]
-    return Layout(tuple(tensors), tuple(tuple(names) for names in fragments), averaged, digest)
+    divided = tuple(tuple(names) for names in fragments)
+    return Layout(tuple(tensors), divided, averaged, digest, algorithm.local_tensors)

@@ -376,6 +376,7 @@ class Welcome(Message):
     frozen: tuple[str, ...] = ()  # names that travel once a learner has trained them
     initialized: bool = False  # the first weights are there: other syncers may be joined at once
     waits_for_room: bool = False  # it sends nothing unasked before `RoomUpTo` allows it
+    buffers: tuple[TensorInfo, ...] = ()  # of the run, that it lacks or has in another shape
     release: OptionalName = ""  # of dd_lightning
     started: int = 0  # Unix time in ms at which this start of the syncer began
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 import xxhash
@@ -46,6 +47,7 @@ from dd_lightning.protocol import (
     TensorPart,
     checksum,
 )
+from dd_lightning.transport.extra import check_extra
 
 BYTE_COUNT = "byte count"
 CHECKSUM = "checksum"
@@ -222,6 +224,12 @@ class PayloadCodec:
         A codec that makes up for its rounding gets what is owed too, and what it leaves out this
         time is noted in the contribution.
         """
+        encoded = self._encode_layout(contribution)
+        if extra := contribution.extra():
+            return Encoded(msgspec.structs.replace(encoded.payload, extra=extra), encoded.data)
+        return encoded
+
+    def _encode_layout(self, contribution: Contribution) -> Encoded:
         anchor = contribution.anchor
         if anchor is not None and isinstance(self.codec, InPieces):
             return self._encode_moves(contribution, anchor)
@@ -429,6 +437,10 @@ class PayloadCodec:
     def _check_parts(self, fragment: int, payload: Payload, whole: bool) -> None:
         if not 0 <= fragment < len(self._fragments):
             raise PayloadError(LAYOUT, f"fragment {fragment} of {len(self._fragments)}")
+        try:
+            check_extra(payload.extra)
+        except ValueError as error:
+            raise PayloadError(LAYOUT, str(error)) from error
         names = [part.name for part in payload.parts]
         known = set(self._fragments[fragment])
         needed = known - (self._frozen if whole else self._optional)

@@ -11,13 +11,23 @@ Of older versions the syncer keeps only the changes: those that were sent, or el
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+import msgspec
 import torch
 from torch import Tensor
 
 from dd_lightning.algorithm import Source, as_source, pieces
-from dd_lightning.protocol import KEPT_VERSIONS, Fragment, Payload, SendFragment, Version
+from dd_lightning.protocol import (
+    KEPT_VERSIONS,
+    NOTHING_HELD,
+    Extra,
+    Fate,
+    Fragment,
+    Payload,
+    SendFragment,
+    Version,
+)
 from dd_lightning.transport.payload import (
     CHANGE,
     CHECKSUM,
@@ -54,6 +64,7 @@ class Published:
     Args:
         whole: its values.
         older: versions before it, oldest first, each with the change that followed.
+        extra: the records of tensors outside the layout that came with this fragment, by name.
     """
 
     codec: PayloadCodec
@@ -61,6 +72,7 @@ class Published:
     version: Version
     whole: Encoded
     older: tuple[tuple[Version, Encoded], ...] = ()
+    extra: Mapping[str, Extra] = field(default_factory=dict)
 
     @property
     def values(self) -> dict[str, Tensor]:
@@ -83,13 +95,13 @@ class Published:
         """
         if not keep and not self.codec.makes_up:
             whole = encode_values(theta, steps, threads)
-            return Published(self.codec, self.fragment, version, whole)
+            return Published(self.codec, self.fragment, version, whole, extra=self.extra)
         follows, whole = self.codec.change(self.whole, theta, steps, threads)
         worthwhile = whole.data.nbytes // max(1, follows.data.nbytes)
         keep = min(keep, max(worthwhile, KEPT_VERSIONS - 1))
         older = (*self.older, (self.version, follows))
         older = older[max(0, len(older) - keep) :]
-        return Published(self.codec, self.fragment, version, whole, older)
+        return Published(self.codec, self.fragment, version, whole, older, self.extra)
 
     def forget(self, before: Version) -> None:
         """Keep nothing of the versions before that one; from any thread."""
@@ -118,7 +130,13 @@ class Published:
 
     def message(self, action: SendFragment) -> tuple[Fragment, Encoded]:
         """What to send to a learner that has received the version `action.since`: all changes from
-        there on; or the fragment whole, where they are not kept."""
+        there on; or the fragment whole, where they are not kept. Of the extra records it gets all
+        at first, and later the averages."""
+        extra = tuple(
+            one
+            for one in self.extra.values()
+            if action.since in (None, NOTHING_HELD) or (one.fate == Fate.AVERAGED and one.data)
+        )
         changes = self._changes(action.since) if self.codec.makes_up else None
         sent = self.whole if changes is None else changes
         message = Fragment(
@@ -127,7 +145,7 @@ class Published:
             version=action.version,
             round=action.round,
             merged_upto=action.merged_upto,
-            payload=sent.payload,
+            payload=msgspec.structs.replace(sent.payload, extra=extra),
             since=None if changes is None else action.since,
             makes="" if changes is None else self.whole.payload.digest,
         )

@@ -1,0 +1,160 @@
+"""Tensors outside the layout as `Extra` records: encoding, checking, merging, and their digests."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+
+from dd_lightning.algorithm import weighted_average
+from dd_lightning.protocol import MOST_EXTRA_BYTES, Extra, Fate
+
+CHUNK = 1 << 18  # elements that `digest_of` takes at a time
+BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes of an element
+MOST_KEPT_BYTES = 3 * MOST_EXTRA_BYTES // 2  # constants and changing values; a header holds them
+
+
+def record_of(name: str, fate: str, why: str, tensor: Tensor, shape: Sequence[int]) -> Extra:
+    """The record of a tensor, without its values. `shape`: of the whole, if it is in shards."""
+    sparse = "" if tensor.layout == torch.strided else str(tensor.layout).removeprefix("torch.")
+    dtype = str(tensor.dtype).removeprefix("torch.")
+    return Extra(name, fate, why, dtype, tuple(shape), sparse=sparse)
+
+
+def with_values(extra: Extra, dense: Tensor) -> Extra:
+    """The record with the values of a tensor in host memory."""
+    flat = dense.detach().contiguous().view(-1)
+    return replace(extra, data=flat.view(torch.uint8).numpy().tobytes() if flat.numel() else b"")
+
+
+def dtype_of(extra: Extra) -> torch.dtype:
+    """Raises ValueError for a name that is no dtype of torch."""
+    dtype = vars(torch).get(extra.dtype)
+    if not isinstance(dtype, torch.dtype):
+        raise ValueError(f"{extra.name} has dtype {extra.dtype!r}, which torch does not know")
+    return dtype
+
+
+def dense_bytes(extra: Extra) -> int:
+    """Of its values, dense."""
+    return math.prod(extra.shape) * dtype_of(extra).itemsize
+
+
+def tensor_of(extra: Extra) -> Tensor:
+    """The values of a record that has some, dense."""
+    if not extra.data:
+        return torch.empty(extra.shape, dtype=dtype_of(extra))
+    return torch.frombuffer(bytearray(extra.data), dtype=dtype_of(extra)).view(extra.shape)
+
+
+def check_extra(records: Sequence[Extra]) -> None:
+    """Raise ValueError unless all values have the size of their shape, and can be computed with."""
+    for one in records:
+        if one.data is None:
+            continue
+        if len(one.data) != dense_bytes(one):
+            raise ValueError(f"{one.name} has {len(one.data)} bytes, for {one.dtype} {one.shape}")
+        if one.fate == Fate.AVERAGED and not can_average(dtype_of(one)):
+            raise ValueError(f"{one.name} is {one.dtype}, which has no average")
+
+
+def can_average(dtype: torch.dtype) -> bool:
+    """Whether `merge_extra` can average tensors of this dtype."""
+    real = dtype.to_real() if dtype.is_complex else dtype
+    return real in (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+
+
+def merge_extra(
+    kept: Mapping[str, Extra], uploads: Sequence[Sequence[Extra]], weights: Sequence[float]
+) -> dict[str, Extra]:
+    """The records of a fragment after a merge: an average where that is the fate, else the first
+    uploader's. What no upload has stays as it was."""
+    sent: defaultdict[str, list[tuple[Extra, float]]] = defaultdict(list)
+    for records, weight in zip(uploads, weights, strict=True):
+        for one in records:
+            sent[one.name].append((one, weight))
+    merged = dict(kept)
+    for name, senders in sent.items():
+        first = senders[0][0]
+        if first.fate != Fate.AVERAGED or first.data is None:
+            merged[name] = first
+        elif (average := _average(senders)) is not None:
+            merged[name] = average
+    room = MOST_KEPT_BYTES
+    for one in sorted(merged.values(), key=lambda one: len(one.data or b"")):
+        room -= len(one.data or b"")
+        if room < 0:
+            merged[one.name] = replace(one, data=None)
+    return merged
+
+
+def _average(senders: Sequence[tuple[Extra, float]]) -> Extra | None:
+    """Of those whose values are finite, and of the first one's shape."""
+    first = senders[0][0]
+    usable = [
+        (values, weight)
+        for one, weight in senders
+        if (one.fate, one.shape) == (first.fate, first.shape) and one.data is not None
+        if dtype_of(one).is_complex == dtype_of(first).is_complex
+        if (values := as_real(tensor_of(one))).isfinite().all()
+    ]
+    if not usable:
+        return None
+    average = weighted_average([one for one, _ in usable], [weight for _, weight in usable])
+    return with_values(first, average.to(dtype_of(first).to_real()))
+
+
+def as_real(tensor: Tensor) -> Tensor:
+    """A complex tensor as pairs of real numbers, in place; any other as it is."""
+    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
+
+
+# --------------------------------------------------------------------- digests
+
+
+def plain_parts(tensor: Tensor) -> list[Tensor]:
+    """The dense, real tensors that hold its values: several of a sparse or a wrapped one."""
+    tensor = tensor.detach()
+    if tensor.layout != torch.strided:
+        entries = tensor.to_sparse_coo().coalesce()
+        return [entries.indices(), as_real(entries.values())]
+    if tensor.is_quantized:
+        return [tensor.int_repr()]
+    if hasattr(tensor, "__tensor_flatten__"):
+        names, _ = tensor.__tensor_flatten__()
+        return [part for name in names for part in plain_parts(getattr(tensor, name))]
+    return [as_real(tensor)]
+
+
+def digest_of(tensor: Tensor) -> Tensor:
+    """A 64-bit checksum of all its values and their places, computed on its device without a wait.
+
+    Floating-point values count as rounded to bfloat16, so that learners of different precisions
+    agree.
+    """
+    total = torch.zeros((), dtype=torch.int64, device=tensor.device)
+    for part in plain_parts(tensor):
+        for chunk in part.reshape(-1).split(CHUNK):
+            if chunk.is_floating_point():
+                chunk = chunk.to(torch.bfloat16)
+            bits = chunk.view(BITS[chunk.element_size()]).to(torch.int64)
+            total = total * 0x100000001B3 + (bits * _weights(bits.device)[: len(bits)]).sum()
+    return total
+
+
+def digest_text(digest: Tensor) -> str:
+    """As `Extra.digest` has it. Waits for the device."""
+    return str(int(digest))
+
+
+@functools.cache
+def _weights(device: torch.device) -> Tensor:
+    """Odd numbers without a pattern, the same on every machine."""
+    with torch.inference_mode(False):
+        mixed = torch.arange(1, CHUNK + 1, dtype=torch.int64, device=device) * 0x2545F4914F6CDD1D
+        return ((mixed ^ (mixed >> 29)) * 0x5851F42D4C957F2D) | 1
