@@ -174,6 +174,7 @@ class LearnerLink:
         self._connect_timeout_s = connect_timeout_s
         self._first_values_s = connect_timeout_s + first_transfer_s(elements)
         self._connect_by_s: float | None = now + connect_timeout_s  # None: all has come
+        self._prepares = False
         self._missing: set[int] | None = None  # fragments that have not come once; None: unknown
         self._received: dict[int, Version] = {}  # newest that came, by fragment
         self._join_sent_s = self._heard_s = now
@@ -273,6 +274,13 @@ class LearnerLink:
     def spoilt(self, fragment: int) -> None:
         """What came of that fragment is of no use, nor what came before: it is to come whole."""
         self._received.pop(fragment, None)
+
+    def prepares(self, is_busy: bool, now: float) -> None:
+        """Between its join and its first weights a learner runs the user's hooks, for as long as
+        they take. Meanwhile the wait for the first fragments does not run out."""
+        self._prepares = is_busy
+        if self._connect_by_s is not None:
+            self._connect_by_s = now + self._first_values_s
 
     def has_all_fragments(self) -> None:
         """No first fragments are to come."""
@@ -392,6 +400,8 @@ class LearnerLink:
         """Do what is due: repeat a join, report, notice silence, give up at the deadline."""
         if self.phase == ENDED:
             return
+        if self._prepares:
+            self.prepares(True, now)
         if self._connect_by_s is not None and now >= self._connect_by_s:
             what, within_s = "not connected", self._connect_timeout_s
             if self.phase == ATTACHED:
