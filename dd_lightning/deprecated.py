@@ -1,21 +1,22 @@
 """Names of 0.1.0 that have moved or gone. They work, and using one gives a DeprecationWarning.
 
-Nothing else in the package uses them. `import dd_lightning` loads this module, so it imports
+`import dd_lightning` loads this module, so it imports
 torch only inside its functions.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib
 import importlib.util
 import numbers
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from dd_lightning.algorithm.checks import (
     DEFAULT_AVERAGE_PATTERN,
@@ -29,6 +30,7 @@ from dd_lightning.algorithm.checks import (
 if TYPE_CHECKING:
     from torch import Tensor, dtype, nn
 
+F = TypeVar("F", bound=Callable[..., Any])
 MOVED_TO_LAB = ("chaos", "launch", "network", "report", "simulate")
 RENAMED = {"Path": "LinkPath"}  # in `network`
 
@@ -59,15 +61,54 @@ class MovedPackages:
         _warn(module.__name__, f"import {home.__name__}", stacklevel=3)
 
         def forward(name: str) -> Any:
+            if name == "Outage":
+                return functools.partial(_outage, home.Outage)
             return getattr(home, RENAMED.get(name, name))
 
         vars(module)["__getattr__"] = forward
+
+
+def _outage(
+    kind: Any, regions: Iterable[str], start_s: float, seconds: float, every_s: float | None = None
+) -> Any:
+    first, *other = sorted(regions)
+    where = {"pair": "-".join([first, *other])} if other else {"region": first}
+    return kind(start_s, seconds, every_s, **where)
 
 
 def find_moved_packages() -> None:
     """From now on `import` finds them under their old names."""
     if not any(isinstance(finder, MovedPackages) for finder in sys.meta_path):
         sys.meta_path.append(MovedPackages())
+
+
+# --- Arguments that have changed ------------------------------------------------------------------
+
+
+def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
+    """Lets `SyncerModule.__init__` take a layout, values and versions in place of a merger."""
+
+    def convert(
+        layout: Any,
+        values: Any,
+        config: Any,
+        versions: Any,
+        deliver: Callable[[Any], None] = lambda merged: None,
+        keep_versions: Callable[[], bool] = lambda: False,
+    ) -> tuple[Any, ...]:
+        _warn("SyncerModule(layout, ...)", "give it a `Merger`")
+        return make_merger(layout, values, config, versions, keep_versions), config, deliver
+
+    def decorate(init: F) -> F:
+        @functools.wraps(init)
+        def either(self: Any, *args: Any, **kwargs: Any) -> None:
+            if "layout" in kwargs or (args and type(args[0]).__name__ == "Layout"):
+                args, kwargs = convert(*args, **kwargs), {}
+            init(self, *args, **kwargs)
+
+        return cast(F, either)
+
+    return decorate
 
 
 # --- Names that `dd_lightning.algorithm` had ------------------------------------------------------

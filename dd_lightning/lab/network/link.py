@@ -259,9 +259,9 @@ class LinkPath:
         direction: Direction,
         serializer: Serializer,
         rng: Random,
-        outages: tuple[Outage, ...],
-        start: float,
-        faults: PathFaults | None,
+        outages: tuple[Outage, ...] = (),
+        start: float = 0.0,
+        faults: PathFaults | None = None,
     ) -> None:
         self._link, self._direction, self._serializer = link, direction, serializer
         self._rng, self._outages, self._start, self._faults = rng, outages, start, faults

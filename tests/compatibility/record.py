@@ -1,0 +1,122 @@
+"""Records a release for the compatibility tests. Run it once, with that release's Python:
+
+    RELEASE_VENV/bin/python tests/compatibility/record.py NAME
+
+`releases/NAME.json` gets what the release offers and the commands that were run, and
+`releases/NAME.tar.xz` two interrupted runs: `kit/` of `dd-lightning launch`, with its prepared
+`data/`, and `own/` of a syncer and two copies of `train.py`. Their keys protect nothing.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from pathlib import Path
+
+import surface
+import torch
+
+from dd_lightning.cli import main as command_line
+
+HERE = Path(__file__).resolve().parent
+CLI = [sys.executable, "-m", "dd_lightning.cli"]
+KIT = """launch experiment=smoke hydra.run.dir=kit launcher.keys=true trainer.max_steps=120
+launcher.step_floor_s=0.1 algorithm.fragments=2 algorithm.sync_every=8 checkpoint.every_s=1
+algorithm.min_learners=2 checkpoint.keep=1
+task.module.gpt.width=8 task.module.gpt.depth=1 task.module.gpt.heads=1
+task.data.source=folder task.data.path=text task.data.num_shards=4 task.data.sequence_length=16
+task.data.batch_size=2 task.data.validation_samples=8"""
+OWN = """syncer --run-dir own --key keys/syncer.key --allow keys/allowed.yaml learners=2
+max_steps=120 algorithm.fragments=2 algorithm.sync_every=8 algorithm.min_learners=2
+checkpoint_every_s=1"""
+WAIT_S = 300
+
+
+def call(*arguments):
+    """In this process: a run would be over before another one had started."""
+    assert command_line(list(arguments)) == 0
+
+
+def wait_for_merges(run, count):
+    deadline, tape = time.monotonic() + WAIT_S, Path(run, "tape.jsonl")
+    while not tape.exists() or tape.read_text().replace(" ", "").count('"event":"merge"') < count:
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def record_kit():
+    Path("text").mkdir()
+    for number in range(40):
+        words = " ".join(f"word{(number * number + i * i) % 97}" for i in range(60))
+        Path(f"text/{number}.txt").write_text(f"Document {number}. {words}")
+    launcher = subprocess.Popen([*CLI, *KIT.split()])
+    try:
+        wait_for_merges("kit", 6)
+        call("checkpoint", "kit")
+    finally:
+        launcher.send_signal(signal.SIGINT)
+        launcher.wait(WAIT_S)
+
+
+def record_own():
+    call("keys", "new", "--learners", "a,b", "--operator", "me")
+    syncer = subprocess.Popen([*CLI, *OWN.split()], stdout=subprocess.PIPE)
+    address, processes = json.loads(syncer.stdout.readline())["listening"], [syncer]
+    try:
+        for name in "ab":
+            given = {"DD_SYNCER": address, "DD_LEARNER": name, "DD_KEY": f"keys/learner-{name}.key"}
+            command = [sys.executable, "train.py", name, "0.1"]
+            processes.append(subprocess.Popen(command, env=os.environ | given))
+        wait_for_merges("own", 8)
+        call("checkpoint", address, "--key", "keys/operator-me.key")
+        time.sleep(1.5)  # for a checkpoint after the cut
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
+def first_batch():
+    """What the release reads first from its prepared data."""
+    import yaml
+    from hydra.utils import instantiate
+
+    data = instantiate(yaml.safe_load(Path("kit/config.yaml").read_text())["task"]["data"])
+    data.prepare_data()
+    data.setup("fit")
+    return next(iter(data.val_dataloader()))
+
+
+def keep(member):
+    """Leaves out what is made anew, and who made the archive."""
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    left_out = (".log", ".html", "figures", "__pycache__", "train.py", ".hydra", ".csv")
+    return None if member.name.endswith(left_out) else member
+
+
+def main(name):
+    os.environ["OMP_NUM_THREADS"] = "1"
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        offered = surface.describe()  # first: it imports what `call` needs
+        shutil.copy(HERE / "train.py", ".")
+        record_kit()
+        record_own()
+        newest = max(Path("kit/syncer").glob("step-*.ckpt"), key=os.path.getmtime)
+        call("export", str(newest), "--out", "exported.ckpt")
+        torch.save(first_batch(), "validation_batch.pt")
+        with tarfile.open(HERE / "releases" / f"{name}.tar.xz", "w:xz") as archive:
+            for entry in sorted(os.listdir()):
+                archive.add(entry, filter=keep)
+    recorded = {"commands": {"kit": KIT.split(), "own": OWN.split()}, **offered}
+    (HERE / "releases" / f"{name}.json").write_text(json.dumps(recorded, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,104 @@
+"""What the installed release offers: names with their parameters, flags, Hydra's choices and keys.
+
+`record.py` runs this under a release, and the tests under today's code; so it uses only what every
+release has.
+"""
+
+import argparse
+import contextlib
+import functools
+import importlib
+import inspect
+from pathlib import Path
+from unittest import mock
+
+GROUPS_WITH_KEYS = (
+    "task",
+    "launcher",
+    "logger",
+    "learner",
+)  # whose choices add keys
+
+
+def parameters(value):
+    """As `a b= *args c= **kwargs`, where `=` marks a default; None if it has no signature."""
+    try:
+        signature = inspect.signature(value)
+    except (TypeError, ValueError):
+        return None
+    words = []
+    for one in signature.parameters.values():
+        stars = {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, "")
+        if one.kind is one.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
+            words.append("*")
+        words.append(f"{stars}{one.name}{'' if one.default is one.empty else '='}")
+    return " ".join(words)
+
+
+def names():
+    """By package, what its `__all__` lists."""
+    import lightning.pytorch  # noqa: F401 - the strategy's classes build on it
+
+    import dd_lightning
+
+    root = Path(dd_lightning.__file__).parent
+    found = {}
+    for file in sorted(root.rglob("__init__.py")):
+        package = importlib.import_module(".".join(file.parent.relative_to(root.parent).parts))
+        if listed := getattr(package, "__all__", None):
+            values = {name: getattr(package, name) for name in sorted(listed)}
+            found[package.__name__] = {
+                name: parameters(value) if callable(value) else None
+                for name, value in values.items()
+                if not inspect.ismodule(value)
+            }
+    return found
+
+
+def flags(command):
+    """The flags that `dd-lightning COMMAND` accepts, also those that its help does not show."""
+    from dd_lightning.cli import main
+
+    asked = mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True)
+    with asked as print_help, contextlib.suppress(SystemExit):
+        main([*command.split(), "--help"])
+    return sorted(print_help.call_args.args[0]._option_string_actions)
+
+
+def choices():
+    """Hydra's, as `group=choice`."""
+    import dd_lightning.conf
+
+    root = Path(dd_lightning.conf.__file__).parent
+    return sorted(f"{file.parent.name}={file.stem}" for file in root.glob("*/*.yaml"))
+
+
+@functools.cache
+def keys(choice):
+    """The dotted keys of the configuration with this choice; "": with none."""
+    from hydra import compose, initialize_config_module
+    from omegaconf import OmegaConf
+
+    def flatten(values, prefix):
+        for key, value in values.items():
+            yield f"{prefix}{key}"
+            if isinstance(value, dict):
+                yield from flatten(value, f"{prefix}{key}.")
+
+    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
+        return set(flatten(OmegaConf.to_container(compose("config", choice.split())), ""))
+
+
+def describe():
+    """All of it, as JSON holds it."""
+    from dd_lightning.cli import COMMANDS
+
+    commands = [name for name in COMMANDS if name != "launch"]  # its flags are Hydra's
+    with_keys = [choice for choice in choices() if choice.startswith(GROUPS_WITH_KEYS)]
+    return {
+        "names": names(),
+        "flags": {name: " ".join(flags(name)) for name in [*commands, "keys new", "keys add"]},
+        "choices": choices(),
+        "keys": {"": sorted(keys(""))}
+        | {choice: sorted(keys(choice) - keys("")) for choice in with_keys},
+    }

@@ -1,0 +1,142 @@
+"""What each release offered is still there: names, their parameters, flags, Hydra's keys."""
+
+import importlib
+import json
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.compatibility import surface
+
+pytestmark = [pytest.mark.unit, pytest.mark.filterwarnings("ignore:.*is deprecated; ")]
+FOLDER = Path(__file__).parent / "releases"
+RELEASES = {file.stem: json.loads(file.read_text()) for file in sorted(FOLDER.glob("*.json"))}
+BY_POSITION = 8  # of a record with more fields, the others are given by name
+CONVERTED = {  # not in the signature; test_arguments_of_the_first_release_work calls them
+    ("SyncerModule", "layout values config versions deliver= keep_versions="),
+    ("check_outer", "spec"),
+}
+
+
+def breaks(old, new):
+    """Why a call that fitted the old parameters may not fit the new ones; None if each does."""
+
+    def read(text):
+        words = text.split()
+        ends = next((index for index, word in enumerate(words) if word[0] == "*"), len(words))
+        named = {word.rstrip("="): word.endswith("=") for word in words if word[0] != "*"}
+        return list(named)[:ends], named, any(word.startswith("**") for word in words)
+
+    (old_order, old_named, _), (order, named, takes_any) = read(old), read(new)
+    if gone := [name for name in old_named if name not in named and not takes_any]:
+        return f"no longer takes {gone}"
+    if needed := [name for name in named if not named[name] and old_named.get(name, True)]:
+        return f"now needs {needed}"
+    old_order = old_order[:BY_POSITION]
+    if order[: len(old_order)] != old_order and not takes_any:
+        return f"takes {order} by position, not {old_order}"
+    return None
+
+
+def lost_names(names):
+    import lightning.pytorch  # noqa: F401 - the strategy's classes build on it
+
+    for package, listed in names.items():
+        for name, old in listed.items():
+            try:
+                new = getattr(importlib.import_module(package), name)
+            except (ImportError, AttributeError) as error:
+                yield f"{package}.{name}: {error}"
+            else:
+                if old is None or (name, old) in CONVERTED:
+                    continue
+                if why := breaks(old, surface.parameters(new) or "**"):
+                    yield f"{package}.{name} {why}"
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_names_import_and_take_their_arguments(release):
+    lost = "\n".join(lost_names(RELEASES[release]["names"]))
+    assert not lost, f"keep these, if need be in dd_lightning/deprecated.py:\n{lost}"
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_flags_are_accepted(release):
+    lost = {
+        f"{command} {flag}"
+        for command, flags in RELEASES[release]["flags"].items()
+        for flag in set(flags.split()) - set(surface.flags(command))
+    }
+    assert lost == set()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_hydras_choices_and_keys_exist(release):
+    assert set(RELEASES[release]["choices"]) - set(surface.choices()) == set()
+    keys = RELEASES[release]["keys"].items()
+    assert {(one, key) for one, old in keys for key in set(old) - surface.keys(one)} == set()
+
+
+def test_taking_away_is_noticed(monkeypatch):
+    import dd_lightning.algorithm
+
+    monkeypatch.setattr(dd_lightning.algorithm, "token_weight", lambda tokens: 0.0)
+    names = {"dd_lightning.algorithm": {"token_weight": "tokens steps", "never_there": None}}
+    assert len(list(lost_names(names))) == 2
+    assert breaks("a b=", "a b") and breaks("a", "a b") and breaks("a b", "b a")
+    assert breaks("a b=", "a * b=") and not breaks("a b=", "a= b= * c=")
+
+
+def test_aliases_warn_and_say_what_to_use():
+    with pytest.warns(DeprecationWarning, match="use `GraceEstimator`") as caught:
+        from dd_lightning.algorithm import grace_window  # noqa: F401
+    assert caught[-1].filename == __file__
+    with pytest.raises(ImportError):
+        import dd_lightning.network.never_there  # noqa: F401
+
+
+def test_aliases_give_what_they_gave():
+    from dd_lightning import algorithm as old
+    from dd_lightning.lab import network
+    from dd_lightning.network import Outage
+    from dd_lightning.network import Path as OldPath
+    from dd_lightning.network.profiles import Link
+
+    assert (Link, OldPath) == (network.Link, network.LinkPath)
+    assert Outage(frozenset("ba"), 1, 2) == network.Outage(1, 2, pair="a-b")
+    sizes = {"a.0.w": 4, "a.1.w": 3, "a.2.w": 2, "a.3.w": 1}
+    assert old.Strided()(sizes, 2) == [["a.0.w", "a.2.w"], ["a.1.w", "a.3.w"]]
+    made = old.resolve("f", {"_target_": "dd_lightning.algorithm.Balanced"}, old.FRAGMENTERS)
+    assert sorted(made(sizes, 2)) == [["a.0.w", "a.3.w"], ["a.1.w", "a.2.w"]]
+    x, y = torch.eye(2)
+    assert old.agreement([x, y], [1, 1]) == pytest.approx(0.5**0.5)
+    assert old.from_delta(3 * x, x, y).tolist() == [2, 1]
+    assert old.reanchored(x / 3, x / 3, (x / 3).bfloat16()).tolist() == [0, 0]
+    assert old.grace_window(2, 1.0, 0.5, 0.5) == pytest.approx(0.8)
+    assert old.running_pairs(["n.running_var", "n.running_mean", "m.running_mean"]) == [
+        ("n.running_mean", "n.running_var")
+    ]
+    model = torch.nn.ModuleDict({"e": torch.nn.Embedding(2, 2), "head": torch.nn.Linear(2, 2)})
+    assert old.average_rule_names(model) == {"e.weight", "head.weight"}
+    assert (old.preset("diloco")["quorum"], old.PRESETS["paper"]["sync_every"]) == ("all", 24)
+    assert old.check_int("n", 3, 1) == 3 and not old.warn_few_merges(1000, 10, 0.9)
+    with pytest.raises(ValueError, match="n is True; allowed: an integer from 1"):
+        old.check_int("n", True, 1)
+
+
+def test_arguments_of_the_first_release_work():
+    from dd_lightning import SyncerConfig, SyncerModule
+    from dd_lightning.algorithm import check_outer, merge_buffers
+    from dd_lightning.protocol import TensorInfo, build_layout
+
+    config = SyncerConfig(max_message_mib=64)
+    tensors = [TensorInfo(name=f"w{n}", shape=(2,), kind="parameter") for n in range(24)]
+    layout = build_layout(tensors, config.algorithm)
+    values = {tensor.name: torch.ones(2) for tensor in tensors}
+    module = SyncerModule(layout, values, config, [(1, 0)] * layout.num_fragments)
+    torch.testing.assert_close(dict(module.state_dict()), values)
+    with pytest.raises(ValueError, match=r"outer\.lr"):
+        check_outer(spec={"lr": -1})
+    sent = [{"m": torch.tensor([x]), "v": torch.zeros(1)} for x in (-1.0, 1.0)]
+    assert merge_buffers(sent, [1, 1], pairs=[("m", "v")])["v"].item() == 1
