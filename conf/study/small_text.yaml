@@ -3,7 +3,7 @@
 # steps of 4x64 bytes, so that there is gradient noise for learners to average out, two jobs at a
 # time (hydra.launcher.n_jobs=1: one).
 defaults:
-  - override /hydra/launcher: joblib
+  - override /hydra/launcher: two_at_a_time
 
 mode: simulate
 learners: 4
@@ -19,5 +19,4 @@ task:
 
 hydra:
   mode: MULTIRUN
-  launcher: {n_jobs: 2}
   sweep: {dir: "multirun/${hydra:runtime.choices.experiment}/${now:%Y-%m-%d_%H-%M-%S}"}

@@ -2,7 +2,7 @@
 # What the studies of the kit's tasks share: 240 steps of 0.2 s with 10 % jitter of each of four
 # learners, links that cost nothing, two jobs at a time (hydra.launcher.n_jobs=1: one).
 defaults:
-  - override /hydra/launcher: joblib
+  - override /hydra/launcher: two_at_a_time
 
 mode: simulate
 learners: 4
@@ -13,5 +13,4 @@ checkpoint: {every_s: 1000}
 
 hydra:
   mode: MULTIRUN
-  launcher: {n_jobs: 2}
   sweep: {dir: "multirun/${hydra:runtime.choices.experiment}/${now:%Y-%m-%d_%H-%M-%S}"}
