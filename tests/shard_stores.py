@@ -64,10 +64,8 @@ class Handler(SimpleHTTPRequestHandler):
         self.server.asked.append(name)
         if self.server.breaks.get(name, 0) > 0:
             self.server.breaks[name] -= 1
-            self.send_response(200)
-            self.send_header("Content-Length", "1000000")
-            self.end_headers()
-            self.wfile.write(b"the beginning")
+            with self.send_head() as file:
+                self.wfile.write(file.read(13))
             self.close_connection = True
             return
         super().do_GET()

@@ -7,15 +7,18 @@ import logging
 import os
 import shutil
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from .progress import ProgressLog
 from .shards import MANIFEST
 
 log = logging.getLogger(__name__)
-BUILD_TIMEOUT_S = 600.0  # how long a process waits for another one's build
+BUILD_TIMEOUT_S = 600.0  # how long a process waits for another one that shows no sign of life
+HEARTBEAT_S = 1.0  # the holder of a lock touches its file so often
 POLL_S = 0.1
 
 
@@ -25,10 +28,11 @@ def build_once(
     """Return `folder`, calling `build(temporary_folder)` first where it is not complete yet.
 
     The temporary folder is renamed when `build` returns, so no one sees half a data set; a build
-    that dies leaves nothing that counts as prepared, and its lock ends with its process.
+    that dies leaves nothing that counts as prepared, its lock ends with its process, and the next
+    build removes its files. Another process's build is waited for however long it takes.
 
     Raises:
-        TimeoutError: another process held the lock for `timeout_s`.
+        TimeoutError: the process that holds the lock has stood still for `timeout_s`.
     """
     if (folder / MANIFEST).is_file():
         return folder
@@ -36,6 +40,9 @@ def build_once(
     with locked(folder.parent / f".{folder.name}.lock", timeout_s):
         if (folder / MANIFEST).is_file():
             return folder
+        for left in folder.parent.iterdir():  # under the lock nobody else builds this one
+            if left.name.startswith(f".{folder.name}.") and left.is_dir():
+                shutil.rmtree(left, ignore_errors=True)
         started = time.monotonic()
         partial = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
         try:
@@ -54,22 +61,42 @@ def locked(path: Path, timeout_s: float) -> Iterator[None]:
     """Hold an advisory lock that the kernel drops when its process dies.
 
     Raises:
-        TimeoutError: another process held it for `timeout_s`.
+        TimeoutError: the process that holds it has stood still for `timeout_s`.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    released = threading.Event()
+
+    def beat() -> None:
+        while not released.wait(HEARTBEAT_S):
+            os.utime(descriptor)
+
+    heart = threading.Thread(target=beat, name="lock", daemon=True)
     try:
-        deadline = time.monotonic() + timeout_s
-        while True:
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    raise TimeoutError(
-                        f"another process has been preparing data for {timeout_s:g} s (lock "
-                        f"{path}): end it, or choose another task.data.cache_dir"
-                    ) from None
-                time.sleep(POLL_S)
+        _acquire(descriptor, path, timeout_s)
+        heart.start()
         yield
     finally:
+        released.set()
+        if heart.is_alive():
+            heart.join()
         os.close(descriptor)
+
+
+def _acquire(descriptor: int, path: Path, timeout_s: float) -> None:
+    progress = ProgressLog("waiting for another process that prepares the same data")
+    heard, deadline = None, 0.0
+    while True:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        except BlockingIOError:
+            # only whether it changes counts: the holder's machine may have another clock
+            if (beat := path.stat().st_mtime_ns) != heard:
+                heard, deadline = beat, time.monotonic() + timeout_s
+            if time.monotonic() > deadline:
+                raise TimeoutError(
+                    f"another process is preparing data but has stood still for {timeout_s:g} s "
+                    f"(lock {path}): end it, or choose another task.data.cache_dir"
+                ) from None
+            progress.advance(0)
+            time.sleep(POLL_S)

@@ -1,32 +1,51 @@
-"""Files at a URL, by fsspec: bounded waits, a few tries, checksums.
+"""Files here or at a URL, as streams or as checked copies: bounded waits, retries with backoff.
 
-A try that stalls or breaks off loses what it had fetched of its one file; the file's name is only
-given to a whole, checked copy.
+HTTP is spoken by `web.py`, every other protocol by fsspec. A stream that breaks off goes on at the
+byte where it broke. Nothing limits how long a download takes while bytes keep coming.
 """
 
 from __future__ import annotations
 
 import hashlib
+import io
+import itertools
+import logging
 import os
+import subprocess
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import IO, Any, BinaryIO, TypeVar
 
 import fsspec
 from fsspec.callbacks import Callback
 from fsspec.implementations.local import LocalFileSystem
 
+from . import web
+from .progress import ProgressLog
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
 SETTING = "task.data.path"
+PIPE = "pipe:"  # as in webdataset: the output of a shell command
 STALL_TIMEOUT_S = 60.0  # a try ends after so long without a byte
-ATTEMPTS = 4
+ATTEMPTS = 4  # at least
+OUTAGE_S = 480.0  # tries go on for so long: less than ranks wait for each other
 RETRY_AFTER_S = 1.0  # before the second try; doubled before each other
-FINAL = (FileNotFoundError, PermissionError, IsADirectoryError)  # no try would change these
+MAX_RETRY_AFTER_S = 30.0
+BLOCK_BYTES = 2**22  # of one request to a store
+BUFFER_BYTES = 2**16
+# No try would change these.
+FINAL = (FileNotFoundError, PermissionError, IsADirectoryError, web.Refused)
 # Of what file systems tell about a file, what changes when its content does.
 FINGERPRINT = ("size", "ETag", "Content-MD5", "md5Hash", "Last-Modified", "LastModified", "mtime")
+
+
+class FetchError(ValueError):
+    """A file cannot be had. That says nothing about its content, so it is never skipped."""
 
 
 class Abandoned(Exception):
@@ -67,12 +86,12 @@ def file_system(url: str) -> tuple[Any, str]:
         return fsspec.core.url_to_fs(url)
     except ImportError as error:
         raise ValueError(
-            f"{SETTING} is {url!r}: its protocol needs a package that is missing ({error})"
+            f"the data is at {url!r}: its protocol needs a package that is missing ({error})"
         ) from error
     except ValueError as error:
         known = ", ".join(fsspec.available_protocols())
         raise ValueError(
-            f"{SETTING} is {url!r} ({error}); allowed are the protocols of fsspec: {known}"
+            f"the data is at {url!r} ({error}); allowed are the protocols of fsspec: {known}"
         ) from error
 
 
@@ -80,43 +99,79 @@ def local_path(url: str) -> Path | None:
     """The file or folder on this machine that `url` names; None if it is elsewhere."""
     if not is_url(url):
         return Path(url)
-    if not known_to_fsspec(url):
+    if web.is_http(url) or not known_to_fsspec(url):
         return None
     system, path = file_system(url)
     return Path(path) if isinstance(system, LocalFileSystem) else None
+
+
+def retried(url: str, work: Callable[[], T]) -> T:
+    """The result of `work`, which is tried again while the failure may pass.
+
+    Raises:
+        FetchError: the file is missing or forbidden, or `work` has failed for `OUTAGE_S`.
+    """
+    deadline, pause_s = time.monotonic() + OUTAGE_S, RETRY_AFTER_S
+    for attempt in itertools.count(1):
+        try:
+            return work()
+        except FetchError:
+            raise
+        except FINAL as error:
+            status = f": {error}" if web.is_http(url) else ""
+            raise FetchError(
+                f"{web.shown(url)} cannot be opened ({type(error).__name__}){status}"
+            ) from error
+        except Exception as error:  # each file system has errors of its own
+            failure, left_s = f"{type(error).__name__}: {error}", deadline - time.monotonic()
+            if attempt >= ATTEMPTS and left_s <= 0:
+                raise _given_up(url, attempt, failure) from error
+            asked_s = error.retry_after_s if isinstance(error, web.Unavailable) else 0.0
+        wait_s = max(pause_s, min(asked_s, left_s))
+        log.warning(
+            "data: %s: %s; next try in %.0f s, giving up in %.0f s",
+            *(web.shown(url), failure, wait_s, max(0.0, left_s)),
+        )
+        time.sleep(wait_s)
+        pause_s = min(2 * pause_s, MAX_RETRY_AFTER_S)
+    raise AssertionError("unreachable")
+
+
+def from_store(url: str, work: Callable[[Any, str], T]) -> T:
+    """The result of `work(file system, path)`, bounded in time and retried. Raises as `retried`."""
+    system, path = file_system(url)
+    return retried(url, lambda: _bounded(lambda progress: work(system, path)))
 
 
 def fetch(url: str, target: Path, sha256: str | None = None) -> None:
     """Copy the file at `url` to `target`, which appears whole or not at all.
 
     Args:
-        sha256: what the content must have; another one counts as a failed try.
+        sha256: what the content must have; it is fetched up to `ATTEMPTS` times for that.
 
     Raises:
-        ValueError: there is no such file, or `ATTEMPTS` tries have failed.
+        ValueError: as `retried`, or the content is another one.
     """
-    system, path = file_system(url)
     descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
     os.close(descriptor)
     partial = Path(name)
-
-    def copy(progress: Progress) -> None:
-        system.get_file(path, name, callback=progress)
-
     try:
-        for attempt in range(ATTEMPTS):
-            if attempt:
-                time.sleep(RETRY_AFTER_S * 2 ** (attempt - 1))
-            failure = _try(url, copy) or _mismatch(partial, sha256)
-            if failure is None:
+        for _ in range(ATTEMPTS):
+            _download(url, partial)
+            if (failure := _mismatch(partial, sha256)) is None:
                 partial.chmod(0o644)  # mkstemp made it private; other users may share the cache
                 partial.replace(target)
                 return
     finally:
         partial.unlink(missing_ok=True)
-    raise ValueError(
-        f"{url} could not be fetched in {ATTEMPTS} tries, the last one failed with: {failure}"
-    )
+    raise _given_up(url, ATTEMPTS, str(failure))
+
+
+def file_info(url: str) -> dict[str, Any]:
+    """What its server tells of a file: `size` and more. Raises as `retried`."""
+    if web.is_http(url):
+        return retried(url, lambda: web.info(url, STALL_TIMEOUT_S))
+    return from_store(url, lambda system, path: dict(system.info(path)))
 
 
 def fingerprint(url: str) -> str:
@@ -125,11 +180,7 @@ def fingerprint(url: str) -> str:
     Raises:
         ValueError: there is no such file, or its file system does not answer.
     """
-    system, path = file_system(url)
-    found: dict[str, Any] = {}
-    failure = _try(url, lambda progress: found.update(system.info(path)))
-    if failure is not None:
-        raise ValueError(f"{SETTING}: {url} cannot be opened: {failure}")
+    found = file_info(url)
     return " ".join(f"{key}={found[key]}" for key in FINGERPRINT if found.get(key) is not None)
 
 
@@ -147,15 +198,156 @@ def opened(url: str) -> Iterator[BinaryIO]:
             yield file
 
 
-def _try(url: str, work: Callable[[Progress], Any]) -> str | None:
-    """Why `work` failed, None if it did not; in a thread of its own, since not every file system
-    bounds its waits. A thread that stalls is left behind and ends with its next byte."""
-    progress, failures = Progress(), list[Exception]()
+@contextmanager
+def open_file(url: str, seeks: bool = False) -> Iterator[IO[bytes]]:
+    """A path, a URL or a `pipe:` as a buffered stream; only what is read is fetched.
+
+    Args:
+        seeks: the caller jumps about in it. Where the source allows no ranges, all of the file is
+            then copied to a temporary one first.
+
+    Raises:
+        FetchError: as `retried`, also from the stream's methods; a command has failed.
+        OSError: of a file on this machine.
+    """
+    if not url.startswith(PIPE) and (path := local_path(url)) is not None:
+        with path.open("rb", buffering=BUFFER_BYTES) as file:
+            yield file
+        return
+    raw = _Command(url) if url.startswith(PIPE) else _RemoteFile(url)
+    with io.BufferedReader(raw, BUFFER_BYTES) as stream:
+        if not seeks or raw.has_ranges():
+            yield stream
+            return
+        with tempfile.TemporaryFile() as copy:
+            _copy(url, stream, copy)
+            copy.seek(0)
+            yield copy
+
+
+class _RemoteFile(io.RawIOBase):
+    """A file at a URL; each read is retried by itself, so any number of breaks is survived."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__()
+        self._url, self._position = url, 0
+        self._http = web.Download(url, STALL_TIMEOUT_S) if web.is_http(url) else None
+        self._size: int | None = None
+        self._block = (0, b"")  # of a store: where it begins, and its bytes
+
+    def has_ranges(self) -> bool:
+        return self._http is None or retried(self._url, self._http.has_ranges)
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        if whence == os.SEEK_END:
+            offset += self._length()
+        self._position = offset + (self._position if whence == os.SEEK_CUR else 0)
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        if (http := self._http) is not None:
+            content = retried(self._url, lambda: http.read(self._position, len(buffer)))
+        else:
+            content = self._read_store(len(buffer))
+        buffer[: len(content)] = content
+        self._position += len(content)
+        return len(content)
+
+    def close(self) -> None:
+        if self._http is not None:
+            self._http.close()
+        super().close()
+
+    def _length(self) -> int:
+        if self._size is None:
+            self._size = int(file_info(self._url)["size"])
+        return self._size
+
+    def _read_store(self, count: int) -> bytes:
+        start, block = self._block
+        if not start <= self._position < start + len(block):
+            start, end = self._position, min(self._position + BLOCK_BYTES, self._length())
+            if start >= end:
+                return b""
+            block = from_store(self._url, lambda fs, path: fs.cat_file(path, start=start, end=end))
+            self._block = (start, block)
+        return block[self._position - start : self._position - start + count]
+
+
+class _Command(io.RawIOBase):
+    """The output of a `pipe:`; its end counts only if the command has succeeded."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__()
+        self._url, self._position = url, 0
+        self._process = subprocess.Popen(
+            url.removeprefix(PIPE), shell=True, stdout=subprocess.PIPE, bufsize=0
+        )
+
+    def has_ranges(self) -> bool:
+        return False
+
+    def readable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        assert self._process.stdout is not None
+        content = self._process.stdout.read(len(buffer))
+        if not content and (code := self._process.wait()):
+            raise FetchError(f"{self._url} cannot be opened: the command ended with code {code}")
+        buffer[: len(content)] = content
+        self._position += len(content)
+        return len(content)
+
+    def close(self) -> None:
+        with self._process:  # closes the pipe, and waits
+            self._process.kill()
+        super().close()
+
+
+def _download(url: str, target: Path) -> None:
+    if web.is_http(url):
+        with open_file(url) as stream, target.open("wb") as file:
+            _copy(url, stream, file)
+        return
+    system, path = file_system(url)
+    retried(url, lambda: _bounded(lambda seen: system.get_file(path, str(target), callback=seen)))
+
+
+def _copy(url: str, stream: IO[bytes], target: IO[bytes]) -> None:
+    progress = ProgressLog(f"fetching {web.shown(url)}", "bytes")
+    while block := stream.read(BUFFER_BYTES):
+        target.write(block)
+        progress.advance(len(block))
+
+
+def _given_up(url: str, tries: int, failure: str) -> FetchError:
+    return FetchError(
+        f"{web.shown(url)} could not be fetched in {tries} tries, the last one failed with: "
+        f"{failure}"
+    )
+
+
+def _bounded(work: Callable[[Progress], T]) -> T:
+    """The result of `work`, from a thread of its own, since not every file system bounds its waits.
+    A thread that stalls is left behind and ends with its next byte."""
+    progress = Progress()
+    results: list[T] = []
+    failures: list[Exception] = []
 
     def run() -> None:
         try:
-            work(progress)
-        except Exception as error:  # each file system has errors of its own
+            results.append(work(progress))
+        except Exception as error:  # raised again by the caller's thread
             failures.append(error)
 
     thread = threading.Thread(target=run, name="fetch", daemon=True)
@@ -164,13 +356,11 @@ def _try(url: str, work: Callable[[Progress], Any]) -> str | None:
         left_s = progress.heard + STALL_TIMEOUT_S - time.monotonic()
         if left_s <= 0:
             progress.abandoned = True
-            return f"nothing came for {STALL_TIMEOUT_S:g} s"
+            raise TimeoutError(f"nothing came for {STALL_TIMEOUT_S:g} s")
         thread.join(left_s)
-    if failures and isinstance(failures[0], FINAL):
-        raise ValueError(
-            f"{SETTING}: {url} cannot be opened ({type(failures[0]).__name__})"
-        ) from failures[0]
-    return f"{type(failures[0]).__name__}: {failures[0]}" if failures else None
+    if failures:
+        raise failures[0]
+    return results[0]
 
 
 def _mismatch(file: Path, sha256: str | None) -> str | None:

@@ -122,7 +122,7 @@ def read_manifest(folder: Path, verify: bool = False) -> Manifest:
     path = folder / MANIFEST
     if not path.is_file():
         raise ValueError(
-            f"no prepared data in {folder}: run scripts/prepare_data.py with the same task.data "
+            f"no prepared data in {folder}: run `dd-lightning prepare` with the same task.data "
             "settings, or call the datamodule's prepare_data() first"
         )
     manifest = parse_manifest(path.read_bytes(), str(folder))

@@ -24,6 +24,7 @@ def made(tmp_path_factory):
 @pytest.fixture
 def server(made, monkeypatch):
     monkeypatch.setattr(fetch, "RETRY_AFTER_S", 0.01)
+    monkeypatch.setattr(fetch, "OUTAGE_S", 0.0)
     with served(made.folder) as server:
         yield server
 

@@ -32,6 +32,7 @@ def made(tmp_path_factory):
 def store(made, request, monkeypatch):
     """The prepared text in a store of this test's own: its URL."""
     monkeypatch.setattr(fetch, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(fetch, "OUTAGE_S", 0.0)
     name = request.node.originalname
     url = upload(made.folder, f"memory://{name}")
     yield url

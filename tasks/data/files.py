@@ -1,0 +1,271 @@
+"""From what a user names (file, folder, glob, brace list, URL) to a list of files.
+
+Only names and sizes are looked at. The names tell which files are the user's validation and test
+sets.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+from urllib.parse import unquote
+
+from braceexpand import UnbalancedBracesError, braceexpand
+from fsspec.utils import glob_translate
+
+from dd_lightning.records import Account
+
+from . import fetch, web
+from .progress import ProgressLog
+
+IMAGE_SUFFIXES = (
+    *(".png", ".jpg", ".jpeg", ".jfif", ".webp", ".avif", ".gif"),
+    *(".bmp", ".ppm", ".pgm", ".tif", ".tiff"),
+)
+MAX_NAMES = 1_000_000  # of a brace list
+MAX_HTTP_DEPTH = 8  # a server may link a folder into itself
+PARALLEL_REQUESTS = 16
+_ROLES = {"train": "train", "training": "train", "test": "test"}
+_ROLES |= dict.fromkeys(("val", "valid", "validation"), "validation")
+_JUNK = re.compile(r"(^|/)(\.|__MACOSX/)")
+_PROSE = (".txt", ".md")
+
+
+@dataclass(frozen=True, slots=True)
+class File:
+    """One file of a source.
+
+    Args:
+        url: an absolute path, a URL or a `pipe:`.
+        name: below the folder that was named, with `/`: the same for every copy of the data.
+        size: bytes; None of a single image and of a `pipe:`.
+        named: by the user, one by one; not found in a folder or by a glob.
+    """
+
+    url: str
+    name: str
+    size: int | None
+    named: bool = False
+
+    def has_suffix(self, *suffixes: str) -> bool:
+        """Whether its name ends in one of them, in capitals or not."""
+        return self.name.lower().endswith(suffixes)
+
+
+@dataclass(frozen=True, slots=True)
+class Roles:
+    """The files of a source, by what their names say they are for."""
+
+    train: list[File]
+    validation: list[File]
+
+
+def list_files(paths: str | Sequence[str], setting: str, account: Account) -> list[File]:
+    """All files that `paths` name, each once, without hidden ones. Links are followed.
+
+    Args:
+        paths: `::` joins several in one string, as in webdataset.
+        setting: for messages, as "task.data.train".
+
+    Raises:
+        ValueError: one of them does not exist or holds no file.
+    """
+    found: dict[str, File] = {}
+    progress = ProgressLog(f"listing {setting}", "files")
+    for pattern in _patterns(paths, setting):
+        is_empty = True
+        for file in _files_of(pattern, setting):
+            progress.advance()
+            is_empty = False
+            if not file.named and _JUNK.search(file.name):
+                account.note("left_out", "hidden", file.name)
+            else:
+                found.setdefault(file.url, file)
+        if is_empty:
+            raise ValueError(
+                f"{setting} names {web.shown(pattern)!r}, where there is no file; allowed: a file, "
+                "a folder, a glob, a brace list or a URL"
+            )
+    return list(found.values())
+
+
+def with_sizes(files: Sequence[File]) -> list[File]:
+    """The same files; servers are asked for the sizes that no listing has told.
+
+    Raises:
+        ValueError: one of them is missing, or its server does not answer.
+    """
+    unknown = [
+        file.url
+        for file in files
+        if file.size is None
+        and not (file.url.startswith(fetch.PIPE) or file.has_suffix(*IMAGE_SUFFIXES))
+    ]
+    sizes, progress = {}, ProgressLog("asking for sizes", "files", len(unknown))
+    with ThreadPoolExecutor(PARALLEL_REQUESTS) as pool:
+        for url, info in zip(unknown, pool.map(fetch.file_info, unknown), strict=True):
+            sizes[url] = info["size"]
+            progress.advance()
+    return [replace(file, size=sizes[file.url]) if file.url in sizes else file for file in files]
+
+
+def by_role(files: Sequence[File], account: Account) -> Roles:
+    """Tell apart `val/`, `valid.txt`, `c4-validation.00000.json.gz` and the like; test sets are
+    left out. A file that the user has named is what the user says."""
+    roles = Roles([], [])
+    has_train = any(role_of(file, in_words=True) == "train" for file in files)
+    for file in files:
+        # among notes, `blood_test.txt` is no test set; beside `wiki.train.txt`, `wiki.test.txt` is
+        role = None if file.named else role_of(file, has_train or not file.has_suffix(*_PROSE))
+        if role == "test":
+            account.note("left_out", "a test set", file.name)
+        else:
+            (roles.validation if role == "validation" else roles.train).append(file)
+    return roles
+
+
+def role_of(file: File, in_words: bool) -> str | None:
+    """ "train", "validation", "test" or None, by a folder's whole name or by the file's.
+
+    Args:
+        in_words: one word of the file's name is enough.
+    """
+    *folders, name = file.name.lower().split("/")
+    for folder in folders:
+        if role := role_of_folder(folder):
+            return role
+    if name.endswith(IMAGE_SUFFIXES):
+        return None
+    words = re.split(r"[^a-z]+", name) if in_words else [name.partition(".")[0]]
+    return next((_ROLES[word] for word in words if word in _ROLES), None)
+
+
+def role_of_folder(name: str) -> str | None:
+    """The role of `train`, `val2017` and the like; `test_tube` has none."""
+    return _ROLES.get(name.lower().rstrip("0123456789"))
+
+
+def keep(files: Sequence[File], kept: Sequence[File], reason: str, account: Account) -> list[File]:
+    """`kept`; the others of `files` are noted as left out."""
+    urls = {file.url for file in kept}
+    for file in files:
+        if file.url not in urls:
+            account.note("left_out", reason, file.name)
+    return list(kept)
+
+
+def describe(role: str, path: str, files: Sequence[File], weight: float = 1.0) -> dict[str, object]:
+    """An entry of `Account.sources`."""
+    sizes = [file.size for file in files if file.size is not None]
+    size = sum(sizes) if len(sizes) == len(files) else None
+    return {"role": role, "path": path, "files": len(files), "bytes": size, "weight": weight}
+
+
+def _patterns(paths: str | Sequence[str], setting: str) -> Iterator[str]:
+    for path in [paths] if isinstance(paths, str) else paths:
+        if os.path.exists(path):  # whatever characters its name has
+            yield path
+            continue
+        for part in re.split(r"::(?![^\[]*\])", path):  # not in [::1]
+            try:
+                for count, name in enumerate(braceexpand(part, escape=False)):
+                    if count == MAX_NAMES:
+                        raise ValueError(f"{setting} names more than {MAX_NAMES:,} files: {part}")
+                    yield name
+            except UnbalancedBracesError:
+                raise ValueError(f"{setting} is {part!r}, whose braces do not match") from None
+
+
+def _files_of(pattern: str, setting: str) -> Iterator[File]:
+    if pattern.startswith(fetch.PIPE):
+        yield File(pattern, pattern, None, named=True)
+    elif web.is_http(pattern):
+        yield from _on_server(pattern)
+    elif (path := fetch.local_path(pattern)) is not None:
+        yield from _on_disk(os.path.abspath(path.expanduser()), setting)
+    else:
+        yield from _in_store(pattern)
+
+
+def _root(pattern: str) -> str:
+    """The folder before the first wildcard, with its slash."""
+    return re.split(r"[*?\[]", pattern)[0].rpartition("/")[0] + "/"
+
+
+def _on_disk(path: str, setting: str) -> Iterator[File]:
+    if os.path.isfile(path):
+        yield File(path, os.path.basename(path), os.path.getsize(path), named=True)
+        return
+    is_folder = os.path.isdir(path)
+    root = os.path.join(path, "") if is_folder else _root(path)
+    seen: set[str] = set()
+    try:
+        for match in [path] if is_folder else sorted(glob.glob(path, recursive=True)):
+            for url in _walk(match, seen) if os.path.isdir(match) else [match]:
+                is_image = url.lower().endswith(IMAGE_SUFFIXES)  # a million: none is asked its size
+                size = None if is_image else os.path.getsize(url) if os.path.exists(url) else 0
+                yield File(url, url.removeprefix(root), size)
+    except OSError as error:
+        raise ValueError(f"{setting}: {error.filename} cannot be listed ({error})") from error
+
+
+def _walk(folder: str, seen: set[str]) -> Iterator[str]:
+    if (real := os.path.realpath(folder)) in seen:  # links may lead in a circle
+        return
+    seen.add(real)
+    with os.scandir(folder) as listing:
+        entries = sorted(listing, key=lambda entry: entry.name)
+    for entry in entries:
+        if entry.is_dir() and not entry.name.startswith("."):
+            yield from _walk(entry.path, seen)
+        else:  # a hidden folder is left out as one
+            yield entry.path
+
+
+def _in_store(url: str) -> Iterator[File]:
+    system, path = fetch.file_system(url)
+    is_glob = glob.has_magic(path)
+    if not is_glob and len(Path(path).suffix) > 1 and not url.endswith("/"):
+        info = fetch.file_info(url)
+        if info["type"] == "file":
+            yield File(url, path.rpartition("/")[2], info["size"], named=True)
+            return
+    root = _root(path) if is_glob else path.rstrip("/") + "/"
+    found = fetch.from_store(url, lambda fs, at: fs.glob(at, detail=True)) if is_glob else {}
+    for folder in [name for name in found if found[name]["type"] != "file"] if is_glob else [path]:
+        found |= fetch.from_store(
+            system.unstrip_protocol(folder), lambda fs, at: fs.find(at, detail=True)
+        )
+    for name, info in sorted(found.items()):
+        if info["type"] == "file" and not name.endswith("/"):
+            yield File(system.unstrip_protocol(name), name.removeprefix(root), info["size"])
+
+
+def _on_server(url: str) -> Iterator[File]:
+    address = url.partition("?")[0]
+    name = unquote(address.partition("://")[2].partition("/")[2].rpartition("/")[2])
+    if "*" not in address and ("." in name or "?" in url):
+        yield File(url, name, None, named=True)
+        return
+    root = address.partition("*")[0].rpartition("/")[0] if "*" in address else address.rstrip("/")
+    wanted = unquote(address.removeprefix(root)).strip("/") or "**"
+    matches = [re.compile(glob_translate(one)).match for one in (wanted, f"{wanted}/**")]
+    for found in _index(root + "/", MAX_HTTP_DEPTH):
+        name = unquote(found.removeprefix(root + "/"))
+        if any(match(name) for match in matches):
+            yield File(found, name, None)
+
+
+def _index(folder: str, depth: int) -> Iterator[str]:
+    for url in fetch.retried(folder, lambda: web.links(folder, fetch.STALL_TIMEOUT_S)):
+        if not url.endswith("/"):
+            yield url
+        elif depth:
+            yield from _index(url, depth - 1)
+        else:
+            raise ValueError(f"{web.shown(url)} lies more than {MAX_HTTP_DEPTH} folders deep")

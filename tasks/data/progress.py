@@ -1,0 +1,31 @@
+"""A line in the log every few seconds while something takes long; none for what is quick."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+log = logging.getLogger(__name__)
+EVERY_S = 5.0
+
+
+class ProgressLog:
+    """Logs `data: DOING: 1,200 of 5,000 UNIT, 35 s`.
+
+    Args:
+        unit: of what `advance` counts; without one only the time is given.
+    """
+
+    def __init__(self, doing: str, unit: str = "", total: int | None = None) -> None:
+        self._doing, self._unit, self._total = doing, unit, total
+        self._done = 0
+        self._began = self._logged = time.monotonic()
+
+    def advance(self, count: int = 1) -> None:
+        """Count so many more as done."""
+        self._done += count
+        if (now := time.monotonic()) - self._logged >= EVERY_S:
+            self._logged = now
+            of = "" if self._total is None else f" of {self._total:,}"
+            amount = f"{self._done:,}{of} {self._unit}, " if self._unit else ""
+            log.info("data: %s: %s%.0f s", self._doing, amount, now - self._began)

@@ -1,0 +1,259 @@
+"""What every format's reader gives: the records of any part of a file, not yet decoded.
+
+A file consists of chunks that can be read alone (row groups, ranges of bytes). Each record of a
+chunk has a fixed place in [0, 1), so parts that do not overlap share no record and miss none.
+"""
+
+from __future__ import annotations
+
+import codecs
+import logging
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from fractions import Fraction
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
+
+from dd_lightning.records import Account
+
+from .fetch import FetchError
+from .files import File
+from .progress import ProgressLog
+
+log = logging.getLogger(__name__)
+MAX_SKIPPED = 0.1  # share of bad samples, and of damaged files, above which reading fails
+TOLERATED = {"samples": 20, "files": 2}  # so few may be bad whatever their share
+MAX_REMEMBERED = 1_000_000  # bad samples that are not counted again in a later epoch
+MAX_WARNINGS = 10
+NOT_UTF8 = "not UTF-8, read as Windows-1252"
+_GOLDEN = (math.sqrt(5) - 1) / 2
+
+
+class BadSample(Exception):
+    """A sample cannot be used. `reason` is the same for all of its kind, `detail` its own."""
+
+    def __init__(self, reason: str, detail: object = "") -> None:
+        super().__init__(f"{reason} ({detail})" if detail else reason)
+        self.reason = reason
+
+
+class BadFile(BadSample):
+    """The rest of a chunk cannot be read."""
+
+
+class Part(NamedTuple):
+    """The places from `start` to before `end`; exact, so that neighbours agree on their border."""
+
+    start: Fraction = Fraction(0)
+    end: Fraction = Fraction(1)
+
+    def share(self, index: int, count: int) -> Part:
+        """One of `count` equal parts of it."""
+        width = (self.end - self.start) / count
+        return Part(self.start + index * width, self.start + (index + 1) * width)
+
+    def within(self, start: Fraction, width: Fraction) -> Part:
+        """What it covers of a range, in places of that range."""
+        return Part(
+            max(Fraction(0), (self.start - start) / width),
+            min(Fraction(1), (self.end - start) / width),
+        )
+
+    def of(self, length: int) -> range:
+        """Its items of `length` in a row: for formats that can seek."""
+        return range(int(self.start * length), int(self.end * length))
+
+    def owns(self) -> Callable[[int], bool]:
+        """Whether it has the record of a number: for formats that cannot seek. Multiples of the
+        golden ratio spread evenly over [0, 1), however many records there turn out to be."""
+        start, end = float(self.start), float(self.end)
+        return lambda number: start <= (number + 0.5) * _GOLDEN % 1 < end
+
+
+class Record(NamedTuple):
+    """One sample as it is stored.
+
+    Args:
+        size: bytes that it holds in memory.
+        done: how much of the part has been read with it, 0..1.
+        load: decodes it; raises BadSample. The sample has `repaired`, a tuple of reasons.
+    """
+
+    name: str
+    size: int
+    done: float
+    load: Callable[[], Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Chunks:
+    """An open file: `read(chunk, part)` gives records in stored order, and raises BadFile."""
+
+    count: int
+    read: Callable[[int, Part], Iterator[Record]]
+
+
+Opener = Callable[[File], AbstractContextManager[Chunks]]
+
+
+@contextmanager
+def open_chunks(opener: Opener, file: File) -> Iterator[Chunks]:
+    """`opener(file)`, where damage is no error but a last record, whose `load` raises BadFile.
+
+    Raises:
+        FetchError: the file's server is away or refuses; the data may well be good.
+    """
+    with ExitStack() as stack:
+        try:
+            chunks = stack.enter_context(opener(file))
+        except (BadFile, FileNotFoundError, PermissionError) as error:
+            record = _damage(file, error)
+            chunks = Chunks(1, lambda chunk, part: iter([record]))
+
+        def read(chunk: int, part: Part) -> Iterator[Record]:
+            try:
+                yield from chunks.read(chunk, part)
+            except BadFile as error:
+                yield _damage(file, error)
+
+        yield Chunks(chunks.count, read)
+
+
+@contextmanager
+def damage_as(reason: str, *kinds: type[BaseException]) -> Iterator[None]:
+    """Turn a parser's errors into BadFile; those of the network and the disk stay what they are."""
+    try:
+        yield
+    except kinds as error:
+        if isinstance(error, FetchError) or getattr(error, "errno", None) is not None:
+            raise
+        raise BadFile(reason, error) from error
+
+
+class Inspector:
+    """Loads records and keeps the account: a bad one is skipped, counted and named.
+
+    Args:
+        source: for messages.
+        files: how many the records come from.
+        max_skipped: share of the samples seen, and of the files, that may be bad. 0 allows none.
+    """
+
+    def __init__(
+        self, source: str, files: int, account: Account, max_skipped: float = MAX_SKIPPED
+    ) -> None:
+        self.source, self.account, self._max_skipped = source, account, max_skipped
+        self._seen = {"samples": 0, "files": files}
+        self._bad = {"samples": 0, "files": 0}
+        self._known: set[int] = set()
+        self._skipped = Account()
+
+    def accept(self, record: Record, loaded: Any, is_first_epoch: bool = True) -> bool:
+        """Count what `attempt(record.load)` gave; whether it is a sample.
+
+        Raises:
+            ValueError: too much is bad.
+        """
+        self._seen["samples"] += 1
+        if isinstance(loaded, BadSample):
+            self._skip(record.name, loaded)
+            return False
+        self.account.read["bytes"] += record.size
+        for reason in loaded.repaired if is_first_epoch else ():
+            self.account.note("repaired", reason, record.name)
+        return True
+
+    def nothing_read(self) -> ValueError:
+        """The error for a pass over the data that gave no sample."""
+        why = "; ".join(self._skipped.lines_of("skipped")) or "it is empty"
+        return ValueError(f"{self.source} has no usable sample: {why}")
+
+    def _skip(self, name: str, error: BadSample) -> None:
+        if (key := hash(name)) in self._known:
+            return
+        if len(self._known) < MAX_REMEMBERED:
+            self._known.add(key)
+        for account in (self.account, self._skipped):
+            account.note("skipped", error.reason, name)
+        if len(self._known) <= MAX_WARNINGS:
+            log.warning("data: skipped %s: %s", name, error)
+        unit = "files" if isinstance(error, BadFile) else "samples"
+        self._bad[unit] += 1
+        bad, seen = self._bad[unit], self._seen[unit]
+        if not self._max_skipped or bad > max(TOLERATED[unit], self._max_skipped * seen):
+            raise ValueError(
+                f"{self.source}: {bad} of {seen} {unit} are bad, allowed is a share of "
+                f"{self._max_skipped:g} (task.data.max_skipped); "
+                f"{'; '.join(self._skipped.lines_of('skipped'))}; the last one: {error}"
+            )
+
+
+def attempt(load: Callable[[], Any]) -> Any:
+    """The sample, or the BadSample that says why there is none."""
+    try:
+        return load()
+    except BadSample as error:
+        return error
+
+
+def read_all(
+    files: Sequence[File], opener: Opener, inspector: Inspector
+) -> Iterator[tuple[File, str, Any]]:
+    """File, name and content of every good sample, in stored order.
+
+    Raises:
+        ValueError: too much is bad, or nothing is good.
+    """
+    progress, is_empty = ProgressLog(f"reading {inspector.source}", "samples"), True
+    for file in files:
+        with open_chunks(opener, file) as chunks:
+            for chunk in range(chunks.count):
+                for record in chunks.read(chunk, Part()):
+                    progress.advance()
+                    if inspector.accept(record, loaded := attempt(record.load)):
+                        is_empty = False
+                        yield file, record.name, loaded
+    if is_empty:
+        raise inspector.nothing_read()
+
+
+def wide_encoding(head: bytes) -> str | None:
+    """The codec of a text in UTF-16 or UTF-32 that begins with `head`; None of any other."""
+    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    even, odd = head[0::2].count(0), head[1::2].count(0)  # without a mark: spaces have a zero byte
+    if max(even, odd) > max(4, len(head) // 16, 8 * min(even, odd)):
+        return "utf-16-le" if odd > even else "utf-16-be"
+    return None
+
+
+def decode_text(content: bytes) -> tuple[str, tuple[str, ...]]:
+    """The text with `\\n` for line ends and without a byte order mark, and what was repaired."""
+    try:
+        text, repaired = content.decode("utf-8-sig"), tuple[str, ...]()
+    except UnicodeDecodeError:
+        text, repaired = content.decode("utf-8-sig", "dd_lightning.cp1252"), (NOT_UTF8,)
+    return (text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text), repaired
+
+
+def _as_cp1252(error: UnicodeError) -> tuple[str, int]:
+    """Only the bytes that are no UTF-8: one stray byte does not spoil the rest."""
+    assert isinstance(error, UnicodeDecodeError)
+    return error.object[error.start : error.end].decode("cp1252", "replace"), error.end
+
+
+codecs.register_error("dd_lightning.cp1252", _as_cp1252)
+
+
+def fail(error: BadSample) -> NoReturn:
+    """The `load` of a record that is known to be bad."""
+    raise error
+
+
+def _damage(file: File, error: Exception) -> Record:
+    bad = error if isinstance(error, BadFile) else BadFile("file cannot be opened", error)
+    return Record(file.name, 0, 1.0, partial(fail, bad))

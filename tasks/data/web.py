@@ -1,0 +1,178 @@
+"""Single tries over HTTP, by urllib: it follows `http_proxy`, bounds every wait for a byte but not
+a whole download, tells one status from another, and works in a forked loader process. fsspec's
+client does none of these. `fetch.py` decides when to try again.
+"""
+
+from __future__ import annotations
+
+import base64
+import html
+import re
+import ssl
+import urllib.error
+import urllib.request
+from http.client import HTTPResponse
+from typing import Any
+from urllib.parse import quote, unquote, urljoin, urlsplit
+
+import fsspec
+
+PASSING = (408, 425, 429)  # statuses below 500 after which another try may succeed
+READ_THROUGH_BYTES = 2**20  # a shorter jump forward is cheaper than another request
+_LINK = re.compile(r"""<a\s[^>]*?href=["']([^"'#?]+)["']""", re.IGNORECASE)
+_URL_CHARACTERS = "%/:?=&;@+$,!~*'()[]"
+
+
+class Refused(Exception):
+    """An answer that another try would not change."""
+
+
+class Unavailable(Exception):
+    """The server is overloaded or away, and may have said for how long."""
+
+    def __init__(self, status: str, retry_after_s: float) -> None:
+        super().__init__(status)
+        self.retry_after_s = retry_after_s
+
+
+def is_http(url: str) -> bool:
+    """Whether `url` is one for this module."""
+    return url.startswith(("http://", "https://"))
+
+
+def shown(url: str) -> str:
+    """`url` for logs and reports: without its password and its query, which may be a signature."""
+    return re.sub(r"(?<=://)[^/@]*@", "", url).partition("?")[0] if is_http(url) else url
+
+
+def request(url: str, timeout_s: float, method: str = "GET", start: int | None = None) -> Any:
+    """The open response, of the bytes from `start` on where the server knows ranges.
+
+    Headers, as for a token, come from fsspec's configuration of the protocol.
+
+    Raises:
+        FileNotFoundError, PermissionError, Refused: for good.
+        Unavailable, OSError: for now.
+    """
+    parts = urlsplit(url)
+    login, _, host = parts.netloc.rpartition("@")
+    path, query = (quote(part, safe=_URL_CHARACTERS) for part in (parts.path, parts.query))
+    bare = parts._replace(netloc=host, path=path, query=query).geturl()
+    asked = urllib.request.Request(bare, method=method, headers={"User-Agent": "dd-lightning"})
+    private = dict(fsspec.config.conf.get(parts.scheme, {}).get("headers", {}))
+    if login:
+        private["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
+    for name, value in private.items():
+        asked.add_unredirected_header(name, value)
+    if start is not None:
+        asked.add_header("Range", f"bytes={start}-")
+    try:  # a new opener each time: it reads the proxies from the environment
+        return urllib.request.build_opener().open(asked, timeout=timeout_s)
+    except urllib.error.HTTPError as error:
+        if error.code == 416:  # `start` is the end of the file
+            return error
+        with error:
+            raise _failure(error) from None
+    except urllib.error.URLError as error:
+        if isinstance(error.reason, ssl.SSLCertVerificationError):
+            raise Refused(str(error.reason)) from None
+        raise ConnectionError(str(error.reason)) from None
+
+
+def info(url: str, timeout_s: float) -> dict[str, Any]:
+    """`size` (None where it is not told), `ETag` and the like. Raises as `request`."""
+    try:
+        response = request(url, timeout_s, "HEAD")
+    except (PermissionError, Refused):  # a signed URL is for GET alone
+        response = request(url, timeout_s)
+    with response:
+        found = {name: response.headers[name] for name in ("ETag", "Content-MD5", "Last-Modified")}
+        return {**found, "size": _size(response)}
+
+
+def links(folder: str, timeout_s: float) -> list[str]:
+    """URLs of what a server's index page lists in `folder`; those of folders end in a slash."""
+    with request(folder, timeout_s) as response:
+        is_page = response.headers.get_content_type() == "text/html"
+        page = response.read().decode(errors="replace") if is_page else ""
+    found = {urljoin(folder, html.unescape(link)) for link in _LINK.findall(page)}
+    return sorted(url for url in found if url.startswith(folder) and url != folder)
+
+
+class Download:
+    """Bytes of one file from any position; reading on uses the same response."""
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        self._url, self._timeout_s = url, timeout_s
+        self._response: HTTPResponse | None = None
+        self._position = 0  # of the response
+        self._size: int | None = None
+        self._version: tuple[int | None, str | None] | None = None  # size and ETag
+        self._ranges: bool | None = None
+
+    def has_ranges(self) -> bool:
+        """Whether the server sends parts of the file. Raises as `request`."""
+        if self._ranges is None:
+            self._open(0)
+        return bool(self._ranges)
+
+    def read(self, position: int, count: int) -> bytes:
+        """At most `count` bytes; none only at the end of the file. Raises as `request`."""
+        if self._size is not None and position >= self._size:
+            return b""
+        try:
+            ahead = position - self._position
+            if self._response is None or ahead < 0 or (self._ranges and ahead > READ_THROUGH_BYTES):
+                self._open(position)
+            while self._position < position:
+                if not self._next(min(position - self._position, READ_THROUGH_BYTES)):
+                    return b""
+            return self._next(count)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """End the response; the next `read` asks again."""
+        if self._response is not None:
+            self._response.close()
+            self._response = None
+
+    def _open(self, position: int) -> None:
+        self.close()
+        response = request(self._url, self._timeout_s, start=position)
+        self._response, self._ranges = response, response.status != 200
+        self._position = position if self._ranges else 0
+        if response.status == 416:
+            self._size = position
+            return
+        version = (_size(response), response.headers["ETag"])
+        if self._version not in (None, version):
+            raise Refused("it was changed on the server while it was read")
+        self._size, self._version = version[0], version
+
+    def _next(self, count: int) -> bytes:
+        assert self._response is not None
+        if self._position == self._size:
+            return b""
+        content = self._response.read1(count)
+        if not content and self._size is not None:
+            raise ConnectionError(f"broken off after {self._position} of {self._size} bytes")
+        self._position += len(content)
+        return content
+
+
+def _size(response: HTTPResponse) -> int | None:
+    whole = response.headers["Content-Range" if response.status == 206 else "Content-Length"]
+    told = (whole or "").rpartition("/")[2]
+    return int(told) if told.isdecimal() else None
+
+
+def _failure(error: urllib.error.HTTPError) -> Exception:
+    status = f"HTTP {error.code} {error.reason}"
+    if error.code in PASSING or (error.code >= 500 and error.code != 501):
+        asked = error.headers["Retry-After"] or ""
+        return Unavailable(status, float(asked) if asked.isdecimal() else 0.0)
+    if error.code in (404, 410):
+        return FileNotFoundError(status)
+    return PermissionError(status) if error.code in (401, 403, 407) else Refused(status)

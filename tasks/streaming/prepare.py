@@ -1,0 +1,101 @@
+"""The settings of streamed data, checked before torch is imported. Nothing needs preparing."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+TOKEN_DTYPES = ("uint8", "uint16", "uint32", "int32", "int64")
+LEAST = {
+    **dict.fromkeys(("batch_size", "validation_samples", "shuffle_buffer", "num_data_slots"), 1),
+    **dict.fromkeys(("num_workers", "seed", "data_slot", "text_batch_size"), 0),
+    **dict.fromkeys(("sequence_length", "text_length"), 2),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Component:
+    """Paths that are read as one source, and its share of a mixture's samples."""
+
+    paths: tuple[str, ...]
+    weight: float = 1.0
+
+
+def read_mixture(value: Any, setting: str) -> list[Component]:
+    """Of a path, a list of paths, `{PATH: WEIGHT}` or `[{path: ..., weight: ...}]`.
+
+    Raises:
+        ValueError: it is none of these.
+    """
+    if isinstance(value, Mapping):
+        entries = [value] if "path" in value else [{"path": p, "weight": value[p]} for p in value]
+    elif _is_list(value) and any(isinstance(entry, Mapping) for entry in value):
+        entries = [entry if isinstance(entry, Mapping) else {"path": entry} for entry in value]
+    else:
+        entries = [{"path": value}]
+    found = []
+    for entry in entries or [{}]:
+        path, weight = entry.get("path"), entry.get("weight", 1)
+        paths = list(path) if _is_list(path) else [path]  # type: ignore[arg-type]
+        are_paths = all(isinstance(one, str | os.PathLike) and str(one) for one in paths)
+        if not (paths and are_paths) or set(entry) - {"path", "weight"}:
+            raise ValueError(
+                f"{setting} is {value!r}; allowed: a file, folder, glob, brace list or URL, a list "
+                f"of these, or a mixture as '{setting}=[{{path:a,weight:3}},{{path:b,weight:1}}]'"
+            )
+        if not (_is_number(weight) and 0 < weight < math.inf):
+            raise ValueError(f"{setting} gives {path} the weight {weight!r}; allowed: numbers > 0")
+        found.append((tuple(map(str, paths)), weight))
+    total = sum(weight for _, weight in found)
+    return [Component(paths, weight / total) for paths, weight in found]
+
+
+def whole_number(name: str, value: Any) -> int:
+    """`task.data.NAME` as an integer, also of `1e4`. Raises ValueError below its `LEAST`."""
+    if not (_is_number(value) and LEAST[name] <= value < math.inf and value == int(value)):
+        raise ValueError(f"task.data.{name} is {value!r}, allowed are integers >= {LEAST[name]}")
+    return int(value)
+
+
+def check_settings(**settings: Any) -> None:
+    """Check those of a streaming DataModule's arguments that are given. Raises ValueError."""
+    for name, value in settings.items():
+        if name in LEAST and (value is not None or name != "validation_samples"):
+            whole_number(name, value)
+        elif name == "train" or (name in ("validation", "text", "zero_shot") and value):
+            read_mixture(value, f"task.data.{name}")
+    if not (_is_number(share := settings.get("max_skipped", 0)) and 0 <= share <= 1):
+        raise ValueError(f"task.data.max_skipped is {share!r}, allowed is a share from 0 to 1")
+    if (dtype := settings.get("token_dtype")) not in (None, *TOKEN_DTYPES):
+        raise ValueError(f"task.data.token_dtype is {dtype!r}, allowed are {TOKEN_DTYPES}")
+    text, rows = settings.get("text"), settings.get("text_batch_size", 0)
+    if text and not rows:
+        raise ValueError(
+            f"task.data.text is {text!r}, but task.data.text_batch_size is 0: say how many "
+            "sequences of it each batch shall have"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """What the launcher's early check gets."""
+
+    def prepare(self) -> None:
+        """Nothing: the data is read where it lies."""
+
+
+def read_data(settings: Mapping[str, Any]) -> Checked:
+    """Check `task.data`. Raises ValueError as the DataModule would."""
+    check_settings(**settings)
+    return Checked()
+
+
+def _is_list(value: object) -> bool:
+    return isinstance(value, Sequence) and not isinstance(value, str)
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool)
