@@ -7,7 +7,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
     submod_attrs={
         "datamodule": ["TextDataModule"],
         "gpt": ["GPT"],
-        "module": ["GPTModule"],
+        "module": ["GPTModule", "OptimizerConfig"],
         "moe_module": ["MoEModule"],
         "prepare": ["TextData"],
         "settings": ["GPTConfig", "MoEConfig"],
