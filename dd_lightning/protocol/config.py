@@ -230,6 +230,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     shard: str | None = None  # "1/3": of three syncers the second; None: there is one
     other_shards: tuple[str, ...] = ()  # their addresses, for learners that know only the first
     undecided: tuple[str, ...] = ()  # `auto` in `algorithm`: chosen when the first learner joins
+    max_message_mib: int | None = None  # deprecated, without effect: any size travels
 
     def __post_init__(self) -> None:
         algorithm = self.algorithm
