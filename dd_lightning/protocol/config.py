@@ -135,6 +135,13 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             except re.error as error:
                 _fail(f"algorithm.{name}", getattr(self, name), "a regular expression", str(error))
 
+    def averages(self, name: str, is_head: bool = False) -> bool:
+        """Whether `average_tensors` takes this tensor: `auto` takes output heads, and any other
+        value is a pattern of names. Embeddings are averaged whatever this says."""
+        if self.average_tensors == AUTO:
+            return is_head
+        return re.search(self.average_tensors, name) is not None
+
     def cautions(self) -> list[str]:
         """What is allowed but rarely wanted, or without effect: one sentence each."""
         said = []
