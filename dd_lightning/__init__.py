@@ -12,9 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from dd_lightning.lightnings import UntilKnown, is_known
 from dd_lightning.registration import register_strategy
+from dd_lightning.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from dd_lightning.algorithm.inner import MuonWithAdamW, muon
+    from dd_lightning.learner.fabric import FabricStrategy
+    from dd_lightning.learner.huggingface import DecoupledDiLoCoCallback as DecoupledDiLoCoCallback
+    from dd_lightning.learner.learner import Learner
     from dd_lightning.learner.monitor import DecoupledDiLoCoMonitor
     from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
     from dd_lightning.protocol.config import SyncerConfig
@@ -23,6 +27,8 @@ if TYPE_CHECKING:
 __all__ = [
     "DecoupledDiLoCoMonitor",
     "DecoupledDiLoCoStrategy",
+    "FabricStrategy",
+    "Learner",
     "MuonWithAdamW",
     "SyncerConfig",
     "SyncerModule",
@@ -30,8 +36,11 @@ __all__ = [
 ]
 
 _HOMES = {
+    "DecoupledDiLoCoCallback": "dd_lightning.learner.huggingface",  # not in __all__: an extra
     "DecoupledDiLoCoMonitor": "dd_lightning.learner.monitor",
     "DecoupledDiLoCoStrategy": "dd_lightning.learner.strategy",
+    "FabricStrategy": "dd_lightning.learner.fabric",
+    "Learner": "dd_lightning.learner.learner",
     "MuonWithAdamW": "dd_lightning.algorithm.inner",
     "SyncerConfig": "dd_lightning.protocol.config",
     "SyncerModule": "dd_lightning.syncer.module",

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+FABRICS = ("lightning.fabric", "lightning_fabric")
 _chosen = ""
 
 

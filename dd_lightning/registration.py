@@ -1,5 +1,5 @@
-"""Registers "decoupled_diloco" with the strategies of both Lightning packages, now or when they are
-imported.
+"""Registers "decoupled_diloco" with the strategies of the Trainer and of Fabric, in both of
+Lightning's packages, now or when they are imported.
 
 `register_strategy` is this package's entry point in the group "torch.backends", which `import
 torch` calls. Lightning has no such group for strategies, and reads its own ones only after it has
@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from dd_lightning.lightnings import PACKAGES, use
+from dd_lightning.lightnings import FABRICS, PACKAGES, use
 
 NAME = "decoupled_diloco"
 
@@ -25,7 +25,7 @@ NAME = "decoupled_diloco"
 @functools.cache
 def register_strategy() -> None:
     """Once in a process; the strategy itself is imported when it is first asked for by name."""
-    for package in PACKAGES:
+    for package in (*PACKAGES, *FABRICS):
         home = f"{package}.strategies"
         if home in sys.modules:
             _register(package, sys.modules[home])
@@ -36,10 +36,15 @@ def register_strategy() -> None:
 def _register(package: str, strategies: ModuleType) -> None:
     about = "one learner of a Decoupled DiLoCo run"
     make = functools.partial(_make, package)
-    strategies.StrategyRegistry.register(NAME, make, description=about, override=True)
+    registry = strategies.STRATEGY_REGISTRY if package in FABRICS else strategies.StrategyRegistry
+    registry.register(NAME, make, description=about, override=True)
 
 
 def _make(package: str, **options: Any) -> Any:
+    if package in FABRICS:
+        from dd_lightning.learner import FabricStrategy
+
+        return FabricStrategy(package=package, **options)
     use(package)
     from dd_lightning.learner import DecoupledDiLoCoStrategy
 

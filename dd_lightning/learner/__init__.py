@@ -1,4 +1,4 @@
-"""The Lightning strategy, and what it needs inside a learner's process."""
+"""A learner, and the training loops that can be one."""
 
 import lazy_loader
 
@@ -34,8 +34,9 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
         "counting": ["StepClock", "StepCounter", "TokenCounter"],
         "cuts": ["ShardFiles", "SplitCheckpoint", "cut_path", "put_together", "write_whole"],
         "errors": ["CannotTakePart", "NotARun"],
+        "fabric": ["FabricStrategy"],
         "group": ["Group"],
-        "hooks": ["sampler_kwargs"],
+        "huggingface": ["DecoupledDiLoCoCallback"],
         "inner": ["clip_by_norm"],
         "inner_state": [
             "GroupInnerState",
@@ -43,9 +44,12 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "InnerState",
             "raw_bytes",
         ],
+        "learner": ["Learner"],
         "monitor": ["DecoupledDiLoCoMonitor"],
+        "options": ["identify"],
+        "samplers": ["sampler_kwargs"],
         "shards": ["FlatShard"],
-        "strategy": ["DecoupledDiLoCoStrategy", "identify"],
+        "strategy": ["DecoupledDiLoCoStrategy"],
         "transfers": ["BackgroundCopy", "StateCopies"],
         "values": ["GroupValues", "ModelValues"],
     },

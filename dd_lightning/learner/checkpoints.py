@@ -1,7 +1,7 @@
 """A learner's own checkpoints: what ours add to Lightning's, and going on from one.
 
 Random states, the position in the data, learning-rate schedulers, whose folder it is, and the
-directories that sharded learners write instead of files.
+directories that sharded learners write instead of files. Importing it imports no Lightning.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import io
 import logging
+import os
 import random
 import shutil
 import time
@@ -23,8 +24,7 @@ import numpy as np
 import torch
 
 from dd_lightning.algorithm import canonical_name
-from dd_lightning.files import PARTIAL, replacing
-from dd_lightning.learner.lightning import CSVLogger, TensorBoardLogger, TorchCheckpointIO
+from dd_lightning.files import PARTIAL
 
 log = logging.getLogger(__name__)
 META = "meta.pt"  # Lightning's: all but weights and optimizer state
@@ -35,6 +35,7 @@ CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
 STATE_VERSION = 1
+RUN_CONFIG = "DD_RUN"  # in the environment of a script that `dd-lightning run` has started
 
 # --------------------------------------------------------------------- random states
 
@@ -84,24 +85,6 @@ def restore_rng(states: Mapping[str, Any]) -> None:
             f"{devices}: theirs are not restored, so masks differ from an undisturbed run's.",
             stacklevel=2,
         )
-
-
-# --------------------------------------------------------------------- files
-
-
-class StreamedCheckpointIO(TorchCheckpointIO):
-    """Lightning's own holds a checkpoint twice in memory before it writes. This writes it at once,
-    and a reader finds the old file or the new one."""
-
-    def save_checkpoint(
-        self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None
-    ) -> None:
-        if "://" in str(path):  # a store for objects
-            super().save_checkpoint(checkpoint, path, storage_options)
-            return
-        Path(path).parent.mkdir(parents=True, exist_ok=True)
-        with replacing(path) as file:
-            torch.save(checkpoint, file)
 
 
 # --------------------------------------------------------------------- directories
@@ -169,6 +152,8 @@ def load_in_one(folder: Any, weights_only: bool | None) -> dict[str, Any]:
     from torch.distributed.checkpoint.format_utils import _EmptyStateDictLoadPlanner
     from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
 
+    from dd_lightning.learner.lightning import TorchCheckpointIO
+
     found: dict[str, Any] = {}
     reader, planner = FileSystemReader(str(folder)), _EmptyStateDictLoadPlanner()
     _load_state_dict(found, storage_reader=reader, planner=planner, no_dist=True)
@@ -204,6 +189,8 @@ def without_folder(trainer: Any) -> tuple[Any, ...]:
 def number_logs(trainer: Any) -> None:
     """Give each logger that numbers its folders one that nobody has. Processes that start together
     find the same next `version_N`, and would write into one."""
+    from dd_lightning.learner.lightning import CSVLogger, TensorBoardLogger
+
     for logger in trainer.loggers:
         numbers = isinstance(logger, CSVLogger | TensorBoardLogger) and logger._version is None
         while numbers and "://" not in str(logger.root_dir):
@@ -212,6 +199,45 @@ def number_logs(trainer: Any) -> None:
                 break
             except FileExistsError:
                 logger._version = None  # it looks again
+
+
+def folder_name(learner: str) -> str:
+    """A learner's id as one part of a path: separators and names of dots alone are escaped."""
+    name = learner.replace("%", "%25").replace("/", "%2F").replace("\\", "%5C")
+    return name if name.strip(".") else name.replace(".", "%2E")
+
+
+def choose_folders(trainer: Any, learner: str, without_folder: tuple[Any, ...]) -> None:
+    """Without a logger Lightning gives every process ROOT/checkpoints. The first learner keeps it,
+    and each other one gets a folder inside it. Call it before Lightning chooses.
+
+    Not so with `save_last`, for `ckpt_path="last"` may then find another learner's file: `claim`
+    refuses that, except under `dd-lightning run`, whose learners cannot have other roots.
+    """
+    root = trainer.default_root_dir
+    if trainer.loggers or trainer.fast_dev_run or "://" in str(root):
+        return
+    shared = Path(root) / "checkpoints"
+    for callback in without_folder:
+        if getattr(callback, "save_last", False) and RUN_CONFIG not in os.environ:
+            continue
+        if _writes(callback) and _owner(shared / OWNER_FILE, learner) not in ("", learner):
+            callback.dirpath = str(_inside(shared.absolute(), learner))
+
+
+def own_last(path: Any, learner: str) -> Any:
+    """`ckpt_path="last"` is looked up before a learner has its folder: its own, if it has one."""
+    found = Path(path)
+    own = _inside(found.parent, learner) / found.name
+    return str(own) if found.name.startswith("last") and own.exists() else path
+
+
+def _inside(folder: Path, learner: str) -> Path:
+    return folder / f"learner-{folder_name(learner)}"
+
+
+def _writes(callback: Any) -> bool:
+    return getattr(callback, "save_top_k", 0) != 0 or bool(getattr(callback, "save_last", False))
 
 
 def claim(trainer: Any, learner: str, chosen_by_lightning: tuple[Any, ...]) -> None:
@@ -226,8 +252,7 @@ def claim(trainer: Any, learner: str, chosen_by_lightning: tuple[Any, ...]) -> N
     """
     for callback in trainer.checkpoint_callbacks:
         folder = getattr(callback, "dirpath", None)
-        writes = getattr(callback, "save_top_k", 0) != 0 or getattr(callback, "save_last", False)
-        if folder is None or not writes or "://" in str(folder) or trainer.fast_dev_run:
+        if folder is None or not _writes(callback) or "://" in str(folder) or trainer.fast_dev_run:
             continue
         owner = _owner(Path(folder) / OWNER_FILE, learner)
         if owner in ("", learner):
@@ -242,7 +267,7 @@ def claim(trainer: Any, learner: str, chosen_by_lightning: tuple[Any, ...]) -> N
                 f'Trainer(default_root_dir="learners/{learner}") or ModelCheckpoint(dirpath=...); '
                 f"if that learner is gone for good, delete {Path(folder) / OWNER_FILE}."
             )
-        callback.dirpath = str(Path(folder) / f"learner-{learner}")
+        callback.dirpath = str(_inside(Path(folder), learner))
         warnings.warn(
             f"learner {owner!r} writes its checkpoints into {folder}, so those of {learner!r} go "
             f"to {callback.dirpath}: give each learner a default_root_dir of its own.",
@@ -267,6 +292,23 @@ def _owner(mark: Path, learner: str) -> str:
 # --------------------------------------------------------------------- schedulers
 
 
+def can_advance(scheduler: Any, steps: int, watches_metric: bool = False) -> bool:
+    """Whether a scheduler can be stepped for steps that others have made; warns if not."""
+    if watches_metric or isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
+        warnings.warn(
+            f"this learner starts at step {steps} of the run; its {type(scheduler).__name__} "
+            "starts anew, because what it watches was not measured here.",
+            stacklevel=3,
+        )
+        return False
+    # Else torch would warn that no optimizer step came first: those were made elsewhere. Some
+    # are made of others (SequentialLR, ChainedScheduler).
+    for each in (*getattr(scheduler, "_schedulers", []), scheduler):
+        if hasattr(each, "optimizer"):
+            each.optimizer._opt_called = True
+    return True
+
+
 def advance(trainer: Any, steps: int) -> None:
     """Step every scheduler of `trainer` as often as `steps` inner steps of an undisturbed learner
     would have, so that the next step has the learning rate that its own next one has.
@@ -284,22 +326,11 @@ def advance(trainer: Any, steps: int) -> None:
             stacklevel=2,
         )
         return
-    followed = []
-    for config in trainer.lr_scheduler_configs:
-        if config.reduce_on_plateau:
-            warnings.warn(
-                f"this learner starts at step {steps} of the run; its "
-                f"{type(config.scheduler).__name__} starts anew, because what it watches was not "
-                "measured here.",
-                stacklevel=2,
-            )
-            continue
-        followed.append(config)
-        # Else torch would warn that no optimizer step came first: those were made elsewhere. Some
-        # are made of others (SequentialLR, ChainedScheduler).
-        for each in (*getattr(config.scheduler, "_schedulers", []), config.scheduler):
-            if hasattr(each, "optimizer"):
-                each.optimizer._opt_called = True
+    followed = [
+        config
+        for config in trainer.lr_scheduler_configs
+        if can_advance(config.scheduler, steps, config.reduce_on_plateau)
+    ]
 
     def tell(interval: str, number: int) -> None:
         for config in followed:
@@ -446,7 +477,7 @@ def position_of(datamodule: Any, own: int, known: int) -> int:
     if position > own:
         log.warning(
             "%d batches that this learner has trained on before are drawn again; to begin after "
-            "them, give the LightningDataModule skip_to(batches)",
+            "them, give the LightningDataModule skip_to(batches), or other loops skip_to=",
             position - own,
         )
     return own

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import hashlib
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.transfers import LateNumbers
 
 ATTENTION_MASK, INPUT_IDS = "attention_mask", "input_ids"
+DIGEST_BATCHES, DIGEST_ELEMENTS = 4, 4096  # a digest has so many batches, so much of each tensor
+DIGEST_STEPS = 50  # at most, for those batches to be seen and their sums to come from the device
 
 
 @dataclass(slots=True)
@@ -76,7 +81,7 @@ class TokenCounter:
         if count != given or count < 0:
             raise ValueError(
                 f"the token count of a batch is {given!r}; allowed: an integer >= 0. Correct "
-                "count_tokens(batch) of the module, or the strategy's tokens=..."
+                "count_tokens(batch) of the module, or what is given as tokens=..."
             )
         return count
 
@@ -98,17 +103,64 @@ class TokenCounter:
         return 1 if size is None else size
 
 
-def _first_size(batch: Any) -> int | None:
-    """Size of dimension 0 of the first tensor with dimensions, depth first."""
+def batch_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """The arguments of a forward pass, as a batch whose tokens can be counted."""
+    if not args or ATTENTION_MASK in kwargs or INPUT_IDS in kwargs:
+        return kwargs
+    return args[0] if len(args) == 1 else args
+
+
+def _tensors(batch: Any) -> Iterator[Tensor]:
+    """Its tensors that have dimensions, depth first."""
     if isinstance(batch, Tensor):
-        return batch.shape[0] if batch.dim() else None
+        yield from [batch] if batch.dim() else []
+        return
     if isinstance(batch, Mapping):
         batch = list(batch.values())
     elif hasattr(batch, "__dataclass_fields__"):
         batch = [getattr(batch, name) for name in batch.__dataclass_fields__]
-    if not isinstance(batch, list | tuple):
-        return None
-    return next((size for item in batch if (size := _first_size(item)) is not None), None)
+    for item in batch if isinstance(batch, list | tuple) else ():
+        yield from _tensors(item)
+
+
+def _first_size(batch: Any) -> int | None:
+    return next((tensor.size(0) for tensor in _tensors(batch)), None)
+
+
+class BatchDigest:
+    """A digest of a process's first batches, by which the syncer finds learners with the same data.
+    The device is not waited for."""
+
+    def __init__(self) -> None:
+        self.is_over = False
+        self._coming, self._sums = LateNumbers(), list[int]()
+        self._batches = self._added = self._steps = 0
+
+    def add(self, batch: Any) -> None:
+        """The next batch; those after the first few cost nothing."""
+        if self.is_over or self._batches == DIGEST_BATCHES:
+            return
+        self._batches += 1
+        for tensor in _tensors(batch):
+            if tensor.layout != torch.strided or tensor.is_nested or tensor.is_meta:
+                continue
+            flat = local_part(tensor.detach()).reshape(-1)
+            some = flat[:: 1 + flat.numel() // DIGEST_ELEMENTS]
+            if some.numel():
+                dense = some.clone(memory_format=torch.contiguous_format).view(torch.uint8)
+                places = torch.arange(1, dense.numel() + 1, device=dense.device)
+                self._coming.add((dense * places).sum())
+                self._added += 1
+
+    def take(self) -> str:
+        """After a step: the digest, once it is complete; else, and ever after, ""."""
+        self._sums += self._coming.take()
+        self._steps += 1
+        is_complete = self._batches == DIGEST_BATCHES and len(self._sums) == self._added
+        self.is_over = is_complete or self._steps >= DIGEST_STEPS
+        if not is_complete or not any(self._sums):
+            return ""
+        return hashlib.sha256(str(self._sums).encode()).hexdigest()[:16]
 
 
 class StepCounter:
@@ -144,7 +196,7 @@ class StepCounter:
         self._pending_tokens = self._since_step = 0
         self._loss: Any = None
         self._late_tokens, self._late_losses = LateNumbers(), LateNumbers()
-        self._counts_late = False
+        self._counts_late = self.has_seen = False
         self.is_behind = False  # tokens of steps that are done may still be to come
         self._fired = self._has_loss = False
         self._scale = self._current_scale()
@@ -153,19 +205,27 @@ class StepCounter:
     def _on_step(self, *_: Any) -> None:
         self._fired = True
 
-    def saw(self, batch: Any, output: Any) -> None:
-        """A micro-batch went through `training_step`."""
+    def saw(self, batch: Any, output: Any, tokens: int | Tensor | None = None) -> None:
+        """A micro-batch was trained on; its `tokens` are counted unless they are given."""
         self.batches += 1
         self._since_step += 1
-        tokens = self._tokens(batch)
+        if tokens is None:
+            tokens = self._tokens(batch)
+        elif not isinstance(tokens, Tensor) or tokens.is_cpu:
+            tokens = self._tokens.check(tokens)
         if isinstance(tokens, Tensor):
-            self._late_tokens.add(tokens)
+            self._late_tokens.add(local_part(tokens))
             self._counts_late = True
         else:
             self._pending_tokens += tokens
+        self.has_seen = True
+        self.saw_loss(output)
+
+    def saw_loss(self, output: Any) -> None:
+        """A loss, or a mapping that has one."""
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if isinstance(loss, Tensor):
-            self._loss, self._has_loss = loss.detach(), True
+            self._loss, self._has_loss = local_part(loss.detach()), True
 
     def has_stepped(self) -> bool:
         """Whether a real step happened since the last call."""

@@ -24,19 +24,19 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from dd_lightning.files import PARTIAL, replacing
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META
-from dd_lightning.learner.counting import StepCounter
+from dd_lightning.files import PARTIAL, local_path, replacing
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META, folder_name
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.group_session import FollowingSession
+from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
-from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.shards import is_dtensor, local_part, place_of
 from dd_lightning.learner.transfers import BackgroundCopy
 from dd_lightning.protocol import CutTaken
 
 log = logging.getLogger(__name__)
 
+NEEDS_FOLDER = "A learner's part of a cut is written to a file system."
+NEEDS_FSDP2 = "its parameters are sharded otherwise than by FSDP2, of which no cut is taken yet"
 
 Place = tuple[Any, ...]  # of a tensor in memory
 
@@ -122,7 +122,7 @@ def cut_path(root: Path, learner: str, cut: str) -> Path:
     """`ROOT/cuts/ID.ckpt` where the root is this learner's own, as the launcher gives it
     (`learners/<id>`); else a folder for each learner, since several may share a root."""
     folder = root / "cuts"
-    return (folder if root.name == learner else folder / learner) / f"{cut}.ckpt"
+    return (folder if root.name == learner else folder / folder_name(learner)) / f"{cut}.ckpt"
 
 
 class ShardFiles:
@@ -186,38 +186,35 @@ class CutRecorder(Callback):
     """
 
     def __init__(
-        self,
-        session: LearnerSession | FollowingSession,
-        counter: StepCounter,
-        learner: str,
-        boundary: Callable[[], None] | None,
-        shards: ShardFiles | None = None,
+        self, learner: Learner, boundary: Callable[[], None] | None, shards: ShardFiles | None
     ) -> None:
-        self._session, self._counter = session, counter
-        self._learner, self._boundary, self._shards = learner, boundary, shards
+        assert learner.session is not None  # it has joined
+        self._learner, self._session = learner, learner.session
+        self._boundary, self._shards = boundary, shards
         self._writer: threading.Thread | None = None
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         """Record, if it is asked for and this is a moment for it."""
-        session = self._session
-        if not session.cut_is_ordered:
+        session, counter = self._session, self._learner.counter
+        if not session.cut_is_ordered or counter is None:
             return
-        if self._shards is not None and self._shards.in_place is None:
+        try:
+            root = local_path("default_root_dir", trainer.default_root_dir, NEEDS_FOLDER)
+            if self._shards is not None and self._shards.in_place is None:
+                raise ValueError(NEEDS_FSDP2)
+        except ValueError as error:
             for syncer in session.syncers:
-                syncer.cuts.refuse(
-                    "its parameters are sharded otherwise than by FSDP2, of which no cut is taken "
-                    "yet"
-                )
+                syncer.cuts.refuse(str(error))
             return
         if self._boundary is not None:
             self._boundary()
-        is_counted = not (self._counter.in_the_middle or self._counter.is_behind)
+        is_counted = not (counter.in_the_middle or counter.is_behind)
         if is_counted and session.cut_is_due:
-            self._record(trainer, pl_module)
+            self._record(trainer, pl_module, root.absolute())
 
-    def _record(self, trainer: Trainer, module: LightningModule) -> None:
+    def _record(self, trainer: Trainer, module: LightningModule, root: Path) -> None:
         session, shards = self._session, self._shards
         if self._writer is not None:  # of a cut that is over, on this rank too in a moment
             self._writer.join(session.config.timeouts.flush)
@@ -235,7 +232,7 @@ class CutRecorder(Callback):
         elif shards is None:
             return  # rank 0 writes it all
         copies = session.copies.begin(parts.later)
-        path = cut_path(Path(trainer.default_root_dir).absolute(), self._learner, part["id"])
+        path = cut_path(root, self._learner.door.options.identity.learner, part["id"])
         self._writer = threading.Thread(
             target=self._write,
             args=(part["id"], path, parts.tree, copies),
@@ -255,7 +252,7 @@ class CutRecorder(Callback):
         for syncer in self._session.syncers:
             syncer.cuts.say_taken(taken)
 
-    def close(self, timeout_s: float) -> None:
+    def close(self) -> None:
         """Wait for a file that is being written."""
         if self._writer is not None:
-            self._writer.join(timeout_s)
+            self._writer.join(self._session.config.timeouts.shutdown)

@@ -1,149 +1,73 @@
-"""What a learner does in the hooks that Lightning gives every strategy.
+"""Calls a `Learner` from the hooks that Lightning's Trainer gives every strategy.
 
-The order of a fit: `model_to_device` joins the run (of a sharded learner the "run-stage" barrier,
-since its checkpoint is loaded later). `on_train_start` loads the global weights, Θ. After every
-`optimizer_step` comes a step boundary, `session.step`: copy what the syncer has asked for, apply
-what it has sent. `on_train_end` hands in the work that is not merged yet, and leaves.
+The order of a fit: the learner joins when all is set up and restored (Lightning's "run-stage"), and
+starts right before the first `training_step`, after all hooks of the user's. After every
+`optimizer_step` comes a step boundary. The last work is handed in before callbacks hear of the end.
+Searches of the `Tuner` run the same loops without the Trainer's callbacks, and take no part.
 """
 
 from __future__ import annotations
 
-import itertools
-import os
-import socket
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
+import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from dd_lightning.crash_points import reach
+from dd_lightning.files import replacing
 from dd_lightning.learner import checkpoints
-from dd_lightning.learner.attachment import Attachment
-from dd_lightning.learner.comm import Runtime, SocketRuntime
-from dd_lightning.learner.counting import StepCounter, TokenCounter
+from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
-from dd_lightning.learner.errors import CannotTakePart
-from dd_lightning.learner.group import Group, SharedStop
-from dd_lightning.learner.group_session import FollowingSession, LeadingSession
-from dd_lightning.learner.inner_state import GroupInnerState, InnerState
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.joining import Door, Session
+from dd_lightning.learner.learner import MOST_SKIPPED, Learner
 from dd_lightning.learner.lightning import (
-    Callback,
     LambdaCallback,
+    SIGTERMException,
     Strategy,
     TorchCheckpointIO,
     TrainerFn,
 )
-from dd_lightning.learner.session import LearnerSession
-from dd_lightning.learner.values import GroupValues, ModelValues
-from dd_lightning.protocol import (
-    STOPPED_EARLY,
-    CutLink,
-    Join,
-    LearnerLink,
-    StateLink,
-    Welcome,
-    join_of_cut,
-)
-from dd_lightning.scheduler import is_started_again
-from dd_lightning.theta import load_theta
-from dd_lightning.transport import each_syncer
+from dd_lightning.learner.options import Identity, Options
+from dd_lightning.learner.samplers import own_sampler, sampler_kwargs
+from dd_lightning.learner.shards import local_part
+from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
+from dd_lightning.lightnings import PACKAGES
+from dd_lightning.version import __version__
 
-MOST_SKIPPED = 100  # steps in a row, by the gradient scaler; about 15 are normal at the start
+OF_TUNER = (".lr_find_", ".scale_batch_size_")  # checkpoints by which a search is undone
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """Where the syncer is, and who this learner is to it."""
+class StreamedCheckpointIO(TorchCheckpointIO):
+    """Lightning's own holds a checkpoint twice in memory before it writes. This writes it at once,
+    and a reader finds the old file or the new one."""
 
-    syncer: str  # tcp://HOST:PORT, of several syncers with commas, or the run's folder
-    learner: str
-    via: str  # the proxy that the address belongs to, "" for none
-    key: str = ""  # path of its key file, "" for a plain channel
-
-
-def sampler_kwargs(
-    inner: dict[str, Any], mode: str, *, training: bool, slot: int, slots: int, seed: int
-) -> dict[str, Any]:
-    """Arguments of `DistributedSampler` for this learner; validation is the same for all.
-
-    Args:
-        inner: those of the inner strategy (num_replicas and rank inside the learner).
-        slot: data slot of the learner, of `slots` in the run.
-        seed: of the run.
-    """
-    if mode == "none" or not training:
-        return inner
-    if mode == "shard":
-        ranks = inner["num_replicas"]
-        return {
-            **inner,
-            "num_replicas": ranks * slots,
-            "rank": slot * ranks + inner["rank"],
-            "seed": seed,
-        }
-    # slots are far fewer than the stride, so no two learners of neighbouring seeds share an order
-    return {**inner, "seed": seed + 100_003 * (slot + 1)}
-
-
-class GlobalValidation:
-    """Evaluates the newest Θ that a learner has, before its own weights, at every validation of a
-    fit: it runs the validation loop a second time.
-
-    Callbacks take no part in it, so none is called twice and none saves Θ; loggers and
-    `callback_metrics` get what the module logs, as "global/NAME". They get it first: a callback
-    that watches "global/val_loss" finds it in the validation of the learner's own weights.
-    """
-
-    def __init__(self, trainer: Any, session: LearnerSession | FollowingSession) -> None:
-        self.is_running = False
-        self._trainer, self._session = trainer, session
-        self._loop = trainer.fit_loop.epoch_loop.val_loop
-        self._run = self._loop.run
-        self._loop.run = self._run_both
-
-    def close(self) -> None:
-        """Leave the loop as it was."""
-        vars(self._loop).pop("run", None)
-
-    def _run_both(self) -> Any:
-        trainer, module = self._trainer, self._trainer.lightning_module
-        callbacks, log = trainer.callbacks, module.log
-
-        def log_global(name: str, *arguments: Any, **options: Any) -> None:
-            log(f"global/{name}", *arguments, **options)
-
-        self.is_running = True
-        self._session.pause()  # what the syncer asks for is answered with the learner's own weights
-        self._session.swap_theta()
-        trainer.callbacks, module.log = [], log_global
-        try:
-            self._run()
-        finally:
-            trainer.callbacks = callbacks
-            vars(module).pop("log", None)
-            self._session.swap_theta()
-            self.is_running = False
-        return self._run()
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None
+    ) -> None:
+        if "://" in str(path):  # a store for objects
+            super().save_checkpoint(checkpoint, path, storage_options)
+            return
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        with replacing(path) as file:
+            torch.save(checkpoint, file)
 
 
 class LearnerHooks(Strategy):
     """Stands before the user's own strategy in the MRO, so that `super()` calls the user's hooks.
 
-    The attributes without a value are set by the constructor of `DecoupledDiLoCoStrategy`, whose
-    arguments they are.
+    The attributes without a value are set by the constructor of `DecoupledDiLoCoStrategy`.
     """
 
     inner_class: type[Strategy]  # of the user's own
-    identity: Identity
-    data: str
-    tokens: Callable[[Any], int] | None
-    connect_timeout_s: float
-    takeover: bool
-    data_slot: int | None
+    options: Options
     validate_global: bool
     ckpt_weights_only: bool | None
 
@@ -151,22 +75,31 @@ class LearnerHooks(Strategy):
     _is_group = False  # whether this learner has a process group
     _writes_folder = False  # whether a checkpoint is a directory into which every rank writes
     _counts_tokens = True  # whether this rank's batches are not another rank's too
+    _replaces_samplers = False  # of one process: whether the Trainer was allowed to
 
     runtime: Runtime | None = None  # None: the real clock, and sockets
-    group: Group | None = None  # the ranks of this learner, where it has a process group
-    _session: LearnerSession | FollowingSession | None = None
-    _restored: dict[str, Any] = {}  # noqa: RUF012 (our part of the checkpoint that was loaded)
-    _loaded_checkpoint = False  # a checkpoint was loaded, ours or plain Lightning's
+    _learner: Learner | None = None  # of the fit that runs, or of the last one
+    _restored: dict[str, Any] | None = None  # our part of a checkpoint that was loaded, maybe empty
     _data_restored = False  # a LightningDataModule had a state in it
     _without_folder: tuple[Any, ...] = ()  # checkpoint callbacks that were given no folder
-    _counter: StepCounter | None = None
-    _skipped = 0  # steps in a row, by the gradient scaler
-    _global: GlobalValidation | None = None
-    _flush_callback: Callback | None = None
-    _theta: Mapping[str, Tensor] | None = None  # the global weights after a fit
+    _only_searches = False  # this `fit` is a call of the `Tuner`, and ends with its search
+    _may_join = False  # the model is made, and a checkpoint is loaded if there is one
+    _first: LambdaCallback | None = None  # the first callback, from "run-stage" on
     _cuts: CutRecorder | None = None
+    _taken_over: Sequence[tuple[Tensor, Tensor]] = ()  # weights, and copies of them
+    _is_counted = False  # this batch; a closure may be called several times
 
     # ------------------------------------------------------------------ what others may ask
+
+    @property
+    def identity(self) -> Identity:
+        """Where the syncer is, and who this learner is to it."""
+        return self.options.identity
+
+    @property
+    def data(self) -> str:
+        """How this learner's samples differ from the others': "seed", "shard" or "none"."""
+        return self.options.data
 
     @property
     def inner_name(self) -> str:
@@ -175,19 +108,29 @@ class LearnerHooks(Strategy):
 
     @property
     def given_slot(self) -> int:
-        """The part of the data that the syncer gave this learner, once it has joined."""
-        return self._welcome.data_slot
+        """The part of the data that the syncer gives this learner; 0 in a search of the `Tuner`."""
+        return 0 if self._only_searches else self._joined_early().data_slot
+
+    @property
+    def num_data_slots(self) -> int:
+        """Into how many parts the data is to be divided; 1 in a search of the `Tuner`."""
+        return 1 if self._only_searches else self._joined_early().num_data_slots
 
     @property
     def boundary_s(self) -> float | None:
         """Seconds that the last step boundary took, waits not counted; None before the first."""
-        return self._joined.boundary_s
+        return None if self._session is None else self._session.boundary_s
 
     @property
     def traffic(self) -> dict[str, int]:
         """What has gone to the syncer and come from it, as `DecoupledDiLoCoMonitor` logs it; of a
         group, on rank 0."""
-        return self._joined.traffic
+        return {} if self._session is None else self._session.traffic
+
+    @property
+    def group(self) -> Group | None:
+        """The ranks of this learner, where it has a process group."""
+        return None if self._learner is None else self._learner.group
 
     def load_global(self, module: nn.Module) -> None:
         """After `fit`: put the global weights into `module`, which else keeps this learner's own.
@@ -195,16 +138,14 @@ class LearnerHooks(Strategy):
         They are as this learner got them last; others may train on. All ranks call it.
 
         Raises:
-            ValueError: no fit has finished, or the module is another one or in shards.
+            ValueError: no fit has finished, or the module is another one or in FSDP1's shards.
         """
-        theta = self.broadcast(self._theta) if self._is_group else self._theta
-        if not theta or self.restore_checkpoint_after_setup:
-            why = "this learner is in shards" if theta else "no fit has finished"
+        if self._learner is None or not self._learner.has_finished:
             raise ValueError(
-                f"load_global: {why}; allowed: after `trainer.fit`, with whole parameters. "
+                "load_global: no fit has finished; allowed: after `trainer.fit`. "
                 "`dd-lightning export RUN` reads the global weights of any run."
             )
-        load_theta(module, theta)
+        self._learner.load_global(module)
 
     # ------------------------------------------------------------------ beginning
 
@@ -212,245 +153,198 @@ class LearnerHooks(Strategy):
         """Choose folders for logs, and remember which checkpoint callbacks were given none, before
         Lightning chooses."""
         if type(self.checkpoint_io) is TorchCheckpointIO:  # not the user's choice
-            self.checkpoint_io = checkpoints.StreamedCheckpointIO()
+            self.checkpoint_io = StreamedCheckpointIO()
         self._without_folder = checkpoints.without_folder(self._trainer)
+        self._only_searches = any(getattr(c, "_early_exit", False) for c in self._trainer.callbacks)
         super().setup_environment()
         if self.global_rank == 0:
             checkpoints.number_logs(self._trainer)
+        if self._is_fitting:
+            checkpoints.choose_folders(self._trainer, self.identity.learner, self._without_folder)
 
     def model_to_device(self) -> None:
-        """Then join: the last moment before optimizers (and with them the sampler) are set up."""
+        """From here on the learner joins as soon as somebody needs its data slot."""
         super().model_to_device()
-        if not self.restore_checkpoint_after_setup:
-            self._join()
+        self._may_join = not self.restore_checkpoint_after_setup
 
     def barrier(self, name: str | None = None) -> None:
-        """Checkpoints of sharded learners are loaded after the optimizers were set up, so they
-        join at Lightning's "run-stage"."""
+        """Lightning's barriers tell how far its setup has come."""
         super().barrier(name)
-        if name == "run-stage" and self.restore_checkpoint_after_setup:
-            self._join()
-        goes_on = name == checkpoints.ALL_LOADED and self._restored
-        if goes_on and self._trainer.state.fn == TrainerFn.FITTING:
+        if self._first is not None:
+            return
+        if name == checkpoints.ALL_LOADED and self._restored and self._is_fitting:
             ranks = getattr(self, "world_size", 1)
             checkpoints.begin_rng(self._restored, self.global_rank, ranks)
+            if self._session is not None and "rng" in self._restored:  # it has joined early
+                self._joined.streams.seed = torch.initial_seed()
+        elif name == "run-stage" and self._is_fitting:
+            self._join()
+            self._take_over_loops()
+
+    def _joined_early(self) -> Learner:
+        if self._session is None and not (self._may_join and self._is_fitting):
+            raise RuntimeError(
+                "the data slot is asked for outside a fit, or before the learner can join; "
+                "allowed: in `train_dataloader` and the hooks after it."
+            )
+        self._join()
+        return self._joined
 
     def _join(self) -> None:
-        trainer = self._trainer
-        if trainer.state.fn != TrainerFn.FITTING:
+        if self._session is not None:
             return
-        if self._is_group:
-            self.group = Group(getattr(self, "_timeout", None), SharedStop(trainer))
-            self.group.stop.listen()
+        trainer, module = self._trainer, self._trainer.lightning_module
         checkpoints.claim(trainer, self.identity.learner, self._without_folder)
-        session = self._make_session()
-        try:
-            session.open()
-        except BaseException as error:
-            session.close(f"{type(error).__name__} while joining")
-            if isinstance(error, ConnectionError):
-                self._explain(error)
-            raise
-        self._session = session
-        session.data_position = checkpoints.position_of(
-            trainer.datamodule, session.data_position, self._welcome.data_position
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        door = Door(
+            dataclasses.replace(self.options, skip_to=getattr(trainer.datamodule, "skip_to", None)),
+            self.inner_name,
+            self._is_group,
+            root=self.model,
+            timeout=getattr(self, "_timeout", None),
+            stop=TrainerStop(trainer, self._is_group),
+            runtime=self.runtime,
+            counts_tokens=self._counts_tokens,
+            needs_loss=self._automatic,
+            keeps_global=self.validate_global,
+            most_skipped=MOST_SKIPPED if self._automatic and scaler is not None else None,
+            is_trainer=True,
         )
+        max_steps = trainer.max_steps if trainer.max_steps > 0 else None
+        learner = self._learner = Learner(module, (), max_steps=max_steps, scaler=scaler, door=door)
+        learner.restored, learner.has_checkpoint = self._restored or {}, self._restored is not None
+        learner.join()
         for callback in trainer.callbacks:
             if hasattr(callback, "on_joined"):  # data slot and position are known, no data is made
                 callback.on_joined(trainer)
-        # a loader that was made only to count steps is of no use now: Lightning makes another
+
+    def _take_over_loops(self) -> None:
+        trainer, learner = self._trainer, self._joined
+        learner.door.root = self.model
+        learner.door.stop.listen()
+        # a loader that was made to count steps, or for a search, is of no use: it is made anew
         trainer.fit_loop._combined_loader = None
-
-    def _make_session(self) -> LearnerSession | FollowingSession:
-        """Make the session of this rank; it has not joined yet."""
-        group, restored = self.group, self._restored
-        if group is not None and not group.leads:
-            position = int(restored.get("data_position", 0))
-            return FollowingSession(self._make_values(), group, self._runtime.now, position)
-        values = self._make_values()
-        join = self._join_message(values)
-        part = restored["cut"] if join.cut else None
-        address = self.identity.syncer.partition(",")[0]
-        first = self._attach(address, join, values, part)
-        if group is not None:
-            return LeadingSession(first, self._attach_others, group)
-        trainer = self._trainer
-        return LearnerSession(first, self._attach_others, lambda: trainer.received_sigterm)
-
-    @property
-    def _runtime(self) -> Runtime:
-        return self.runtime or SocketRuntime(self.identity.key)
-
-    def _make_values(self, is_first: bool = True) -> Any:
-        """For one syncer: ModelValues, of a group GroupValues."""
-        module = self.lightning_module
-        assert module is not None  # connected before any hook
-        if self.group is None:
-            return ModelValues(module)
-        return GroupValues(module, self.group, self.model, is_first)
-
-    def _attach(
-        self,
-        address: str,
-        join: Join,
-        values: ModelValues,
-        part: Mapping[str, Any] | None = None,
-    ) -> Attachment:
-        """To the syncer at this address; it is not dialled yet."""
-        states = StateLink(join.wants_state)
-        link = LearnerLink(
-            join,
-            now=self._runtime.now(),
-            address=address,
-            connect_timeout_s=self.connect_timeout_s,
-            via=self.identity.via,
-            plugins=(states, CutLink()),
+        self._first = LambdaCallback(
+            on_train_start=lambda *_: learner.streams.make_common(),
+            on_train_batch_start=lambda *_: self._start_before_hooks(),
+            on_train_epoch_end=lambda *_: self._hand_in() if self._is_last_step else None,
+            on_train_end=lambda *_: self._hand_in(),
         )
-        comm = self._runtime.make_comm(link, values.infos)
-        comm.traffic.keeps_theta = self.validate_global
-        comm.staging = values.staging
-        return Attachment(comm, states, values, part)
-
-    def _attach_others(self, first: Attachment) -> list[Attachment]:
-        """To the other syncers of the run, as the first one tells how many there are."""
-        _, count = first.config.part
-        where, welcome = self.identity.syncer, first.welcome
-        addresses = each_syncer(where, count)
-        if len(addresses) == 1:
-            addresses += first.config.other_shards
-        if len(addresses) != count:
-            raise CannotTakePart(
-                f"the run has {count} syncers, this learner was given the addresses of "
-                f"{len(addresses)} ({where}); give it those of all, in their order "
-                "(DD_SYNCER=tcp://A:29400,tcp://B:29400), or the run's folder"
-            )
-        assert welcome is not None  # it is admitted there
-        join = msgspec.structs.replace(
-            first.join,
-            run_id="",
-            first_run=welcome.run_id,
-            data_slot=welcome.data_slot,
-            wants_state=False,
-        )
-        parts = self._restored["cut"].get("others", ()) if join.cut else ()
-        attached = []
-        for address, part in itertools.zip_longest(addresses[1:], parts):
-            held = join_of_cut(part["ledger"]) if part else {}
-            own, values = msgspec.structs.replace(join, **held), self._make_values(is_first=False)
-            attached.append(self._attach(address, own, values, part))
-        return attached
-
-    def _join_message(self, values: ModelValues) -> Join:
-        trainer, restored = self._trainer, self._restored
-        step = int(restored.get("step", 0))
-        held: dict[str, Any] = {"step": step}
-        if "cut" in restored and restored["learner"] == self.identity.learner:
-            held = join_of_cut(restored["cut"]["ledger"])
-            held |= {"cut": restored["cut"]["id"], "former": restored["incarnation"]}
-        return Join(
-            learner=self.identity.learner,
-            incarnation=self._runtime.incarnation(),
-            number=0,
-            takeover=self.takeover,
-            run_id=str(restored.get("run_id", "")),
-            tensors=values.infos,
-            dtype=values.main_dtype,
-            frozen=values.frozen_digests(),
-            **held,
-            start_step=int(restored.get("start_step", 0)),
-            state_from="checkpoint" if restored else "cold",
-            state_step=step,
-            wants_state=not self._loaded_checkpoint,
-            data_position=int(restored.get("data_position", 0)),
-            skips=checkpoints.can_skip(trainer.datamodule),
-            data_slot=self.data_slot,
-            strategy=self.inner_name,
-            ranks=getattr(self, "world_size", 1),
-            max_steps=trainer.max_steps if trainer.max_steps > 0 else None,
-            host=socket.gethostname(),
-            pid=os.getpid(),
-        )
-
-    def _explain(self, error: ConnectionError) -> None:
-        """Of a learner whose checkpoint is of a run that is not the syncer's."""
-        run_id = self._restored.get("run_id")
-        if run_id and run_id in str(error):
-            raise CannotTakePart(
-                f"{error}. Its checkpoint is of run {run_id}: to take part in another one, fit "
-                "without ckpt_path (or load the weights alone), or join the run it is of."
-            ) from error
+        shards = None
+        if learner.group is not None and self.restore_checkpoint_after_setup:
+            shards = ShardFiles(learner.group, getattr(self, "state_in_place", None))
+        self._cuts = CutRecorder(learner, None if self._automatic else self._boundary, shards)
+        trainer.callbacks = [self._first, *trainer.callbacks, self._cuts]
+        loop = trainer.fit_loop.epoch_loop.val_loop
+        loop.run = functools.partial(self._validate, loop.run)
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Lightning asks for them where it replaces a loader's sampler by `DistributedSampler`."""
-        inner = super().distributed_sampler_kwargs  # type: ignore[misc] (of a ParallelStrategy)
-        if self._session is None or self._is_alone:
+        inner: dict[str, Any] = super().distributed_sampler_kwargs  # type: ignore[misc]
+        if not self._differs_in_data:
             return inner
+        learner = self._joined
         return sampler_kwargs(
             inner,
             self.data,
-            training=self._trainer.training,
-            slot=self._welcome.data_slot,
-            slots=self._welcome.num_data_slots,
-            seed=self._session.config.seed,
+            training=True,
+            slot=learner.data_slot,
+            slots=learner.num_data_slots,
+            seed=learner.welcome.config["seed"],
         )
 
+    def process_dataloader(self, dataloader: object) -> object:
+        """A training loader is about to draw its first random numbers."""
+        if self._differs_in_data:
+            dataloader = own_sampler(self._trainer, dataloader, self.data, self._replaces_samplers)
+        if self._is_training and self._trainer.training:
+            self._joined.streams.make_own()
+            self._joined.reseed(dataloader)
+        return super().process_dataloader(dataloader)
+
+    @property
+    def _differs_in_data(self) -> bool:
+        """Whether the loader that is being made is for training, beside other learners."""
+        if self.data == "none" or not self._is_fitting or not self._trainer.training:
+            return False
+        if self.data == "shard" and self._may_join and not self._only_searches:
+            self._join()  # the number of steps that `configure_optimizers` asks for depends on it
+        return self._session is not None and self._session.config.learners != 1
+
     def on_train_start(self) -> None:
-        """Load Θ, and a copy of another learner's optimizer state if this one has lost its own."""
+        """Go on where the checkpoint or the other learners are."""
         super().on_train_start()
-        trainer, session = self._trainer, self._joined
-        module, shards = trainer.lightning_module, None
-        if self.group is not None:
-            self.group.stop.listen()
-            if self.restore_checkpoint_after_setup:  # else one rank can write all
-                shards = ShardFiles(self.group, getattr(self, "state_in_place", None))
-        self._counter = StepCounter(
-            TokenCounter(module, self.tokens),
-            self.optimizers,
-            getattr(self.precision_plugin, "scaler", None),
-            automatic=self._automatic,
-            batches=session.data_position,
-        )
-        self._cuts = CutRecorder(
-            session,
-            self._counter,
-            self.identity.learner,
-            boundary=None if self._automatic else self._boundary,
-            shards=shards,
-        )
-        # Before any other callback hears that training ends: one may change the weights then, as
-        # WeightAveraging does, and what is handed in is to be what this learner has trained.
-        self._flush_callback = LambdaCallback(on_train_end=lambda *_: self._hand_in())
-        trainer.callbacks.append(self._cuts)
-        trainer.callbacks.insert(0, self._flush_callback)
-        if self.validate_global:
-            self._global = GlobalValidation(trainer, session)
-        session.load()
-        if self.group is None:
-            session.exchange(InnerState(module, self.optimizers))
-        else:
-            session.exchange(GroupInnerState(module, self.optimizers, self.group))
-        if self._restored:
-            checkpoints.go_on(self._restored, trainer, self._data_restored)
-        elif not self._loaded_checkpoint:
-            checkpoints.advance(trainer, session.steps)
+        if not self._is_training:
+            if self._session is not None:  # a search in the middle of a fit
+                self._session.copies.settle()
+                self._joined.pause()
+            return
+        trainer, learner = self._trainer, self._joined
+        if learner.restored:
+            checkpoints.go_on(learner.restored, trainer, self._data_restored)
+        elif not learner.has_checkpoint:
+            checkpoints.advance(trainer, learner.first_step)
+        learner.streams.make_own()
+        batches = trainer.num_training_batches
+        if learner.first_step and trainer.max_epochs > 0 and math.isfinite(batches):
+            learner.max_steps = int(trainer.estimated_stepping_batches)  # it ends with the others
         self._stop_if_done()
 
     # ------------------------------------------------------------------ training
 
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """All hooks of the user's have run: the module holds the weights that it trains."""
+        super().on_train_batch_start(batch, batch_idx)
+        if not self._is_training:
+            return
+        learner, self._is_counted = self._joined, False
+        if learner.counter is None:
+            self._start()
+        elif self._taken_over:
+            taken, self._taken_over = self._taken_over, ()
+            for tensor, values in taken:
+                tensor.copy_(values)
+        elif not self._automatic:
+            self._boundary()
+        learner.streams.make_own()
+
+    def _start_before_hooks(self) -> None:
+        """The user's hooks of the first batch see the weights that it trains. The run's first
+        learner hands in what they leave. Any other takes over the global weights before them, and
+        again after them, from a copy in host memory: they may initialize the model."""
+        learner, module = self._joined, self._trainer.lightning_module
+        if learner.counter is not None or learner.welcome.send_initial:
+            return
+        hooks = [one.on_train_batch_start for one in (module, *self._trainer.callbacks[1:])]
+        if all(getattr(hook, "__module__", "").startswith(PACKAGES) for hook in hooks):
+            return
+        self._start()
+        trained = (one for one in module.parameters() if one.requires_grad)
+        own = [
+            local_part(one.detach()) for one in (*trained, *module.buffers()) if not is_lazy(one)
+        ]
+        self._taken_over = [(tensor, tensor.to("cpu", copy=True)) for tensor in own]
+
+    def _start(self) -> None:
+        self._joined.optimizers = self.optimizers
+        self._joined.start()
+
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Its batch is counted."""
+        """Its batch is counted, once."""
         output = super().training_step(*args, **kwargs)
-        if self._counter is not None and args:
-            self._counter.saw(args[0], output)
-            self._joined.data_position = self._counter.batches
+        if args and not self._is_counted and self._is_training:
+            self._is_counted = True
+            self._joined.saw(args[0], output)
         return output
 
     def optimizer_step(
         self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
         """Then the step boundary; under manual optimization that comes before the next batch."""
-        session = self._joined
+        session = self._session
+        if session is None or not self._is_training:
+            return super().optimizer_step(optimizer, closure, model, **kwargs)
         if not self._automatic:
             session.copies.settle()
             return super().optimizer_step(optimizer, closure, model, **kwargs)
@@ -464,115 +358,105 @@ class LearnerHooks(Strategy):
         self._boundary()
         return output
 
-    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """The first one begins the clock of the inner steps."""
-        super().on_train_batch_start(batch, batch_idx)
-        if not self._automatic:
-            self._boundary()
-        session = self._joined
-        session.clock.begin(session.now())
-
     def _boundary(self) -> None:
-        """Between two inner steps: all that learner and syncer have for each other."""
-        session, counter = self._joined, self._counter
-        assert counter is not None  # made in on_train_start
-        if counter.has_stepped():
-            self._skipped = 0
-            is_last = bool(session.finish_reason) or self._has_done(session.steps + 1)
-            tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
-            session.step(tokens if self._counts_tokens else 0, loss)
-        else:
-            session.poll()
-            self._end_if_overflowed()
-        if session.reset_inner:
-            for optimizer in self.optimizers:
-                optimizer.state.clear()
-            session.reset_inner = False
+        self._joined.boundary()
         self._stop_if_done()
 
-    def _end_if_overflowed(self) -> None:
-        """Raises RuntimeError if the gradient scaler skips every step: the fit would never end."""
-        if not self._automatic or getattr(self.precision_plugin, "scaler", None) is None:
-            return
-        self._skipped += 1
-        if self._skipped >= MOST_SKIPPED:
-            raise RuntimeError(
-                f"{self._skipped} steps in a row were skipped, since their gradients overflowed in "
-                "16 bits: the weights of this learner are of no use any more. Start it again "
-                "without its checkpoint, and it takes over the global ones; precision=bf16-mixed "
-                "does not overflow."
-            )
-
     def _stop_if_done(self) -> None:
-        session = self._joined
-        if session.finish_reason or self._has_done(session.steps):
+        if self._session is not None and self._joined.is_done_at(self._session.steps):
             self._trainer.should_stop = True
 
-    def _has_done(self, steps: int) -> bool:
-        """Whether these are all steps of the schedule."""
-        return 0 < self._trainer.max_steps <= steps
+    def _validate(self, run: Callable[[], Any]) -> Any:
+        """Lightning's validation loop, with all its hooks: these may swap other weights in."""
+        if not self._is_training or self._trainer.sanity_checking:
+            return run()
+        with self._joined.paused():
+            if self.validate_global and self._joined.counter is not None:
+                self._validate_global(run)
+            elif self._is_last_step:
+                self._hand_in()
+            return run()
 
-    def on_validation_start(self) -> None:
-        """Nobody waits for a learner that validates."""
-        super().on_validation_start()
-        if self._is_training:
-            self._joined.pause()
+    def _validate_global(self, run: Callable[[], Any]) -> None:
+        """Evaluate the newest global weights that this learner has.
 
-    def on_validation_end(self) -> None:
-        super().on_validation_end()
-        if self._is_training:
-            self._joined.resume()
+        Callbacks take no part, so none is called twice and none saves these weights. Loggers and
+        `callback_metrics` get what the module logs, as "global/NAME". They get it first: a callback
+        that watches "global/val_loss" finds it in the validation of the learner's own weights.
+        """
+        trainer, session = self._trainer, self._session
+        assert session is not None  # it trains
+        module = trainer.lightning_module
+        callbacks, log = trainer.callbacks, module.log
+
+        def log_global(name: str, *arguments: Any, **options: Any) -> None:
+            log(f"global/{name}", *arguments, **options)
+
+        session.swap_theta()
+        trainer.callbacks, module.log = [], log_global
+        try:
+            run()
+        finally:
+            trainer.callbacks = callbacks
+            vars(module).pop("log", None)
+            session.swap_theta()
 
     # ------------------------------------------------------------------ end
 
+    @property
+    def _is_last_step(self) -> bool:
+        """Whether the fit is sure to end without another step."""
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        return (
+            0 < trainer.max_steps <= trainer.global_step
+            or (trainer.should_stop and loop._can_stop_early)
+            or (is_last_epoch and loop.epoch_loop._num_ready_batches_reached())
+        )
+
     def _hand_in(self) -> None:
-        """The last step is done; callbacks and module have not heard of the end yet."""
-        session = self._joined
+        """Before other callbacks hear that the epoch or the training ends: one may change the
+        weights then, as `WeightAveraging` does, and what is handed in is what was trained."""
+        learner = self._joined
+        if learner.has_finished:
+            return
+        self._start()
         if not self._automatic:
             self._boundary()
-        if self._counter is not None and self._counter.is_behind:
-            session.poll(self._counter.take(wait=True)[0])
-        has_stopped = self._trainer.should_stop and not self._has_done(session.steps)
-        session.finish(session.finish_reason or (STOPPED_EARLY if has_stopped else "done"))
-        self._theta = session.theta
+        learner.finish(self._trainer.should_stop)
 
     def on_train_end(self) -> None:
         super().on_train_end()
-        self._close("finished")
+        if self._is_training:
+            self._close()
+        elif self._learner is not None and self._learner.counter is not None:
+            self._learner.counter.has_stepped()  # the steps of a search do not count
 
     def on_exception(self, exception: BaseException) -> None:
         """Leave the run, and say why."""
         super().on_exception(exception)
-        said = f"{type(exception).__name__}: {exception}"[:200]
-        # One that comes back says no goodbye, so that the syncer expects it: it is moved by its
-        # scheduler, or has crashed. (When one rank dies, the others get a RuntimeError.)
-        has_died = self.group is not None and isinstance(exception, RuntimeError)
-        is_ended_by_user = isinstance(exception, KeyboardInterrupt)
-        returns = not is_ended_by_user and is_started_again(default=False)
-        self._close("" if has_died or returns else said)
+        # Lightning's exit code is 0, on which no scheduler restarts. It stays for ranks that
+        # Lightning has started: it kills rank 0, which may be saving, when one of them fails.
+        if isinstance(exception, SIGTERMException) and not self._is_started_by_lightning:
+            exception.code = LEFT_CODE
+        self._close(exception)
 
     def teardown(self) -> None:
         """Whatever else went wrong: nothing of ours stays."""
-        self._close("teardown")
+        self._close()
         super().teardown()
 
-    def _close(self, reason: str) -> None:
-        """Idempotent, within `timeouts.shutdown`; without a reason nothing is said."""
-        session, self._session = self._session, None
-        if self._cuts is not None and session is not None:
-            self._trainer.callbacks.remove(self._flush_callback)
-            self._trainer.callbacks.remove(self._cuts)
-            self._cuts.close(session.config.timeouts.shutdown)
-            self._cuts = None
-        if self._counter is not None:
-            self._counter.close()
-            self._counter = None
-        if self._global is not None:
-            self._global.close()
-            self._global = None
-        self._restored, self._loaded_checkpoint = {}, False
-        if session is not None:
-            session.close(reason)
+    def _close(self, error: BaseException | None = None) -> None:
+        """Idempotent, within `timeouts.shutdown`."""
+        if self._cuts is not None:
+            trainer, ours = self._trainer, (self._first, self._cuts)
+            trainer.callbacks = [one for one in trainer.callbacks if one not in ours]
+            vars(trainer.fit_loop.epoch_loop.val_loop).pop("run", None)
+            self._cuts.close()
+        self._first = self._cuts = self._restored = None
+        self._may_join, self._taken_over = False, ()
+        if self._learner is not None:
+            self._learner.leave(error)
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -580,11 +464,13 @@ class LearnerHooks(Strategy):
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
         """Lightning's, with what this learner needs to go on in its run."""
-        state = None if self._session is None else self._session.state()
+        session = None if Path(filepath).name.startswith(OF_TUNER) else self._session
+        state = None if session is None else session.state()
         if state is not None:  # rank 0's is written
-            if self._counter is not None and self._counter.step_is_open:
+            counter = self._joined.counter
+            if counter is not None and counter.step_is_open:
                 state["step"] += 1  # manual optimization: its boundary comes with the next batch
-            checkpoint[checkpoints.CHECKPOINT_KEY] = state
+            checkpoint[checkpoints.CHECKPOINT_KEY] = state | {"release": __version__}
         reach("learner.checkpoint_begun")
         if self._writes_folder:
             path = Path(self.broadcast(filepath))
@@ -593,20 +479,22 @@ class LearnerHooks(Strategy):
         else:
             super().save_checkpoint(checkpoint, filepath, storage_options)
         reach("learner.checkpoint_written")
-        if self._session is not None:
-            self._session.checkpointed()
+        if session is not None:
+            session.checkpointed()
 
     def load_checkpoint(
         self, checkpoint_path: Any, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Of any learner, sharded or not."""
+        if Path(checkpoint_path).name.startswith(OF_TUNER):
+            return super().load_checkpoint(checkpoint_path, weights_only=weights_only)
         if self.ckpt_weights_only is not None:
             weights_only = self.ckpt_weights_only
+        checkpoint_path = checkpoints.own_last(checkpoint_path, self.identity.learner)
         read = super().load_checkpoint
         if checkpoints.is_distributed(checkpoint_path) and not self.restore_checkpoint_after_setup:
             read = checkpoints.load_in_one
         checkpoint = read(checkpoint_path, weights_only=weights_only)
-        self._loaded_checkpoint = True
         self._restored = checkpoints.take_out(checkpoint, self.identity.learner)
         self._data_restored = type(self._trainer.datamodule).__qualname__ in checkpoint
         return checkpoint
@@ -615,7 +503,7 @@ class LearnerHooks(Strategy):
 
     def __getstate__(self) -> dict[str, Any]:
         """Without threads and sockets."""
-        gone = ("_session", "_counter", "_cuts", "_flush_callback", "_global", "group")
+        gone = ("_learner", "_cuts", "_first")
         return {name: value for name, value in self.__dict__.items() if name not in gone}
 
     @property
@@ -628,23 +516,24 @@ class LearnerHooks(Strategy):
         return bool(self.lightning_module and self.lightning_module.automatic_optimization)
 
     @property
-    def _joined(self) -> LearnerSession | FollowingSession:
-        assert self._session is not None  # joined in model_to_device, left in on_train_end
-        return self._session
+    def _joined(self) -> Learner:
+        assert self._learner is not None
+        return self._learner
 
     @property
-    def _welcome(self) -> Welcome:
-        welcome = self._joined.welcome
-        assert welcome is not None  # an open session has one
-        return welcome
+    def _session(self) -> Session | None:
+        return None if self._learner is None else self._learner.session
 
     @property
-    def _is_alone(self) -> bool:
-        """One planned learner: data and random numbers are to be those of a plain run."""
-        return self._joined.config.learners == 1
+    def _is_fitting(self) -> bool:
+        return bool(self._trainer.state.fn == TrainerFn.FITTING)
 
     @property
     def _is_training(self) -> bool:
-        """Or validating within it, on the learner's own weights."""
-        on_theta = self._global is not None and self._global.is_running
-        return self._session is not None and not self._trainer.sanity_checking and not on_theta
+        """Whether the loops run the fit itself, and not a search, which takes all callbacks out."""
+        return self._first is not None and self._first in self._trainer.callbacks
+
+    @property
+    def _is_started_by_lightning(self) -> bool:
+        environment = getattr(self, "cluster_environment", None)
+        return not self.is_global_zero and type(environment).__name__ == "LightningEnvironment"

@@ -27,12 +27,12 @@ from dd_lightning.learner.lightning import (
     SingleDeviceStrategy,
     Strategy,
     StrategyRegistry,
-    TrainerFn,
     XLAStrategy,
 )
 from dd_lightning.lightnings import package_of, use
 
 ALL_DATA_PARALLEL = "_all_data_parallel"  # attribute of a ModelParallelStrategy made by its name
+ON_TRAINERS_DEVICE = "_on_trainers_device"  # attribute of a SingleDeviceStrategy made by its name
 _CANNOT: dict[type[Strategy], str] = {
     DeepSpeedStrategy: "its engine steps on copies of the parameters that it keeps to itself, so "
     "that what is merged into the model would be overwritten by the next step. Use "
@@ -81,12 +81,13 @@ class OverDDP(LearnerHooks, DDPStrategy):
     def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:
         return super()._setup_model(model) if self._is_group else model
 
-    def _join(self) -> None:
-        super()._join()
-        has_joined = self._session is not None  # not so where nothing is trained
-        if has_joined and not self._is_group and (self._is_alone or self.data == "none"):
-            # the user's own sampler stays; ranks of a group never see the same samples
-            self._trainer._accelerator_connector.use_distributed_sampler = False
+    def setup_environment(self) -> None:
+        """One process keeps its samplers, as on a single device; `samplers.py` has exceptions."""
+        connector = self._trainer._accelerator_connector
+        if not self._is_group:
+            self._replaces_samplers |= connector.use_distributed_sampler
+            connector.use_distributed_sampler = False
+        super().setup_environment()
 
 
 class OverModelParallel(LearnerHooks, ModelParallelStrategy):
@@ -141,9 +142,23 @@ class OverModelParallel(LearnerHooks, ModelParallelStrategy):
 class OverSingleDevice(LearnerHooks, SingleDeviceStrategy):
     """`inner="single_device"`: the sampler is never Lightning's, so `data` has no effect."""
 
-    def model_to_device(self) -> None:
-        super().model_to_device()
-        if self.data == "shard" and self._session is not None and not self._is_alone:
+    def connect(self, model: Any) -> None:
+        """Made by its name, it is on the device that the Trainer has chosen."""
+        super().connect(model)
+        if not getattr(self, ON_TRAINERS_DEVICE, False):
+            return
+        devices = model.trainer._accelerator_connector._parallel_devices
+        if len(devices) > 1 and torch.backends.mps.is_available():
+            raise ValueError(
+                f'the Trainer has {len(devices)} devices, but on a Mac inner="auto" is one '
+                'process; give inner="ddp", with accelerator="cpu".'
+            )
+        self._root_device = devices[0]
+
+    def _join(self) -> None:
+        super()._join()
+        assert self._session is not None
+        if self.data == "shard" and self._session.config.learners != 1:
             warnings.warn(
                 'data="shard" has no effect under inner="single_device", where Lightning replaces '
                 'no sampler: use inner="auto", or give each learner its own part of the data.',
@@ -241,15 +256,8 @@ class OverUntried(LearnerHooks):
     def _is_group(self) -> bool:
         return getattr(self, "world_size", 1) > 1
 
-    def barrier(self, name: str | None = None) -> None:
-        """Its `setup` may never have come by `model_to_device`: this is the last moment."""
-        super().barrier(name)
-        if name == "run-stage" and self._session is None:
-            self._join()
-
     def _join(self) -> None:
-        if self._trainer.state.fn == TrainerFn.FITTING:
-            self._check()
+        self._check()
         super()._join()
 
     def _check(self) -> None:
@@ -280,14 +288,25 @@ def _fsdp2() -> Strategy:
     return strategy
 
 
+def _single_device() -> Strategy:
+    strategy = SingleDeviceStrategy()
+    setattr(strategy, ON_TRAINERS_DEVICE, True)
+    return strategy
+
+
+def _auto() -> Strategy:
+    """On a Mac Lightning refuses every DDPStrategy, even one of a single process."""
+    return _single_device() if torch.backends.mps.is_available() else DDPStrategy()
+
+
 NAMES: dict[str, Callable[[], Strategy]] = {
-    "auto": DDPStrategy,
+    "auto": _auto,
     "ddp": DDPStrategy,
     "ddp_spawn": lambda: DDPStrategy(start_method="spawn"),
     "ddp_find_unused_parameters_true": lambda: DDPStrategy(find_unused_parameters=True),
     "fsdp": FSDPStrategy,
     "fsdp2": _fsdp2,
-    "single_device": SingleDeviceStrategy,
+    "single_device": _single_device,
 }
 
 

@@ -17,6 +17,7 @@ __all__ = [
     "LightningModule",
     "ModelParallelStrategy",
     "ParallelStrategy",
+    "SIGTERMException",
     "SingleDeviceStrategy",
     "Strategy",
     "StrategyRegistry",
@@ -47,6 +48,7 @@ if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
     from lightning.pytorch.strategies.xla import XLAStrategy
     from lightning.pytorch.trainer.connectors.signal_connector import _HandlersCompose
     from lightning.pytorch.trainer.states import TrainerFn
+    from lightning.pytorch.utilities.exceptions import SIGTERMException
 else:
     from lightning_fabric.plugins import TorchCheckpointIO
     from pytorch_lightning import Callback, LightningModule, Trainer
@@ -66,3 +68,4 @@ else:
     from pytorch_lightning.strategies.xla import XLAStrategy
     from pytorch_lightning.trainer.connectors.signal_connector import _HandlersCompose
     from pytorch_lightning.trainer.states import TrainerFn
+    from pytorch_lightning.utilities.exceptions import SIGTERMException

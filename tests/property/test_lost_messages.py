@@ -60,6 +60,7 @@ class Eventful(Fleet):
             self.to_syncer(life, msg.Checkpointed(
                 generation=message.generation, step=message.step, data_position=0), None, now,
             )  # fmt: skip
+            self.to_syncer(life, msg.FirstBatches(message.generation, life.name), None, now)
         super().to_syncer(life, message, payload, now)
 
 

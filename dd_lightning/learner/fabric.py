@@ -1,0 +1,375 @@
+"""Calls a `Learner` from the hooks that Lightning Fabric gives every strategy.
+
+Fabric has no loop, so the learner follows what the script does: it joins when a loader is first
+iterated, starts at the first forward pass with gradients, has a step boundary in
+`optimizer.step()`, and hands in its work when the script ends. It works with both of Fabric's
+packages, and imports neither unless a strategy is asked for by name.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import logging
+import sys
+import types
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
+from dd_lightning.learner.counting import batch_of
+from dd_lightning.learner.joining import Door
+from dd_lightning.learner.learner import MOST_SKIPPED, Learner, unwrapped
+from dd_lightning.learner.options import Options
+from dd_lightning.learner.stopping import at_end_of_script
+from dd_lightning.lightnings import FABRICS
+
+log = logging.getLogger(__name__)
+
+_WORKS = ("SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
+EVALUATION_PASSES = 2  # forward passes in a row in eval mode without gradients: a validation
+
+
+def is_of_fabric(strategy: Any) -> bool:
+    """Whether it is a strategy object of Fabric's, or of a class derived from one."""
+    return bool(_fabric_classes(strategy))
+
+
+def _fabric_classes(strategy: Any) -> list[type]:
+    homes = tuple(f"{package}.strategies." for package in FABRICS)
+    return [base for base in type(strategy).__mro__ if base.__module__.startswith(homes)]
+
+
+class FabricStrategy:
+    """Makes a Fabric script one learner of a Decoupled DiLoCo run.
+
+    `Fabric(strategy="decoupled_diloco")` is this with its defaults. The object is of a class that
+    inherits from this and from `inner`'s, so Fabric sees the user's own strategy.
+
+    The modules that are set up and have parameters in an optimizer are the learner's model.
+    `fabric.save` and `fabric.load` carry the learner's state.
+
+    Args:
+        inner: "auto" (DDP, or a single device), a name of Fabric's registry, or a strategy object.
+        max_steps: optimizer steps of the whole schedule. With it a learner that joins late ends
+            with the others, and the syncer's defaults fit the length of the run.
+        package: the Fabric of which a name is meant; default: the one that is imported.
+        **options: those of `Learner`.
+
+    Raises:
+        ValueError: an argument that is not allowed.
+    """
+
+    def __new__(
+        cls, syncer: Any = None, learner: Any = None, inner: Any = "auto", **options: Any
+    ) -> Any:
+        """An object of a class made for `cls` and the class of `inner`."""
+        if isinstance(inner, str):
+            inner = _by_name(inner, options.get("package"))
+        names = [base.__name__ for base in _fabric_classes(inner)]
+        if not names or names[0] not in _WORKS:
+            raise ValueError(
+                f"inner is {type(inner).__name__}; allowed under Fabric: its {', '.join(_WORKS)}, "
+                "or a class derived from one of them."
+            )
+        strategy = _bare(cls, type(inner))
+        vars(strategy).update(vars(inner))
+        return strategy
+
+    def __init__(
+        self,
+        syncer: str | None = None,
+        learner: str | int | None = None,
+        inner: Any = "auto",
+        *,
+        max_steps: int | None = None,
+        package: str | None = None,
+        **options: Any,
+    ) -> None:
+        self.options, self._max_steps = Options.of(syncer, learner, **options), max_steps
+        self._is_auto = inner == "auto"
+        self._learner: Learner | None = None
+        self._restored: dict[str, Any] | None = None  # of `fabric.load`, for the next learner
+        self._modules: list[nn.Module] = []  # as the inner strategy has wrapped them
+        self._optimizers: list[Optimizer] = []
+        self._schedulers: list[Any] = []
+        self._stepped: list[Optimizer] = []  # since the last boundary
+        self._batch: Any = None  # inputs of the first forward pass since the last backward pass
+        self._passes_in_step: int | None = None  # backward passes, while a closure may run
+        self._evaluations = 0
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """For spawned ranks. The class is made at runtime: pickle keeps the two it is made of."""
+        return _bare, type(self).__bases__, vars(self)
+
+    # ------------------------------------------------------------------ what a script may ask
+
+    @property
+    def learner(self) -> Learner:
+        """For `done`, `steps`, `data_slot`, `paused()` and `load_global()`; after `fabric.setup`.
+
+        Raises:
+            RuntimeError: no model and optimizer are set up.
+        """
+        if self._learner is None:
+            self._learner = self._make_learner()
+        return self._learner
+
+    def load_global(self, module: nn.Module | None = None) -> None:
+        """Hand in the last work, and put the global weights into the model. All ranks call it."""
+        self.learner.load_global(module)
+
+    # ------------------------------------------------------------------ setting up
+
+    def _configure_launcher(self) -> None:
+        """Fabric has chosen the devices. One process becomes what it would be without us."""
+        this: Any = self
+        if not self._is_auto or this.num_nodes * this.num_processes > 1:
+            self._inner._configure_launcher()
+            return
+        strategies = sys.modules[_fabric_classes(self)[0].__module__.rpartition(".")[0]]
+        single = strategies.SingleDeviceStrategy(
+            this.root_device, this.accelerator, this._checkpoint_io, this._precision
+        )
+        self.__class__ = _combined(type(self).__bases__[0], type(single))
+        vars(self).update(vars(single))
+
+    def setup_module_and_optimizers(
+        self, module: nn.Module, optimizers: list[Optimizer], scheduler: Any = None
+    ) -> Any:
+        self._schedulers += [] if scheduler is None else [scheduler]
+        result = self._inner.setup_module_and_optimizers(module, optimizers, scheduler)
+        self._add(self._optimizers, *result[1])  # FSDP does not come by `setup_optimizer`
+        return result
+
+    def setup_module(self, module: nn.Module) -> nn.Module:
+        wrapped: nn.Module = self._inner.setup_module(module)
+        if not self._modules:
+            # Fabric's wrapper calls it before every forward pass, outside of what is compiled
+            precision = self._inner.precision
+            precision.convert_input = functools.partial(self._forward, precision.convert_input)
+        self._add(self._modules, wrapped)
+        return wrapped
+
+    def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
+        optimizer = self._inner.setup_optimizer(optimizer)
+        self._add(self._optimizers, optimizer)
+        return optimizer
+
+    def _add(self, known: list[Any], *more: Any) -> None:
+        new = [one for one in more if one not in known]
+        if new and known is self._optimizers and self._learner is not None:
+            raise RuntimeError(
+                "an optimizer is set up after the learner has joined its run; allowed: all of them "
+                "before the first batch. A new model needs a new Fabric and a run of its own."
+            )
+        known += new
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        """The learner joins when the loader is first iterated, and gives it an order of its own."""
+        loader = self._inner.process_dataloader(dataloader)
+        kind = type(loader)
+
+        def iterate(loader: Any) -> Iterator[Any]:
+            if self._trained and not (self._learner is not None and self._learner.has_finished):
+                loader.__class__ = kind
+                self.learner.reseed(loader)
+            return kind.__iter__(loader)  # type: ignore[no-any-return]
+
+        loader.__class__ = type(kind.__name__, (kind,), {"__iter__": iterate})
+        return loader
+
+    @property
+    def _trained(self) -> list[nn.Module]:
+        stepped = {id(p) for one in self._optimizers for g in one.param_groups for p in g["params"]}
+        return [m for m in self._modules if any(id(p) in stepped for p in m.parameters())]
+
+    def _make_learner(self) -> Learner:
+        this: Any = self
+        if not (trained := self._trained):
+            raise RuntimeError(
+                "the learner is asked for before a model and its optimizer are set up; allowed: "
+                "after `fabric.setup(model, optimizer)`."
+            )
+        model = trained[0] if len(trained) == 1 else nn.ModuleList(map(unwrapped, trained))
+        scaler = getattr(this.precision, "scaler", None)
+        mesh = getattr(self, "_device_mesh", None)
+        door = Door(
+            self.options,
+            f"Fabric {type(self).__bases__[1].__name__}",
+            is_group=_fabric_classes(self)[0].__name__ != _WORKS[0],
+            root=model,
+            timeout=getattr(self, "_timeout", None),
+            counts_tokens=mesh is None or mesh["tensor_parallel"].get_local_rank() == 0,
+            most_skipped=None if scaler is None else MOST_SKIPPED,
+        )
+        learner = Learner(
+            model,
+            self._optimizers,
+            scheduler=self._schedulers,
+            max_steps=self._max_steps,
+            scaler=scaler,
+            door=door,
+        )
+        if self._restored is not None:
+            learner.load_state_dict(self._restored)
+        at_end_of_script(functools.partial(_end, learner))
+        return learner
+
+    # ------------------------------------------------------------------ training
+
+    def _forward(self, convert_input: Callable[[Any], Any], inputs: Any) -> Any:
+        learner = self._learner
+        if not torch.is_grad_enabled():
+            if learner is not None and not unwrapped(learner.model).training:
+                self._evaluations += 1
+                if self._evaluations == EVALUATION_PASSES:
+                    learner.pause()
+        elif self._batch is None and self._trains:
+            self._start()
+            self._batch = batch_of(*inputs)
+        return convert_input(inputs)
+
+    @property
+    def _trains(self) -> bool:
+        return bool(self._trained) if self._learner is None else not self._learner.has_finished
+
+    def _start(self) -> None:
+        learner, self._evaluations = self.learner, 0
+        if learner.counter is None:
+            learner.join()
+            self._plan(learner)
+            learner.start()
+        learner.resume()
+
+    def _plan(self, learner: Learner) -> None:
+        """A learner that joins late ends with the others, if it can know when they do."""
+        if learner.first_step and learner.max_steps is None:
+            learner.max_steps = learner.welcome.config.get("max_steps")
+        if learner.first_step and learner.max_steps is None:
+            learner.schedulers = []
+            warnings.warn(
+                f"the others are at step {learner.first_step}, but this learner's loop and "
+                "schedule run from their beginning: begin at `fabric.strategy.learner.steps`, or "
+                "give the strategy or the syncer max_steps.",
+                stacklevel=2,
+            )
+
+    def backward(self, tensor: Tensor, module: Any, *args: Any, **kwargs: Any) -> None:
+        """Its batch is counted; of a closure that is called several times, once."""
+        if self._trains and not self._passes_in_step:
+            self._start()
+            self.learner.saw(self._batch, tensor)
+        if self._passes_in_step is not None:
+            self._passes_in_step += 1
+        self._batch = None
+        self._inner.backward(tensor, module, *args, **kwargs)
+
+    def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
+        """Then the step boundary: when all optimizers have stepped, or one steps again."""
+        learner = self.learner
+        if learner.has_finished:
+            log.warning("the run is over for this learner at step %d: it ends", learner.steps)
+            learner.leave()
+            raise SystemExit(0)
+        self._start()
+        if self._batch is not None:  # `loss.backward()`, without Fabric
+            learner.saw(self._batch)
+        self._batch, self._passes_in_step = None, 0
+        try:
+            output = self._inner.optimizer_step(optimizer, **kwargs)
+        finally:
+            self._passes_in_step = None
+        is_again = optimizer in self._stepped
+        self._stepped.append(optimizer)
+        if is_again or len(self._stepped) == len(self._optimizers):
+            self._stepped = []
+            learner.boundary()
+            if learner.done:
+                learner.finish()
+        return output
+
+    # ------------------------------------------------------------------ checkpoints
+
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Fabric's, with the learner's state where there is an optimizer's to go on with."""
+        learner = self._learner
+        if learner is not None and _has_optimizer(state):
+            state = state | {CHECKPOINT_KEY: learner.state_dict()}
+        self._inner.save_checkpoint(path, state, *args, **kwargs)
+
+    def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Before training the learner goes on from it. After training its work is handed in first:
+        the weights are about to be others, for a test."""
+        learner = self._learner
+        if learner is not None and learner.counter is not None:
+            if not learner.counter.has_seen:
+                raise RuntimeError(
+                    "`fabric.load` comes after the learner has taken over the global weights; "
+                    "allowed: before the first forward pass, and before `done` or `steps` is read."
+                )
+            learner.end()
+        rest = self._inner.load_checkpoint(path, state, *args, **kwargs)
+        own = rest.pop(CHECKPOINT_KEY, None)
+        if learner is not None and learner.has_finished:
+            return rest
+        if own is not None and (not state or _has_optimizer(state)):
+            self._restored = own
+        elif _has_optimizer(state):
+            self._restored = {}
+        if learner is not None and self._restored is not None:
+            learner.load_state_dict(self._restored)
+        return rest
+
+    @property
+    def _inner(self) -> Any:
+        """The hooks of the user's own strategy."""
+        return super()
+
+
+def _has_optimizer(state: Any) -> bool:
+    return isinstance(state, dict) and any(
+        isinstance(one, Optimizer) or (isinstance(one, dict) and "param_groups" in one)
+        for one in state.values()
+    )
+
+
+def _end(learner: Learner, error: BaseException | None) -> None:
+    """The script ends."""
+    if learner.session is None:
+        return
+    if learner.group is not None and not dist.is_initialized() and not learner.has_finished:
+        log.warning(
+            "the process group is destroyed, so the last work cannot be handed in: call "
+            "`fabric.strategy.learner.end()` before that, or give the strategy max_steps"
+        )
+        learner.leave()
+    else:
+        learner.end(error)
+
+
+def _by_name(name: str, package: str | None) -> Any:
+    package = package or next((one for one in FABRICS if one in sys.modules), FABRICS[0])
+    registry = importlib.import_module(f"{package}.strategies").STRATEGY_REGISTRY
+    known = [one for one in registry if isinstance(registry[one]["strategy"], type)]
+    if name != "auto" and name not in known:
+        raise ValueError(f"inner is {name!r}; allowed: auto | {' | '.join(known)}, or an object.")
+    return registry.get("ddp" if name == "auto" else name)
+
+
+@functools.cache
+def _combined(ours: type, inner: type) -> type:
+    def fill(namespace: dict[str, Any]) -> None:
+        namespace["__module__"] = __name__
+
+    return types.new_class(f"{ours.__name__}Over{inner.__name__}", (ours, inner), exec_body=fill)
+
+
+def _bare(ours: type, inner: type) -> Any:
+    return object.__new__(_combined(ours, inner))

@@ -1,0 +1,55 @@
+"""Puts the global weights that rank 0 holds after training into the module of every rank."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from dd_lightning.algorithm import canonical_name
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.shards import flat_shard, is_dtensor, reshard
+from dd_lightning.theta import load_theta
+
+
+def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group | None) -> None:
+    """Every rank calls it. Each tensor is sent once, between CPUs; a rank keeps only its shards.
+
+    Raises:
+        ValueError: the module does not fit, or its ranks cannot be reached.
+    """
+    if group is None:
+        load_theta(module, weights)
+        return
+    is_flat = any(flat_shard(parameter) is not None for parameter in module.parameters())
+    if is_flat or not dist.is_initialized():
+        why = "this learner is in shards of FSDP1" if is_flat else "the process group is destroyed"
+        raise ValueError(
+            f"load_global: {why}; allowed: whole parameters or FSDP2, while all ranks are there. "
+            "`dd-lightning export RUN` reads the global weights of any run."
+        )
+    reshard(module)
+    named = (*module.named_parameters(), *module.named_buffers())
+    sharded = {canonical_name(name): tensor for name, tensor in named if is_dtensor(tensor)}
+    table: list[Any] = [[(name, tuple(one.shape), one.dtype) for name, one in weights.items()]]
+    dist.broadcast_object_list(table)
+    whole = {}
+    for name, shape, dtype in table[0]:
+        value = weights[name] if group.leads else torch.empty(shape, dtype=dtype, device="cpu")
+        group.broadcast(value)
+        if name in sharded:
+            _copy_shard(sharded[name], value)
+        else:
+            whole[name] = value
+    load_theta(module, whole)
+
+
+@torch.no_grad()
+def _copy_shard(tensor: Any, whole: Tensor) -> None:
+    from torch.distributed.tensor import distribute_tensor
+
+    mesh, placements = tensor.device_mesh, tensor.placements
+    tensor.copy_(distribute_tensor(whole, mesh, placements, src_data_rank=None))

@@ -1,0 +1,139 @@
+"""Calls a `Learner` from the events of Hugging Face's Trainer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+from transformers import TrainerCallback
+
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
+from dd_lightning.learner.counting import batch_of
+from dd_lightning.learner.learner import Learner, plain_door
+from dd_lightning.learner.options import Options
+from dd_lightning.learner.stopping import at_end_of_script
+
+
+class DecoupledDiLoCoCallback(TrainerCallback):
+    """Makes a `transformers.Trainer` one learner of a Decoupled DiLoCo run::
+
+        Trainer(model, args, ..., callbacks=[DecoupledDiLoCoCallback()])
+
+    The learner's state is in the Trainer's checkpoints, so `resume_from_checkpoint` works. Nobody
+    waits for a learner that evaluates or saves. Tokens are counted in the inputs of the model.
+
+    Args:
+        **options: those of `Learner`.
+
+    Raises:
+        ValueError: an argument that is not allowed.
+    """
+
+    def __init__(
+        self, syncer: str | None = None, learner: str | int | None = None, **options: Any
+    ) -> None:
+        self.options = Options.of(syncer, learner, **options)
+        self._learner: Learner | None = None
+        self._hook: RemovableHandle | None = None
+
+    @property
+    def learner(self) -> Learner:
+        """For `data_slot` and `steps`, from the beginning of `train` on."""
+        if self._learner is None:
+            raise RuntimeError("the learner is asked for before `trainer.train()` has begun.")
+        return self._learner
+
+    def load_global(self, module: nn.Module | None = None) -> None:
+        """After `train`: put the global weights into the model. All ranks call it."""
+        self.learner.load_global(module)
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Join, from the Trainer's checkpoint if it has loaded one."""
+        if args.deepspeed:
+            raise ValueError(
+                "DeepSpeed cannot be a learner: it steps on copies of the parameters that it keeps "
+                "to itself, which would overwrite every merge. Use FSDP."
+            )
+        model, former = parts["model"], self._learner
+        learner = self._learner = Learner(
+            model,
+            parts["optimizer"],
+            scheduler=parts["lr_scheduler"],
+            max_steps=state.max_steps,
+            scaler=getattr(parts["optimizer"], "scaler", None),
+            door=plain_door(model, self.options, "Hugging Face Trainer"),
+        )
+        if state.global_step:
+            own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})
+            learner.load_state_dict(own)
+        # `train` has raised, and is called again (as `auto_find_batch_size` does)
+        learner.join(takeover=former is not None and former.session is not None)
+        if former is not None:
+            former.leave(says_goodbye=False)
+        if learner.restored.get("learner") == self.options.identity.learner:
+            # the Trainer restores the random states that go with this seed
+            learner.streams.keep(own.get("seed"))
+        at_end_of_script(learner.leave)  # the Trainer tells its callbacks of no exception
+        learner.reseed(parts["train_dataloader"])
+        self._stop_watching()
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Count the micro-batches of this step as the model gets them."""
+        learner, model = self.learner, parts["model"]
+        if learner.done:  # it came back after the last step
+            learner.finish()
+            return
+        learner.resume()
+
+        @torch.compiler.disable
+        def count(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+            if torch.is_grad_enabled():
+                learner.saw(batch_of(args, kwargs))
+
+        self._stop_watching()
+        self._hook = model.register_forward_pre_hook(count, with_kwargs=True)
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """The step boundary."""
+        self._stop_watching()
+        if not self.learner.has_finished:
+            self.learner.boundary()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """End with the run, and have the learner's state ready for a checkpoint."""
+        learner = self.learner
+        own = learner.position() | {"seed": torch.initial_seed()}
+        state.stateful_callbacks[CHECKPOINT_KEY] = own
+        if learner.done:
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy == "steps"  # as after its own last step
+        self.on_epoch_end(args, state, control)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Hand in before the last evaluation, and before the best checkpoint is loaded."""
+        if control.should_training_stop:
+            self.learner.finish()
+        elif control.should_evaluate or control.should_save:
+            self.learner.pause()
+
+    def on_log(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """The Trainer's mean loss goes to the syncer with the next step."""
+        loss = (parts.get("logs") or {}).get("loss")
+        if loss is not None and self._learner is not None and self._learner.counter is not None:
+            self._learner.counter.saw_loss(torch.tensor(float(loss), device="cpu"))
+
+    def on_save(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Tell the syncer of the checkpoint."""
+        if (session := self.learner.session) is not None:
+            session.checkpointed()
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Leave the run."""
+        self.learner.end()
+
+    def _stop_watching(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+        self._hook = None

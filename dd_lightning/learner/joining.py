@@ -1,0 +1,187 @@
+"""Makes a learner's session: its `Join`, and its attachment to each syncer of the run."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+from torch import nn
+
+from dd_lightning.learner.attachment import Attachment
+from dd_lightning.learner.comm import Runtime, SocketRuntime
+from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.group_session import FollowingSession, LeadingSession
+from dd_lightning.learner.options import Options
+from dd_lightning.learner.session import LearnerSession
+from dd_lightning.learner.stopping import SignalStop, TrainerStop
+from dd_lightning.learner.values import GroupValues, ModelValues
+from dd_lightning.protocol import CutLink, Join, LearnerLink, StateLink, join_of_cut
+from dd_lightning.transport import each_syncer
+from dd_lightning.version import __version__
+
+Session = LearnerSession | FollowingSession
+
+
+@dataclass(slots=True)
+class Door:
+    """What a training loop tells its `Learner` of itself."""
+
+    options: Options
+    name: str  # for status and reports
+    is_group: bool = False  # all ranks of torch.distributed's default group are this learner
+    root: nn.Module | None = None  # the module as DDP or FSDP has wrapped it
+    timeout: timedelta | None = None  # of the process group
+    stop: SignalStop | TrainerStop = field(default_factory=SignalStop)
+    runtime: Runtime | None = None  # None: the real clock, and sockets
+    counts_tokens: bool = True  # this rank's batches are not another rank's too
+    needs_loss: bool = False  # a step without a loss has changed nothing
+    keeps_global: bool = False  # the newest global weights stay in host memory, for validations
+    most_skipped: int | None = None  # boundaries in a row without an optimizer step
+    is_trainer: bool = False  # Lightning's Trainer: it settles copies, and records cuts
+
+
+@dataclass(slots=True)
+class Joining:
+    """One rank's way into a run.
+
+    Args:
+        restored: the learner's part of the checkpoint that was loaded; empty without one.
+        wants_state: whether another learner's optimizer state is welcome.
+    """
+
+    module: nn.Module
+    door: Door
+    group: Group | None
+    restored: Mapping[str, Any]
+    max_steps: int | None
+    wants_state: bool
+    takeover: bool
+
+    def open(self) -> Session:
+        """A session that the syncer has admitted.
+
+        Raises:
+            CannotTakePart: no syncer was reached in time, or it refused.
+        """
+        session = self._make_session()
+        try:
+            session.open()
+        except BaseException as error:
+            session.close(f"{type(error).__name__} while joining")
+            run_id = self.restored.get("run_id")
+            if isinstance(error, ConnectionError) and run_id and run_id in str(error):
+                raise CannotTakePart(
+                    f"{error}. Its checkpoint is of run {run_id}: to take part in another one, fit "
+                    "without ckpt_path (or load the weights alone), or join the run it is of."
+                ) from error
+            raise
+        return session
+
+    @property
+    def _runtime(self) -> Runtime:
+        return self.door.runtime or SocketRuntime(self.door.options.identity.key)
+
+    def _make_session(self) -> Session:
+        group, values = self.group, self._make_values()
+        if group is not None and not group.leads:
+            position = int(self.restored.get("data_position", 0))
+            return FollowingSession(values, group, self._runtime.now, position)
+        join = self._join_message(values)
+        part = self.restored["cut"] if join.cut else None
+        address = self.door.options.identity.syncer.partition(",")[0]
+        first = self._attach(address, join, values, part)
+        if group is not None:
+            return LeadingSession(first, self._attach_others, group)
+        return LearnerSession(first, self._attach_others, lambda: self.door.stop.told)
+
+    def _make_values(self, is_first: bool = True) -> Any:
+        """For one syncer: ModelValues, of a group GroupValues."""
+        if self.group is None:
+            return ModelValues(self.module)
+        return GroupValues(self.module, self.group, self.door.root, is_first)
+
+    def _attach(
+        self, address: str, join: Join, values: ModelValues, part: Mapping[str, Any] | None
+    ) -> Attachment:
+        """To the syncer at this address; it is not dialled yet."""
+        options, states = self.door.options, StateLink(join.wants_state)
+        link = LearnerLink(
+            join,
+            now=self._runtime.now(),
+            address=address,
+            connect_timeout_s=options.connect_timeout_s,
+            via=options.identity.via,
+            plugins=(states, CutLink()),
+        )
+        comm = self._runtime.make_comm(link, values.infos)
+        comm.traffic.keeps_theta = self.door.keeps_global
+        comm.staging = values.staging
+        return Attachment(comm, states, values, part)
+
+    def _attach_others(self, first: Attachment) -> list[Attachment]:
+        """To the other syncers of the run, as the first one tells how many there are."""
+        _, count = first.config.part
+        where, welcome = self.door.options.identity.syncer, first.welcome
+        addresses = each_syncer(where, count)
+        if len(addresses) == 1:
+            addresses += first.config.other_shards
+        if len(addresses) != count:
+            raise CannotTakePart(
+                f"the run has {count} syncers, this learner was given the addresses of "
+                f"{len(addresses)} ({where}); give it those of all, in their order "
+                "(DD_SYNCER=tcp://A:29400,tcp://B:29400), or the run's folder"
+            )
+        assert welcome is not None  # it is admitted there
+        join = msgspec.structs.replace(
+            first.join,
+            run_id="",
+            first_run=welcome.run_id,
+            data_slot=welcome.data_slot,
+            wants_state=False,
+        )
+        parts = self.restored["cut"].get("others", ()) if join.cut else ()
+        attached = []
+        for address, part in itertools.zip_longest(addresses[1:], parts):
+            held = join_of_cut(part["ledger"]) if part else {}
+            own, values = msgspec.structs.replace(join, **held), self._make_values(is_first=False)
+            attached.append(self._attach(address, own, values, part))
+        return attached
+
+    def _join_message(self, values: ModelValues) -> Join:
+        options, restored = self.door.options, self.restored
+        step = int(restored.get("step", 0))
+        held: dict[str, Any] = {"step": step}
+        if "cut" in restored and restored["learner"] == options.identity.learner:
+            held = join_of_cut(restored["cut"]["ledger"])
+            held |= {"cut": restored["cut"]["id"], "former": restored["incarnation"]}
+        return Join(
+            learner=options.identity.learner,
+            incarnation=self._runtime.incarnation(),
+            number=0,
+            release=__version__,
+            takeover=self.takeover,
+            run_id=str(restored.get("run_id", "")),
+            tensors=values.infos,
+            dtype=values.main_dtype,
+            frozen=values.frozen_digests(),
+            **held,
+            start_step=int(restored.get("start_step", 0)),
+            state_from="checkpoint" if restored else "cold",
+            state_step=step,
+            wants_state=self.wants_state,
+            data_position=int(restored.get("data_position", 0)),
+            skips=options.skip_to is not None,
+            data_slot=options.data_slot,
+            strategy=self.door.name,
+            ranks=1 if self.group is None else self.group.size,
+            max_steps=self.max_steps,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+        )

@@ -1,0 +1,619 @@
+"""`Learner`: all that a learner does, for any training loop. Needs only torch.
+
+A loop of one's own uses it directly. Lightning's Trainer (`hooks.py`), Fabric (`fabric.py`) and
+Hugging Face's Trainer (`huggingface.py`) call it from their hooks, in this order: `join`, `start`
+right before the first forward pass, `saw` for each batch, `boundary` after each optimizer step,
+`finish`, `leave`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib.metadata import entry_points
+from typing import Any, Self
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from dd_lightning.learner import checkpoints
+from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
+from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.global_weights import load_shared
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.inner_state import GroupInnerState, InnerState
+from dd_lightning.learner.joining import Door, Joining, Session
+from dd_lightning.learner.options import Options
+from dd_lightning.learner.randomness import RandomStreams
+from dd_lightning.learner.refits import FINISHED, NEW_MODEL, Finished
+from dd_lightning.learner.shards import is_dtensor, reshard
+from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated
+from dd_lightning.protocol import STOPPED_EARLY, FirstBatches, Welcome
+from dd_lightning.scheduler import is_started_again
+from dd_lightning.version import __version__
+
+log = logging.getLogger(__name__)
+
+MOST_SKIPPED = 100  # steps in a row, by the gradient scaler; about 15 are normal at the start
+MOST_WITHOUT_STEP = 10_000  # calls of `step` in a row: more than anybody accumulates
+OBSERVERS = "dd_lightning.observers"  # entry points: Learner -> functions to call after each step
+
+
+class Learner:
+    """Makes a training loop one learner of a Decoupled DiLoCo run::
+
+        with Learner(model, optimizer, max_steps=300) as learner:
+            while not learner.done:
+                ...
+                optimizer.step()
+                learner.step(tokens=n)
+
+    Entering joins the run. The model takes over the global weights when `done` or `steps` is first
+    read, or at its first forward pass; the run's first learner hands in its own then. Leaving
+    hands in the work that is not merged yet. Where `torch.distributed` is initialized all its
+    ranks are one learner, and each makes the same calls.
+
+    A syncer that is away costs nothing. A learner that is killed loses its tokens since its last
+    contribution.
+
+    Args:
+        model: bare, compiled, in DDP, or sharded by FSDP2.
+        optimizer: one, or several that step together.
+        scheduler: one or several that are stepped with every optimizer step. They are moved on
+            where this learner begins at a later step than 0.
+        max_steps: optimizer steps of the whole schedule; the syncer's defaults follow from it.
+        scaler: the loop's `GradScaler`, to tell which steps of a fused optimizer were skipped.
+        door: for loops that call the learner from hooks, in place of `options`.
+        **options:
+            syncer: "tcp://HOST:PORT", or the run's folder on shared storage; default: DD_SYNCER.
+                Of several syncers all addresses, with commas between them.
+            learner: id, the same after a restart; default: DD_LEARNER, else the host name.
+            key: path of this learner's key file (`dd-lightning keys new`); default: DD_KEY.
+            tokens: function that counts the tokens of a batch.
+            own_randomness: False leaves the global random generators as the script seeded them.
+            data: "none" leaves the seeds of samplers alone.
+            data_slot: the part of the data to ask for; default: the syncer's choice.
+            skip_to: is called with the number of batches that this learner has drawn before.
+            prefix: put before the names of the model's tensors, to share a run with learners whose
+                model is an attribute of that name, as in a LightningModule.
+            connect_timeout: bound on the first connection, seconds or a timedelta.
+            takeover: join although a living learner holds the id.
+
+    Raises:
+        ValueError: an argument that is not allowed.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer],
+        *,
+        scheduler: Any = None,
+        max_steps: int | None = None,
+        scaler: Any = None,
+        door: Door | None = None,
+        **options: Any,
+    ) -> None:
+        if max_steps is not None and (not isinstance(max_steps, int) or max_steps < 1):
+            raise ValueError(f"max_steps is {max_steps!r}; allowed: an integer above 0, or None.")
+        self.door = door or plain_door(model, Options.of(**options))
+        self.model, self.max_steps = model, max_steps
+        self.optimizers: Sequence[Any] = _several(optimizer)
+        self.session: Session | None = None  # from `join` to `leave`
+        self.group: Group | None = None  # the ranks of this learner, where it has a process group
+        self.counter: StepCounter | None = None  # from `start` to `leave`
+        self.streams = RandomStreams()
+        self.restored: dict[str, Any] = {}  # this learner's part of the checkpoint that was loaded
+        self.has_checkpoint = False  # one was loaded, with such a part or without
+        self.has_finished = False
+        self.first_step = 0  # of the schedule; above 0 in a learner that joined late
+        self._bare = unwrapped(model)
+        self._module = self._named(self._bare)
+        self.schedulers, self._scaler = _several(scheduler), scaler
+        self._earlier: Finished | None = None  # a training of this process in the same run
+        self._digest = BatchDigest()
+        self._hooks: list[RemovableHandle] = []
+        self._observers: list[Callable[[], None]] = []
+        self._watch: RemovableHandle | None = None
+        self._skipped = 0
+        self._global: Mapping[str, Tensor] = {}  # the global weights at the end, on rank 0
+        self._last_state: dict[str, Any] = {}
+
+    # ------------------------------------------------------------------ a loop of one's own
+
+    def __enter__(self) -> Self:
+        self.join()
+        self._watch_forward()
+        return self
+
+    def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
+        self.end(error)
+
+    @property
+    def done(self) -> bool:
+        """Whether to stop: `max_steps` are made, or the run was told to end."""
+        if self.has_finished:
+            return True
+        self.start()
+        return self.is_done_at(self._joined.steps)
+
+    @property
+    def steps(self) -> int:
+        """Optimizer steps of the schedule that are done. Before the loop: the step to begin at."""
+        if self.session is None and self._last_state:
+            return int(self._last_state["step"] + self._last_state["start_step"])
+        self.start()
+        return self._joined.steps
+
+    @property
+    def data_slot(self) -> int:
+        """The number of this learner's part of the data, the same after a restart."""
+        return self.welcome.data_slot
+
+    @property
+    def num_data_slots(self) -> int:
+        """Into how many parts the data is to be divided."""
+        return self.welcome.num_data_slots
+
+    def step(
+        self,
+        tokens: int | Tensor | None = None,
+        *,
+        loss: Tensor | float | None = None,
+        batch: Any = None,
+    ) -> None:
+        """Call after `optimizer.step()`: sends what the syncer asked for, applies what it sent.
+
+        It may be called after every micro-batch. Only steps that the optimizer really made count.
+
+        Args:
+            tokens: that this rank has processed since the last call. Learners count in a merge
+                by their tokens. Default: those of `batch`, and 1 without one.
+            loss: for `dd-lightning status` and the report. Not waited for on an accelerator.
+
+        Raises:
+            SystemExit: the process got SIGTERM.
+        """
+        self.start()
+        if isinstance(loss, int | float):
+            loss = torch.tensor(loss, dtype=torch.float64, device="cpu")
+        self.saw(batch, loss, tokens=1 if tokens is None and batch is None else tokens)
+        self.boundary()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Around a validation or a long save: nobody waits for this learner meanwhile. Nothing is
+        exchanged, so the model may hold other weights. One rank may use it alone."""
+        self.pause()
+        try:
+            yield
+        finally:
+            self.resume()
+
+    def reseed(self, loader: Any) -> None:
+        """Give this learner an order of its own in a loader whose sampler has its own seed or
+        generator, as `DistributedSampler` has. Call it before iterating."""
+        self.join()
+        if self.door.options.data == "seed":
+            self.streams.reseed(loader, 1 if self.group is None else self.group.size)
+
+    def state_dict(self) -> dict[str, Any]:
+        """What this learner needs to go on after a restart; save it with model and optimizer.
+
+        No collective, and the same on all ranks. Of a single process it has the random states.
+        """
+        state = self.position()
+        if self.session is not None and self.counter is not None:
+            self.session.checkpointed()
+        return state if self.door.is_group else state | {"rng": checkpoints.rng_states()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Go on from a checkpoint. Call it before the first step, best before entering.
+
+        Raises:
+            RuntimeError: training has begun.
+            ValueError: a newer version wrote it.
+        """
+        if self.counter is not None or self.has_finished:
+            raise RuntimeError(
+                "load_state_dict is called after training has begun; allowed: before the first "
+                "forward pass, and before `done` or `steps` is read."
+            )
+        whole = {checkpoints.CHECKPOINT_KEY: dict(state)}
+        self.restored = checkpoints.take_out(whole, self.door.options.identity.learner)
+        self.has_checkpoint = True
+        if self.door.is_group:
+            self.restored.pop("rng", None)
+        checkpoints.begin_rng(self.restored, 0, 1)
+        if (former := self.session) is not None:  # a join says where the learner goes on
+            self.session = None
+            try:
+                self.join(takeover=True)
+            finally:
+                former.close("")
+
+    def load_global(self, module: nn.Module | None = None) -> None:
+        """After the last step: put the global weights into the model, which else keeps its own.
+
+        They are as this learner got them last; others may train on. All ranks call it.
+
+        Args:
+            module: another one than the model that was trained.
+
+        Raises:
+            ValueError: nothing was trained, or the module is another kind or in FSDP1's shards.
+        """
+        if self.counter is not None:
+            self.finish()
+        if not self.has_finished:
+            raise ValueError(
+                "load_global: no fit has finished; allowed: after training. "
+                "`dd-lightning export RUN` reads the global weights of any run."
+            )
+        target = self._module if module is None else self._named(unwrapped(module))
+        load_shared(target, self._global, self.group)
+        self._remember(target)
+
+    # ------------------------------------------------------------------ beginning
+
+    def join(self, takeover: bool = False) -> None:
+        """Join the run, unless that is done.
+
+        Raises:
+            CannotTakePart: no syncer was reached in time, or it refused.
+        """
+        if self.session is not None:
+            return
+        if self.has_finished:
+            raise RuntimeError("this Learner has left its run; make a new one to train on.")
+        door, options = self.door, self.door.options
+        if door.is_group and self.group is None:
+            self.group = Group(door.timeout, door.stop)
+        door.stop.listen()
+        earlier = None if self.has_checkpoint else FINISHED.get(options.identity)
+        trains_on = earlier is not None and earlier.module() is self._bare
+        joining = Joining(
+            self._module,
+            door,
+            self.group,
+            self.restored,
+            self.max_steps,
+            wants_state=not (self.has_checkpoint or trains_on),
+            takeover=takeover or options.takeover,
+        )
+        try:
+            session = self.session = joining.open()
+        except BaseException:
+            door.stop.release()
+            raise
+        self._place(session, earlier)
+        session.data_position = checkpoints.position_of(
+            options, session.data_position, self.welcome.data_position
+        )
+        self._make_streams(session)
+
+    def _place(self, session: Session, earlier: Finished | None) -> None:
+        """Where in its schedule this learner begins. A second training begins its own."""
+        welcome = self.welcome
+        self._earlier = earlier if earlier is not None and earlier.is_before(welcome) else None
+        if self._earlier is not None:
+            for syncer in session.syncers:
+                syncer.start_step = 0
+            if self.group is not None and not self.group.leads:
+                session.steps = 0  # type: ignore[misc]
+        else:
+            FINISHED.pop(self.door.options.identity, None)
+        self.first_step = session.steps - int(self.restored.get("step", 0))
+        is_new = self._earlier is None and not self.has_checkpoint and not session.steps
+        if is_new and welcome.generation > 1 and welcome.initialized:
+            log.warning(
+                "this learner was in run %s before: its model takes over that run's weights",
+                welcome.run_id,
+            )
+
+    def _make_streams(self, session: Session) -> None:
+        """The first learner's first training draws what a plain run would."""
+        name = self.door.options.identity.learner
+        is_first = self.data_slot == 0 and (name == "0" or session.config.learners == 1)
+        salt = "" if is_first and not self.first_step else f"{name} {self.first_step}"
+        seed = torch.initial_seed() if "rng" in self.restored else None
+        if "rng" not in self.restored and session.steps > self.first_step:
+            again = f"{name} {self.first_step} {session.steps}"  # not the numbers of step 0 again
+        else:
+            again = salt
+        own = self.door.options.own_randomness
+        self.streams = RandomStreams(again if own else "", salt, seed)
+        if not self.door.is_trainer:  # whose hooks may still initialize weights
+            self.streams.make_own()
+
+    def start(self) -> None:
+        """Right before the first forward pass, unless that is done: hand in the first weights or
+        take over the global ones, and another learner's optimizer state if this one has none."""
+        if self.counter is not None:
+            return
+        self.join()
+        session, door, module = self._joined, self.door, self._module
+        self._refuse_new_model()
+        optimizers = [getattr(one, "optimizer", one) for one in self.optimizers]  # of wrappers
+        door.stop.listen()
+        session.load(optimizers)
+        if self.group is None:
+            session.exchange(InnerState(module, optimizers))
+        else:
+            session.exchange(GroupInnerState(module, optimizers, self.group))
+        self.counter = StepCounter(
+            TokenCounter(self._bare, door.options.tokens),
+            optimizers,
+            self._scaler,
+            automatic=door.needs_loss,
+            batches=session.data_position,
+        )
+        if not door.is_trainer:
+            settle = session.copies.settle  # what is copied beside a step, before it changes
+            self._hooks = [one.register_step_pre_hook(lambda *_: settle()) for one in optimizers]
+            self._advance_schedulers(session.steps)
+            self._observe()
+        self.streams.make_own()
+        session.clock.begin(session.now())
+
+    def _refuse_new_model(self) -> None:
+        if self._earlier is None:
+            return
+        if self.group is not None:
+            reshard(self.door.root or self._module)
+        is_same = self._earlier.has_left(self._module)
+        if self.group is not None:
+            is_same = all(row[0] for row in self.group.all_gather([is_same]))
+        if not is_same:
+            name = self.door.options.identity.learner
+            raise CannotTakePart(NEW_MODEL.format(learner=name, run=self.welcome.run_id))
+
+    def _advance_schedulers(self, steps: int) -> None:
+        for scheduler in self.schedulers if steps and not self.has_checkpoint else ():
+            scheduler = getattr(scheduler, "scheduler", scheduler)  # of accelerate's wrapper
+            if checkpoints.can_advance(scheduler, steps):
+                for _ in range(steps - getattr(scheduler, "last_epoch", 0)):
+                    scheduler.step()
+
+    def _observe(self) -> None:
+        if checkpoints.RUN_CONFIG in os.environ:
+            for point in entry_points(group=OBSERVERS):
+                self._observers += point.load()(self)
+
+    def _watch_forward(self) -> None:
+        """The first forward passes: `start` comes before them, and their inputs are the batches."""
+
+        def before(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+            if torch.compiler.is_compiling() or module is not self.model:
+                return
+            if torch.is_grad_enabled():
+                self.start()
+                self._digest.add(batch_of(args, kwargs))
+
+        self._watch = self.model.register_forward_pre_hook(before, with_kwargs=True, prepend=True)
+
+    # ------------------------------------------------------------------ training
+
+    def saw(self, batch: Any, output: Any = None, *, tokens: int | Tensor | None = None) -> None:
+        """A micro-batch was trained on; `output` is its loss, or a mapping that has one."""
+        assert self.counter is not None  # started
+        self.counter.saw(batch, output, tokens)
+        self._joined.data_position = self.counter.batches
+        if self._watch is None and batch is not None:
+            self._digest.add(batch)
+
+    def boundary(self) -> None:
+        """Between two optimizer steps: all that learner and syncer have for each other."""
+        session, counter, door = self._joined, self.counter, self.door
+        assert counter is not None  # started
+        has_stepped = counter.has_stepped()
+        if self.has_finished:
+            raise RuntimeError("training goes on after this learner has handed in its last work.")
+        if has_stepped:
+            self._skipped = 0
+            is_last = self.is_done_at(session.steps + 1)
+            tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
+            session.step(tokens if door.counts_tokens else 0, loss)
+            self._after_step(session)
+        else:
+            session.poll()
+            self._count_skipped()
+        if session.reset_inner:
+            for optimizer in self.optimizers:
+                optimizer.state.clear()
+            session.reset_inner = False
+        if not door.is_trainer and (door.stop.is_agreed if self.group else door.stop.told):
+            error = Terminated(LEFT_CODE)
+            self.leave(error)
+            raise error
+
+    def _after_step(self, session: Session) -> None:
+        if not self._digest.is_over:
+            self._report_batches(session)
+        if self.door.is_trainer:
+            return
+        self.streams.make_own()
+        for syncer in session.syncers if session.cut_is_ordered else ():
+            syncer.cuts.refuse(
+                f"its loop ({self.door.name}) writes its own checkpoints; consistent cuts need "
+                "Lightning's Trainer"
+            )
+        for observer in self._observers:
+            observer()
+
+    def _report_batches(self, session: Session) -> None:
+        digest = self._digest.take()
+        for syncer in session.syncers[:1] if digest else ():
+            syncer.say(FirstBatches(generation=0, digest=digest))
+        if self._digest.is_over and self._watch is not None:
+            self._watch.remove()
+
+    def _count_skipped(self) -> None:
+        """Raises RuntimeError where no step is ever made: the loop would not end."""
+        self._skipped += 1
+        if self.door.most_skipped is None or self._skipped < self.door.most_skipped:
+            return
+        if self._scaler is None:
+            raise RuntimeError(
+                f"the learner's optimizer has made no step in {self._skipped} calls of `step`: "
+                "give the Learner the optimizer that the loop steps. If a gradient scaler skips "
+                "them, the weights have overflowed."
+            )
+        raise RuntimeError(
+            f"{self._skipped} steps in a row were skipped, since their gradients overflowed in "
+            "16 bits: the weights of this learner are of no use any more. Start it again "
+            "without its checkpoint, and it takes over the global ones; precision=bf16-mixed "
+            "does not overflow."
+        )
+
+    def is_done_at(self, steps: int) -> bool:
+        """Whether the loop is to end after so many steps of the schedule."""
+        return bool(self._joined.finish_reason) or 0 < (self.max_steps or 0) <= steps
+
+    def pause(self) -> None:
+        """The beginning of `paused`."""
+        if self.session is not None and self.counter is not None and not self.has_finished:
+            self.session.stand_aside()
+
+    def resume(self) -> None:
+        """The end of `paused`."""
+        if self.session is not None:
+            self.session.resume()
+
+    # ------------------------------------------------------------------ end
+
+    def finish(self, has_stopped: bool | None = None) -> None:
+        """Hand in the work that is not merged yet, unless that is done.
+
+        Args:
+            has_stopped: the loop ends before its schedule does, so others need not end with it.
+                Default: `max_steps` is known and not reached.
+        """
+        if self.has_finished:
+            return
+        self.start()
+        session, counter = self._joined, self.counter
+        assert counter is not None  # started
+        if counter.is_behind:
+            tokens, _ = counter.take(wait=True)
+            session.poll(tokens if self.door.counts_tokens else 0)
+        if has_stopped is None:
+            has_stopped = self.max_steps is not None
+        is_early = has_stopped and not self.is_done_at(session.steps)
+        session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"))
+        self._global, self.has_finished = session.theta, True
+        FINISHED[self.door.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
+        self._remember(self._module)
+
+    def end(self, error: BaseException | None = None) -> None:
+        """`finish` unless an error has ended the loop, then `leave`."""
+        is_in_order = error is None or (isinstance(error, SystemExit) and not error.code)
+        if self.session is not None and is_in_order:
+            try:
+                self.finish()
+            except BaseException as failure:
+                self.leave(failure)
+                raise
+        self.leave(None if is_in_order else error)
+
+    def leave(self, error: BaseException | None = None, says_goodbye: bool = True) -> None:
+        """Leave the run and say why, within `timeouts.shutdown`; idempotent.
+
+        A `Terminated` gets the exit code that tells a scheduler whether the learner is moved.
+        """
+        if (session := self.session) is None:
+            return
+        reason = "finished" if self.has_finished else "teardown"
+        if error is not None:
+            # One that comes back says no goodbye, so that the syncer expects it: it is moved by its
+            # scheduler, or has crashed. (When one rank dies, the others get a RuntimeError.)
+            has_died = self.group is not None and isinstance(error, RuntimeError)
+            returns = not isinstance(error, KeyboardInterrupt) and is_started_again(default=False)
+            reason = "" if has_died or returns else f"{type(error).__name__}: {error}"[:200]
+            if returns and isinstance(error, SystemExit) and error.code == LEFT_CODE:
+                error.code = MOVED_CODE
+        elif self.has_finished:
+            self._remember(self._module)
+        self._last_state = self.position()
+        for hook in (*self._hooks, *([self._watch] if self._watch else [])):
+            hook.remove()
+        if self.counter is not None:
+            self.counter.close()
+        self.session = self.counter = None
+        self.door.stop.release()
+        session.close(reason if says_goodbye else "")
+
+    def _remember(self, module: nn.Module) -> None:
+        """A later training in this process may go on with these weights."""
+        if (finished := FINISHED.get(self.door.options.identity)) is not None:
+            if self.group is not None and dist.is_initialized():
+                reshard(module)
+            finished.add(module)
+
+    # ------------------------------------------------------------------ pieces
+
+    @property
+    def welcome(self) -> Welcome:
+        """What the syncer said when it admitted this learner; joins if that has not happened."""
+        self.join()
+        assert self._joined.welcome is not None  # an open session has one
+        return self._joined.welcome
+
+    def position(self) -> dict[str, Any]:
+        """`state_dict` without the random states: numbers and strings."""
+        if (session := self.session) is None and self._last_state:
+            return dict(self._last_state)
+        state = {"run_id": "", "step": 0, "start_step": 0, "data_position": 0}
+        state |= {key: self.restored[key] for key in state if key in self.restored}
+        if session is not None:
+            state["run_id"], state["data_position"] = self.welcome.run_id, session.data_position
+            state["step"], state["start_step"] = session.steps - self.first_step, self.first_step
+        name = self.door.options.identity.learner
+        return state | {
+            "version": checkpoints.STATE_VERSION,
+            "release": __version__,
+            "learner": name,
+        }
+
+    @property
+    def _joined(self) -> Session:
+        assert self.session is not None  # between `join` and `leave`
+        return self.session
+
+    def _named(self, module: nn.Module) -> nn.Module:
+        for name in reversed(self.door.options.prefix.split(".")):
+            module = nn.ModuleDict({name: module}) if name else module
+        return module
+
+
+def plain_door(model: nn.Module, options: Options, name: str = "PyTorch") -> Door:
+    """For a loop that has set up its process group itself, if it has one."""
+    has_ranks = dist.is_available() and dist.is_initialized()
+    is_group = has_ranks and (dist.get_world_size() > 1 or any(map(is_dtensor, model.parameters())))
+    return Door(options, name, is_group, root=model, most_skipped=MOST_WITHOUT_STEP)
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """The module inside DDP's, `torch.compile`'s and Fabric's wrappers."""
+    while True:
+        if isinstance(model, DistributedDataParallel | nn.DataParallel):
+            model = model.module
+        elif inner := [model._modules.get(name) for name in _WRAPPED if name in model._modules]:
+            assert inner[0] is not None
+            model = inner[0]
+        else:
+            return model
+
+
+_WRAPPED = ("_orig_mod", "_original_module")
+
+
+def _several(given: Any) -> list[Any]:
+    return [] if given is None else list(given) if isinstance(given, list | tuple) else [given]

@@ -1,0 +1,120 @@
+"""What a learner is told by its user, whichever training loop it is part of."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from dd_lightning.learner.errors import NotARun
+from dd_lightning.transport import load_dial_keys
+
+DATA_MODES = ("seed", "shard", "none")
+_ADDRESS = re.compile(r"^tcp://(\[[0-9a-fA-F:]+\]|[^\s:/\[\]]+):(\d{1,5})$")
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """Where the syncer is, and who this learner is to it."""
+
+    syncer: str  # tcp://HOST:PORT, of several syncers with commas, or the run's folder
+    learner: str
+    via: str  # the proxy that the address belongs to, "" for none
+    key: str = ""  # path of its key file, "" for a plain channel
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The arguments that all training loops share; `Learner` describes them."""
+
+    identity: Identity
+    data: str = "seed"
+    tokens: Callable[[Any], int] | None = None
+    connect_timeout_s: float = 60.0
+    takeover: bool = False
+    data_slot: int | None = None
+    own_randomness: bool = True
+    prefix: str = ""
+    skip_to: Callable[[int], None] | None = None
+
+    @classmethod
+    def of(
+        cls,
+        syncer: str | None = None,
+        learner: str | int | None = None,
+        *,
+        key: str | None = None,
+        data: str = "seed",
+        connect_timeout: float | timedelta = 60.0,
+        can_shard: bool = False,
+        **others: Any,
+    ) -> Options:
+        """From a user's arguments and the environment.
+
+        Args:
+            can_shard: whether the loop knows which of its loaders are for training.
+
+        Raises:
+            ValueError: an argument that is not allowed.
+        """
+        seconds = connect_timeout
+        if isinstance(seconds, timedelta):
+            seconds = seconds.total_seconds()
+        if not seconds > 0:
+            raise ValueError(f"connect_timeout is {connect_timeout!r}; allowed: seconds above 0.")
+        identity = identify(syncer, learner, key)
+        if data not in DATA_MODES:
+            raise ValueError(
+                f"data is {data!r}; allowed: {' | '.join(DATA_MODES)}. Use seed for an order of "
+                "its own per learner, shard for disjoint parts, none to leave the sampler alone."
+            )
+        if data == "shard" and not can_shard:
+            raise ValueError(
+                'data is "shard", which needs Lightning\'s Trainer; allowed here: seed | none. '
+                "Divide the data set by the learner's data_slot and num_data_slots."
+            )
+        return cls(identity, data, connect_timeout_s=float(seconds), **others)
+
+
+def identify(syncer: str | None, learner: str | int | None, key: str | None) -> Identity:
+    """Arguments first, then DD_SYNCER, DD_LEARNER, DD_KEY, DD_VIA. A learner without an id goes by
+    its host's name, so that it is the same learner after a restart.
+
+    Raises:
+        NotARun: no usable address.
+        ValueError: no usable key file or id.
+    """
+    address = syncer or os.environ.get("DD_SYNCER", "")
+    if not address:
+        script = Path(sys.argv[0]).name or "train.py"
+        raise NotARun(
+            f"No syncer is named, so there is nothing to take part in: `dd-lightning run {script}` "
+            "starts one, with two learners; or set DD_SYNCER to the address that `dd-lightning "
+            "syncer` prints."
+        )
+    matches = [_ADDRESS.match(one) for one in address.split(",")]
+    if "://" not in address and Path(address).is_dir():
+        address = str(Path(address).absolute())
+    elif any(match is None or not 0 < int(match.group(2)) < 65536 for match in matches):
+        raise NotARun(
+            f"syncer is {address!r}; allowed: tcp://HOST:PORT as `dd-lightning syncer` prints it, "
+            "port 1 to 65535 (of several syncers with commas between them), or a run folder."
+        )
+    key = str(key or os.environ.get("DD_KEY", ""))
+    if key:
+        load_dial_keys(Path(key))  # what is wrong with it shows now, not at the first connection
+    if learner is None:
+        learner = os.environ.get("DD_LEARNER") or socket.gethostname()
+    name = str(learner)
+    if not 1 <= len(name) <= 200 or not name.isprintable():
+        raise ValueError(
+            f"learner is {name[:50]!r}; allowed: an id of 1 to 200 printable characters, the same "
+            "after a restart (learner=... or DD_LEARNER)."
+        )
+    return Identity(address, name, os.environ.get("DD_VIA", ""), key)

@@ -1,0 +1,115 @@
+"""Learners differ in their random numbers, also where their scripts set the same seed.
+
+Every seed that the script sets is mixed with the learner's id, so a seeded run stays repeatable.
+Ranks of one learner get the same mix: those that drew alike (tensor parallelism) still do.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DistributedSampler
+
+from dd_lightning.learner.checkpoints import restore_rng, rng_states
+
+_INNER = ("base_dataloader", "batch_sampler", "sampler", "_sampler")  # attributes, of loaders too
+
+
+def mixed(seed: int, salt: str) -> int:
+    """Another seed of 32 bits, which numpy takes too; the same for the same arguments."""
+    return int.from_bytes(hashlib.sha256(f"{seed} {salt}".encode()).digest()[:4])
+
+
+class RandomStreams:
+    """The global generators of torch (all devices), numpy and Python, and those of loaders.
+
+    Args:
+        salt: what tells this learner from the others; "" leaves the global generators alone.
+        loader_salt: the same for loaders, whose order a restart from a checkpoint does not change.
+        seed: torch's seed in the checkpoint from which the generators were restored.
+    """
+
+    def __init__(self, salt: str = "", loader_salt: str = "", seed: int | None = None) -> None:
+        self.seed = seed  # torch's, once it is this learner's own
+        self._salt, self._loader_salt = salt, loader_salt
+        self._other: dict[str, Any] | None = None  # the states that are not in use
+        self._common_seed: int | None = None
+        self._kept_seed: int | None = None
+        self._reseeded: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    def make_own(self) -> None:
+        """Mix the seeds, unless that is done. Cheap, and called at every step: a script may set
+        its seed again at any time."""
+        if not self._salt or (seed := torch.initial_seed()) == self.seed:
+            return
+        if seed == self._kept_seed:
+            self.seed = seed
+            return
+        if self._other is not None and seed == self._common_seed:
+            self._swap()
+            self._other = None
+            return
+        if self.seed is None:
+            self._other = rng_states()
+        self.seed = mixed(seed, self._salt)
+        torch.manual_seed(self.seed)
+        random.seed(mixed(random.getrandbits(32), self._salt))
+        np.random.seed(mixed(int(np.random.randint(2**31)), self._salt))
+
+    def keep(self, seed: int | None) -> None:
+        """Generators that are restored with this seed of torch's are the learner's own already."""
+        self._kept_seed = seed
+
+    def make_common(self) -> None:
+        """Back to the states from before the first `make_own`, until the next: for hooks that
+        initialize weights after the loader has drawn its seeds."""
+        if self._other is not None and torch.initial_seed() == self.seed:
+            self._swap()
+            self._common_seed = torch.initial_seed()
+
+    def _swap(self) -> None:
+        assert self._other is not None
+        states, self._other = self._other, rng_states()
+        restore_rng(states)
+
+    def reseed(self, loader: Any, ranks: int) -> None:
+        """Mix the seeds that a loader and its samplers keep for themselves, once and in place.
+
+        A `DistributedSampler` over more replicas than the learner has `ranks` keeps its seed: it
+        divides the data among learners, which needs one order for all.
+        """
+        if not self._loader_salt:
+            return
+        generators = set()
+        for part in parts_of(loader):
+            if not hasattr(part, "__weakref__") or not part.__hash__ or part in self._reseeded:
+                continue
+            self._reseeded.add(part)
+            if isinstance(part, DistributedSampler) and part.num_replicas == ranks:
+                part.seed = mixed(part.seed, self._loader_salt)
+            if isinstance(seed := getattr(part, "initial_seed", None), int):  # of accelerate
+                part.initial_seed = mixed(seed, self._loader_salt)
+            if isinstance(generator := getattr(part, "generator", None), torch.Generator):
+                generators.add(generator)
+        for generator in generators:
+            generator.manual_seed(mixed(generator.initial_seed(), self._loader_salt))
+
+
+def parts_of(loader: Any) -> Iterator[Any]:
+    """A loader, its samplers and batch samplers, and those that they wrap."""
+    found, seen = [loader], {id(None), id(loader)}
+    for part in found:
+        yield part
+        inner = [getattr(part, name, None) for name in _INNER]
+        if isinstance(part, DistributedSampler):  # Lightning's wrapper of another sampler
+            inner.append(getattr(part.dataset, "_sampler", None))
+        for one in inner:
+            if id(one) not in seen:
+                seen.add(id(one))
+                found.append(one)

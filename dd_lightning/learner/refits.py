@@ -1,0 +1,66 @@
+"""A script that trains twice: does the second training go on with the model of the first?
+
+A learner takes over the run's global weights before its first step. That is right for the model
+that it has just trained, and would silently replace any other (the next fold, trial or stage).
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor, nn
+
+from dd_lightning.algorithm import canonical_name
+from dd_lightning.learner.options import Identity
+from dd_lightning.learner.shards import local_part
+from dd_lightning.protocol import Welcome
+
+TENSORS, ELEMENTS = 16, 64  # of a sample of the weights
+NEW_MODEL = (
+    "learner {learner!r} has finished a training in run {run}, and now begins another with other "
+    "weights, which the run's would replace: give each model (fold, trial, stage) a run of its "
+    "own, or go on with the weights as the first training left them, or from its checkpoint."
+)
+
+
+@dataclass(slots=True)
+class Finished:
+    """What a training that has ended in this process left in its module."""
+
+    welcome: Welcome
+    module: weakref.ref[nn.Module]
+    samples: list[Mapping[str, Tensor]] = field(default_factory=list)
+
+    def add(self, module: nn.Module) -> None:
+        """These weights are that training's too."""
+        trained = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
+        chosen = trained[:: max(1, len(trained) // TENSORS)]
+        self.samples.append({canonical_name(name): _sample(one) for name, one in chosen})
+
+    def has_left(self, module: nn.Module) -> bool:
+        """Whether the module has weights that this training left."""
+        own = {canonical_name(name): one for name, one in module.named_parameters()}
+        return any(
+            all(name in own and torch.equal(_sample(own[name]), was) for name, was in one.items())
+            for one in self.samples
+        )
+
+    def is_before(self, welcome: Welcome) -> bool:
+        """Whether it was in the run that has sent this welcome."""
+        own = self.welcome
+        return own.run_id == welcome.run_id and own.generation < welcome.generation
+
+
+FINISHED: dict[Identity, Finished] = {}  # the last of each learner of this process
+
+
+def _sample(parameter: Tensor) -> Tensor:
+    """In 16 bits, so that a change of precision is none of the model."""
+    flat = local_part(parameter.detach()).reshape(-1)
+    some = flat[:: max(1, flat.numel() // ELEMENTS)][:ELEMENTS]
+    return (
+        (some.real if some.is_complex() else some).to("cpu", torch.bfloat16, copy=True).nan_to_num()
+    )
