@@ -10,6 +10,7 @@ import functools
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from dd_lightning.deprecated import find_moved_packages
 from dd_lightning.lightnings import UntilKnown, is_known
 from dd_lightning.registration import register_strategy
 from dd_lightning.version import __version__ as __version__
@@ -49,6 +50,7 @@ _HOMES = {
 
 _OF_LEARNERS = ("dd_lightning.learner.monitor", "dd_lightning.learner.strategy")
 
+find_moved_packages()
 register_strategy()
 
 
