@@ -17,6 +17,7 @@ from rich.live import Live
 from rich.text import Text
 
 from dd_lightning.commands.parsing import OneLineParser
+from dd_lightning.files import local_path
 from dd_lightning.records import clean, plain_line, render
 from dd_lightning.transport import (
     OPERATOR,
@@ -34,7 +35,7 @@ from dd_lightning.transport import (
 # --- How an operator's command reaches a running syncer: by address or run folder, bounded --------
 
 
-UNREACHABLE = 1
+UNREACHABLE, UNWELL = 1, 3  # exit codes
 KEYS_FOLDER = "keys"  # of a run that the launcher started with launcher.keys=true
 TIMEOUT_S = 5.0
 CONNECT_S = 60.0  # at most, however long the answer may take
@@ -47,7 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
     about = "tcp://HOST:PORT as the syncer prints it (of several with commas), or the run's folder"
     parser.add_argument("target", help=about)
     about = "an operator's key file, where the run has keys; default: that in the run folder"
-    parser.add_argument("--key", type=Path, metavar="FILE", help=about)
+    parser.add_argument("--key", metavar="FILE", help=about)
     parser.add_argument("--timeout", type=float, default=timeout_s, help="seconds for an answer")
 
 
@@ -108,6 +109,7 @@ class Asker:
             raise ValueError(f"--timeout is {timeout_s:g}; allowed: seconds above 0.")
         self.timeout_s = timeout_s
         addresses = addresses_of(target)
+        key = None if key is None else local_path("--key", key)
         if key is None:  # what the launcher made in a run folder
             made = key_file(Path(target) / KEYS_FOLDER, OPERATOR, OPERATOR)
             key = made if made.is_file() else None
@@ -215,10 +217,10 @@ def _one_line(error: OSError) -> str:
 
 # of the run, and of each learner; the rest is the first syncer's
 RUN_SUMS = ("open_rounds", "max_in_flight", "merges", "merges_per_min", "malformed", "refusals",
-            "refused_queries", "fenced")  # fmt: skip
+            "refused_queries", "fenced", "merges_of_start")  # fmt: skip
 LEARNER_SUMS = ("version_gap", "bytes_up", "bytes_down", "bytes_up_per_s", "bytes_down_per_s")
 LEARNER_MEANS = ("rounds_share", "tokens_merged", "tokens_lost", "tokens_pending")
-LISTS = ("rounds", "versions", "averaged", "warnings", "notes")
+LISTS = ("rounds", "versions", "averaged", "warnings", "problems", "notes")
 
 
 def _one_cut(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -248,9 +250,13 @@ def _one_status(parts: Sequence[Mapping[str, Any]], away: Sequence[OSError]) -> 
         },
     }
     whole["averaged"] = sorted(set(whole["averaged"]))
-    whole["warnings"] += [
-        f"a syncer is away, and its part stands still: {_one_line(error)}" for error in away
-    ]
+    missing = [f"a syncer is away, and its part stands still: {_one_line(one)}" for one in away]
+    whole["warnings"] += missing
+    whole["problems"] = list(dict.fromkeys(whole["problems"] + missing))
+    whole["merge_age_s"] = max(part["merge_age_s"] for part in parts)
+    whole["mirror"] = max(
+        filter(None, (part["mirror"] for part in parts)), key=_age_s, default=None
+    )
     return whole
 
 
@@ -268,6 +274,7 @@ def _one_learner(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         **rows[0],
         **{name: sum(row[name] for row in rows) for name in LEARNER_SUMS},
         **means,
+        "stalled": next((row["stalled"] for row in rows if row["stalled"]), ""),
         "last_error": next((row["last_error"] for row in rows if row["last_error"]), ""),
     }
 
@@ -289,7 +296,7 @@ def _watch(asker: Asker, status: dict[str, Any]) -> Iterator[tuple[dict[str, Any
 
 
 def main(argv: list[str]) -> int:
-    """Show the run; exit code 1 with one line on stderr when no syncer answers."""
+    """Show the run. Exit code 1: no syncer answers; 3: the run is unwell. stderr says why."""
     parser = OneLineParser(prog="dd-lightning status", description=__doc__)
     add_arguments(parser, TIMEOUT_S)
     parser.add_argument("--watch", action="store_true", help="refresh until Ctrl-C")
@@ -318,4 +325,6 @@ def main(argv: list[str]) -> int:
                         live.update(Group(*notice, render(status)), refresh=True)
     except KeyboardInterrupt:
         return 0 if arguments.watch else 130
-    return 0
+    for problem in status["problems"]:
+        print(f"unwell: {problem}", file=sys.stderr)
+    return UNWELL if status["problems"] else 0

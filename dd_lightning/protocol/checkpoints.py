@@ -68,6 +68,10 @@ class Checkpoints:
         """Have one written as soon as no merge is under way."""
         self.write.wanted = True
 
+    def request_copy(self) -> None:
+        """Have the mirror brought up to date, if there is one."""
+        self.copy.wanted = True
+
     def request_if_due(self, now: float) -> None:
         """The periodic one: `checkpoint_every_s` after the last, if anything was merged since."""
         has_news = self.run.merges > max(0, self.saved_merges)
@@ -100,9 +104,21 @@ class Checkpoints:
             run.actions.append(WriteCheckpoint(run.state(), free_room=self._is_disk_full))
             if merges_follow:
                 self.rounds.resume_merges()
-        if run.start.has_mirror and self.copy.is_due(now):
+        if run.start.has_mirror and self.copy.is_due(now) and merges_follow:
             self.copy.begin(now)
             run.actions.append(CopyToMirror())
+        if self.write.in_flight or self.copy.in_flight:
+            self._report_hanging(now)
+
+    def _report_hanging(self, now: float) -> None:
+        flush_s = self.run.config.timeouts.flush
+        for key, job, within_s in (
+            (DISK, self.write, self.last_write_s(flush_s)),
+            (MIRROR, self.copy, self.last_copy_s(flush_s)),
+        ):
+            if job.in_flight and now > job.began_s + within_s:
+                text = f"writing the {key} takes more than {within_s:.0f} s: its storage may hang"
+                self.run.report_problem(key, text)
 
     def written(self, state: dict[str, Any], now: float) -> None:
         """The checkpoint with that state is on disk."""
@@ -110,7 +126,8 @@ class Checkpoints:
         self.write.succeeded(now)
         self.saved_merges = max(self.saved_merges, state["merges"])
         self.saved_finished = set(state["finished"])
-        self._is_disk_full, self.copy.wanted = False, True
+        self._is_disk_full = False
+        self.request_copy()
         took_s = min(self.write.longest_s, run.whole_state_s)  # a disk that hung counts as slow
         self._due_s = now + max(run.config.checkpoint_every_s, RESTS * took_s)
         run.end_problem(DISK, "checkpoints are written again")

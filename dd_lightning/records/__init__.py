@@ -9,6 +9,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
         "live": ["plain_line", "render"],
         "loggers": ["LOGGER_KINDS", "RunLog", "STATES", "check_loggers", "close_logs", "open_logs"],
         "points": ["describe_fault"],
+        "running_summary": ["RunningSummary"],
         "summary": ["BYTES_PER_PARAMETER", "FORMULA", "Lives", "RunReader", "Tokens",
             "compare_bytes", "format_bytes", "summarize", "times", "write_summary"],
         "tape": ["EVALUATIONS", "Event", "FIELDS", "FIGURES", "MOST_WAITING_BYTES", "Observer",

@@ -12,7 +12,7 @@ import os
 import re
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -47,7 +47,7 @@ class Rounds(Observer):
 
     def __init__(self) -> None:
         self.merges: Counter[int] = Counter()  # by fragment
-        self.sizes: list[int] = []  # number of contributors of each merge
+        self.sizes: Counter[int] = Counter()  # merges, by their number of contributors
         self._num_fragments = 0
         self._contributed: Counter[str] = Counter()  # merges, by learner
         self._offered: Counter[str] = Counter()
@@ -90,7 +90,7 @@ class Rounds(Observer):
 
     def _count(self, fragment: int, contributors: set[str], offered: set[str]) -> None:
         self.merges[fragment] += 1
-        self.sizes.append(len(contributors))
+        self.sizes[len(contributors)] += 1
         self._contributed.update(contributors)
         self._offered.update(offered)
 
@@ -118,9 +118,13 @@ class Tokens(Observer):
     When a run ends, the syncer writes its own ledger to the tape. Until then the account is made
     from accepted contributions, losses and the learners' counts of processed tokens; in a
     data-parallel run, which has no contributions, all that is not lost is pending until then.
+
+    Args:
+        keeps_merges: False: memory does not grow, and only the syncer's own ledgers are right.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, keeps_merges: bool = True) -> None:
+        self._keeps_merges = keeps_merges
         self.elements: list[int] = []  # trainable elements of each fragment
         # By learner and cause: tokens x elements of the fragment. Divide by `scale` for tokens.
         self.lost_by_cause: dict[str, Counter[str]] = defaultdict(Counter)
@@ -160,7 +164,8 @@ class Tokens(Observer):
 
     def on_merge(self, event: Event) -> None:
         accepted = self._accepted.pop((event["epoch"], event["round"]), Counter[str]())
-        self._merges.append((event["fragment"], event["version"][1], accepted))
+        if self._keeps_merges:
+            self._merges.append((event["fragment"], event["version"][1], accepted))
 
     def on_lost(self, event: Event) -> None:
         learner = event["learner"]
@@ -172,6 +177,10 @@ class Tokens(Observer):
         self._final[event["learner"]] = [
             {kind: int(entry[kind]) for kind in TOKEN_KINDS} for entry in event["fragments"]
         ]
+
+    def has_ledger(self, learner: str) -> bool:
+        """Whether the syncer has written that learner's."""
+        return learner in self._final
 
     def ledger(self, learner: str, processed: int) -> Ledger:
         """The learner's account; `processed` tokens are what it said itself."""
@@ -386,12 +395,16 @@ def times(lives: Lives, planned: int | None) -> Times:
 
 
 class RunReader(Observer):
-    """Reads a tape for the summary; memory grows with learners, fragments and merges only."""
+    """Reads a tape for the summary; memory grows with learners, fragments and merges only.
 
-    def __init__(self) -> None:
+    Args:
+        keeps_merges: False: not with merges either; the summary is right if `has_all_ledgers`.
+    """
+
+    def __init__(self, keeps_merges: bool = True) -> None:
         self.config: dict[str, Any] = {}
         self.status = "failed"  # unless the tape says how the run ended
-        self.rounds, self.tokens, self.lives = Rounds(), Tokens(), Lives()
+        self.rounds, self.tokens, self.lives = Rounds(), Tokens(keeps_merges), Lives()
         self._seed = 0
         self._versions: dict[str, str] = {}  # of packages
         self._parameters_sha256: str | None = None
@@ -429,6 +442,11 @@ class RunReader(Observer):
         elif age(event) >= age(self._evaluation):
             self._evaluation = event
 
+    @property
+    def has_all_ledgers(self) -> bool:
+        """Whether the syncer has closed the account of every learner."""
+        return all(map(self.tokens.has_ledger, self.lives.learners))
+
     def summary(self) -> dict[str, Any]:
         """The summary of the events so far."""
         planned = self.config.get("learners")
@@ -436,7 +454,7 @@ class RunReader(Observer):
         names = sorted(self.lives.learners, key=_by_number)
         learners = {name: self._learner(name, clock.alive[name]) for name in names}
         tokens = self.tokens.totals([one["ledger"] for one in learners.values()])
-        merges = _spread(self.rounds.per_fragment)
+        merges = _spread(Counter(self.rounds.per_fragment))
         steps = [one["steps"] for one in learners.values()]
         train = [life.loss for life in self.lives.learners.values() if life.loss is not None]
         task, metrics = self.config.get("task") or {}, self._evaluation["metrics"] or {}
@@ -527,10 +545,12 @@ def _share(part: float, whole: float) -> float:
     return part / whole if whole > 0 else 0.0
 
 
-def _spread(counts: Sequence[int]) -> dict[str, float | None]:
+def _spread(counts: Counter[int]) -> dict[str, float | None]:
+    """`counts`: how often each number occurs."""
     if not counts:
         return {"min": None, "mean": None, "max": None}
-    return {"min": min(counts), "mean": sum(counts) / len(counts), "max": max(counts)}
+    mean = sum(number * times for number, times in counts.items()) / counts.total()
+    return {"min": min(counts), "mean": mean, "max": max(counts)}
 
 
 def _by_number(name: str) -> tuple[int, int, str]:

@@ -41,7 +41,7 @@ from dd_lightning.crash_points import reach
 from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
 from dd_lightning.protocol import CutDone, WriteCheckpoint
 from dd_lightning.syncer.folder import Disk, list_checkpoints, newest_checkpoint, number_of
-from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
+from dd_lightning.theta import STATE_KEY, SyncerCheckpoint, read_checkpoint
 
 log = logging.getLogger(__name__)
 CUTS = "cuts"
@@ -265,6 +265,21 @@ def _put_checksums(path: Path, checksums: dict[int, int]) -> None:
                 file.write(struct.pack("<I", checksums[begin]))
             file.seek(entry + 28)
             entry += 46 + sum(struct.unpack("<HHH", file.read(6)))
+
+
+def read_config(checkpoint: Path) -> dict[str, Any]:
+    """The run's settings as a checkpoint has them; no tensor is read.
+
+    Raises:
+        ValueError: the file is damaged, or none of a syncer.
+    """
+    try:
+        found = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)
+        return dict(found[STATE_KEY]["core"]["config"])
+    except OSError:
+        raise
+    except Exception as error:  # of zipfile, of torch's reader, of whatever was in it
+        raise ValueError(f"{checkpoint} is damaged, or no checkpoint of a syncer") from error
 
 
 # --------------------------------------------------------------------- consistent cuts

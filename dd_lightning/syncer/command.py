@@ -8,21 +8,28 @@ again with --resume.
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import logging
 import os
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from dd_lightning.algorithm import wants_traceback
 from dd_lightning.crash_points import reach
 from dd_lightning.protocol import MOVED
-from dd_lightning.records import TAPE, read_tape
+from dd_lightning.records import RunningSummary, TapeError, write_summary
 from dd_lightning.syncer.folder import RunLocked
+from dd_lightning.syncer.mirror import Replaced
+from dd_lightning.syncer.rebuilding import ask_learners
 from dd_lightning.syncer.run import SyncerRun
 from dd_lightning.syncer.settings import SyncerSettings, parse
+from dd_lightning.transport import Address
+
+if TYPE_CHECKING:
+    from dd_lightning.syncer.metrics import Monitor
 
 log = logging.getLogger(__name__)
 MOVED_CODE = 75  # EX_TEMPFAIL: try again
@@ -37,7 +44,8 @@ def main(argv: list[str] | None = None) -> int:
     with contextlib.ExitStack() as close:
         try:
             settings = parse(sys.argv[1:] if argv is None else argv)
-            run = SyncerRun(settings, close)
+            process = _Process(settings, close)
+            status = process.serve()
         except (ValueError, OSError, ImportError) as error:
             if wants_traceback():
                 raise
@@ -45,25 +53,86 @@ def main(argv: list[str] | None = None) -> int:
             # a full disk, a port or a run that another process still holds: soon it may do
             may_pass = isinstance(error, OSError | RunLocked)
             return EXIT_CODES["failed"] if may_pass else WRONG_SETTING
-        status = _execute(run)
-    reach("end.summary")
-    if status != MOVED and "DD_LAUNCHED" not in os.environ:  # the launcher adds evaluations first
-        _summarize(settings)
+        except KeyboardInterrupt:  # while it fetched, or waited for a learner's weights
+            return EXIT_CODES["interrupted"]
+        reach("end.summary")
+        process.summarize(status)
     return EXIT_CODES[status]
 
 
-def _execute(run: SyncerRun) -> str:
-    said: dict[str, Any] = {"listening": run.address}
-    if resumed := run.resumed():
-        said["resumed"] = resumed
-        _tell(resumed)
-    try:
-        outcome = run.execute(lambda: print(json.dumps(said), flush=True))
-    except Exception:
-        log.exception("the syncer failed")
-        return "failed"
-    log.info("%s: %s", outcome.status, outcome.reason)
-    return outcome.status
+class _Process:
+    """The syncer's starts in this process: one, unless learners turn out to be in a later epoch."""
+
+    def __init__(self, settings: SyncerSettings, close: contextlib.ExitStack) -> None:
+        self._next: SyncerSettings | None = settings
+        self._run_dir = settings.run_dir
+        self._monitor: Monitor | None = None
+        self._summary: RunningSummary | None = None
+        self._said: dict[str, Any] | None = {}  # for the one line on stdout; None: it is printed
+        if settings.metrics is not None:
+            from dd_lightning.syncer import metrics
+
+            self._monitor = metrics.Monitor(settings.metrics)
+            close.callback(self._monitor.close)
+            address = Address(settings.metrics.host, self._monitor.port)
+            self._said = {"metrics": f"{str(address).replace('tcp', 'http', 1)}/metrics"}
+
+    def serve(self) -> str:
+        """Until the run is over, or moves; returns its status. Raises where a start is refused."""
+        if self._next is not None and self._next.from_learners:
+            self._next = ask_learners(self._next, self._announce)
+        status = "failed"
+        while (settings := self._next) is not None:
+            self._next = None
+            status = self._start(settings)
+            if self._next is not None:
+                gc.collect()  # the model is not in memory twice
+        return status
+
+    def _start(self, settings: SyncerSettings) -> str:
+        with contextlib.ExitStack() as close:
+            run = SyncerRun(settings, close)
+            if self._monitor is not None:
+                run.server.watch = self._monitor.publish
+                close.callback(self._monitor.publish, None)
+            if self._summary is None and "DD_LAUNCHED" not in os.environ:
+                self._summary = RunningSummary(self._run_dir)  # the launcher makes its own
+            resumed = run.resumed()
+            if resumed and not settings.weights_from:
+                _tell(resumed)
+            try:
+                outcome = run.execute(lambda: self._announce(run.address, resumed))
+            except Replaced as error:
+                log.error("%s", error)
+                return "failed"
+            except Exception:
+                log.exception("the syncer failed")
+                return "failed"
+            log.info("%s: %s", outcome.status, outcome.reason)
+            self._next = run.next_start()
+            return outcome.status
+
+    def _announce(self, address: str, resumed: dict[str, Any] | None = None) -> None:
+        if self._said is not None:
+            said = {"listening": address} | self._said | ({"resumed": resumed} if resumed else {})
+            print(json.dumps(said), flush=True)
+            self._said = None
+
+    def summarize(self, status: str) -> None:
+        """Write summary.json, unless the run goes on."""
+        if self._summary is None:
+            return
+        if status == MOVED:
+            self._summary.stop()
+            return
+        try:
+            write_summary(self._run_dir, self._summary.finish())
+        except (OSError, TapeError) as error:  # the run has ended, whatever becomes of this
+            log.error(
+                "summary.json cannot be written (%s): free space, then `dd-lightning report %s`",
+                error,
+                self._run_dir,
+            )
 
 
 def _tell(resumed: dict[str, Any]) -> None:
@@ -80,20 +149,6 @@ def _tell(resumed: dict[str, Any]) -> None:
         "run",
         resumed,
     )
-
-
-def _summarize(settings: SyncerSettings) -> None:
-    from dd_lightning.records import summarize, write_summary
-
-    tape = read_tape(settings.run_dir / TAPE)
-    try:
-        write_summary(settings.run_dir, summarize(tape))
-    except OSError as error:  # the run has ended, and its tape says all that the summary would
-        log.error(
-            "summary.json cannot be written (%s): free space, then `dd-lightning report %s`",
-            error,
-            settings.run_dir,
-        )
 
 
 if __name__ == "__main__":

@@ -29,6 +29,10 @@ class Started(msgspec.Struct, frozen=True):
     run_id: str
     wall_s: float  # Unix time
     settings: dict[str, Any] = {}  # as they were given last
+    began_ms: int = 0  # Unix time of the latest start, above that of all before it
+    epoch: int = 0  # of that start
+    is_mirrored: bool = False  # whether it had --mirror
+    rebuilt_ms: int = 0  # when the run was rebuilt from its learners; 0: never
 
     def write(self, folder: Path) -> None:
         """Raises OSError: a run that cannot write this does not begin."""
@@ -96,11 +100,14 @@ class RunLock:
     The kernel gives the lock up when the process ends, however it ends. The epoch file is checked
     before each checkpoint besides, for file systems that do not carry locks between hosts.
 
+    Args:
+        claim: False: nothing is written before `claim` is called.
+
     Raises:
         RunLocked: another process holds the lock.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, claim: bool = True) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._epoch_file = folder / EPOCH
         self._file: IO[str] = open(folder / LOCK, "a+")  # noqa: SIM115 (held for the run)
@@ -114,11 +121,17 @@ class RunLock:
                 f"run-dir is {str(folder.parent)!r}, whose syncer is running (pid {holder}); "
                 "allowed: a folder without a running syncer. End that one first."
             ) from error
+        self.epoch = self._read() + 1 if self._epoch_file.exists() else 1
+        if claim:
+            self.claim(self.epoch)
+
+    def claim(self, epoch: int) -> None:
+        """Begin that epoch. Raises OSError."""
         self._file.truncate(0)
         self._file.write(f"{os.getpid()}\n")
         self._file.flush()
         reach("lock.taken")
-        self.epoch = self._read() + 1
+        self.epoch = epoch
 
         def at_partial() -> None:
             reach("lock.epoch_partial")
@@ -128,7 +141,8 @@ class RunLock:
         reach("lock.epoch_written")
 
     def check(self) -> None:
-        """Raise RuntimeError when a later syncer has started on this run."""
+        """Raise RuntimeError when a later syncer has started on this run, OSError while its folder
+        is gone."""
         found = self._read()
         if found != self.epoch:
             raise RuntimeError(
@@ -141,4 +155,4 @@ class RunLock:
         self._file.close()
 
     def _read(self) -> int:
-        return int(self._epoch_file.read_text()) if self._epoch_file.exists() else 0
+        return int(self._epoch_file.read_text())

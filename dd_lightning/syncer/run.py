@@ -7,6 +7,7 @@ Lightning `Trainer` that fits the `SyncerModule` on the stream of jobs which the
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import signal
 import threading
@@ -29,6 +30,7 @@ from dd_lightning.protocol import (
     Donations,
     Done,
     Layout,
+    Start,
     SyncerCore,
     SyncerPlugin,
     Warn,
@@ -40,6 +42,7 @@ from dd_lightning.syncer.checkpoints import (
     CheckpointWriter,
     SyncerCheckpoint,
     adopt,
+    complete_cuts,
     read_cut,
     remove_unfinished,
 )
@@ -50,7 +53,9 @@ from dd_lightning.syncer.folder import (
     newest_checkpoint,
     read_started,
 )
+from dd_lightning.syncer.mirror import Mirrored, MirrorError, Replaced, set_tape_aside, within
 from dd_lightning.syncer.module import Merger, RoundStream, SyncerModule, Theta
+from dd_lightning.syncer.resuming import Past
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.server import SyncerServer
 from dd_lightning.syncer.settings import SyncerSettings
@@ -69,6 +74,12 @@ SLOW_DISK = (
     "merges wait for the disk while a checkpoint is written, so that the model is not in memory "
     "twice. Put the run's folder on a faster disk, or raise checkpoint_every_s."
 )
+REBUILT = (
+    "the run is rebuilt from its learners. Kept: their weights, which become the global ones, "
+    "their optimizers and steps. Lost: the outer momentum, cuts, and the tape so far. What they "
+    "trained before is booked as `unrecorded`, and does not count for budget_tokens"
+)
+NO_MIRROR = "the last start of this run had --mirror and this one has none: that copy grows old"
 
 
 def make_trainer(
@@ -157,34 +168,37 @@ class SyncerRun:
         self._settings = settings
         self._runtime = runtime or SyncerRuntime()
         self._folder = settings.run_dir / "syncer"
-        self._lock = RunLock(self._folder)
+        self._lock = RunLock(self._folder, claim=False)
         close.callback(self._lock.release)
+        self._fetch()
         restored = self._read_restored()
         self._resumed_from = None if restored is None else restored.path
-        self._began = self._begin(restored)
+        before = read_started(self._folder) if settings.resume else None
+        self._began = self._new_start(before, restored)
         self.config = msgspec.structs.replace(settings.config, run_id=self._began.run_id)
-        # before the tape is opened: a start that cannot listen adds no rows to it
+        self._make_core(restored, [])  # refuses settings that do not fit the checkpoint
         listening = self._runtime.listen(settings, self.config, close)
         self.address = listening.address
+        self._begin(before)  # nothing above has changed the run, and nothing below refuses it
         self._resumed_s = self._last_second()
         self._clock = self._runtime.run_clock(self._began.wall_s, self._resumed_s)
         self._logs: list[RunLog] = []
         self._close_logs_s = CLOSE_LOGS_S
         self._feed = self._open_tape(close)
-        if listening.caution:
-            self._feed.warn(listening.caution, self._clock())
+        lacks_mirror = before is not None and before.is_mirrored and settings.mirror is None
+        for text in (
+            listening.caution,
+            REBUILT * bool(settings.weights_from),
+            NO_MIRROR * lacks_mirror,
+        ):
+            if text:
+                self._feed.warn(text, self._clock())
         cuts = Cuts(remove_unfinished(self._folder))
         plugins: list[SyncerPlugin] = [cuts, Donations()]
         if restored is not None and settings.cut is not None:
             plugins.append(CutRestore(restored.state["core"]))
-        self._core = SyncerCore(
-            self.config,
-            run_id=self.config.run_id,
-            epoch=self._lock.epoch,
-            restored=restored.state["core"] if restored else None,
-            resumed=settings.resume,
-            plugins=plugins,
-        )
+        self._core = self._make_core(restored, plugins)
+        self._merges_before = self._core.run.merges
         if restored is not None and settings.cut is not None:
             adopt(self._folder, restored, self._lock.epoch)  # nothing can fail the start any more
         self._checkpoint_io = BackgroundCheckpointIO(
@@ -201,6 +215,7 @@ class SyncerRun:
             self._folder,
             self._runtime,
         )
+        self.server.begin_copy = self._begin_copy
         self._module: SyncerModule | None = None
         if restored is not None:
             self._make_module(restored.layout, restored.values, restored.state.pop("held", None))
@@ -220,6 +235,23 @@ class SyncerRun:
             "seconds": self._resumed_s,
         }
 
+    def next_start(self) -> SyncerSettings | None:
+        """Where this start has ended because its learners were in a later epoch, as after an older
+        backup was restored: the settings of the one that follows it at once."""
+        run, settings = self._core.run, self._settings
+        if not run.learners_epoch or self.server.was_told_to_end:
+            return None
+        has_checkpoint = bool(list_checkpoints(self._folder))
+        return dataclasses.replace(
+            settings,
+            listen=self.address,
+            resume=True,
+            cut=settings.cut if run.merges == self._merges_before else None,
+            past=Past(),
+            weights_from=() if has_checkpoint else settings.weights_from,
+            least_epoch=run.learners_epoch + 1,
+        )
+
     def execute(self, announce: Callable[[], None] = lambda: None) -> Done:
         """Serve until the run is over; write its end. Errors of either thread are raised.
 
@@ -234,12 +266,16 @@ class SyncerRun:
                 self._train(signals)
             if self.server.error is not None:
                 raise self.server.error
-        except Exception:
+        except Exception as error:
             self._write_end("failed")
+            if not isinstance(error, Replaced):
+                self._copy_last("failed")
             raise
         outcome = self.server.outcome
         assert outcome is not None  # the thread has ended without an error
         self._write_end(outcome.status)
+        if self.next_start() is None:
+            self._copy_last(outcome.status)
         return outcome
 
     def _train(self, signals: EndOnSignal) -> None:
@@ -288,6 +324,46 @@ class SyncerRun:
             self._stream.bell.wait(LOOK_S)
         return True
 
+    # ------------------------------------------------------------------ the mirror
+
+    def _fetch(self) -> None:
+        """Fill the folder with what it lacks."""
+        mirror, past, cut = self._settings.mirror, self._settings.past, self._settings.cut
+        if mirror is None or not self._settings.resume:
+            return
+        if past.is_mirror_ahead:
+            log.info("fetching the run from %s", mirror.url)
+            mirror.fetch(past.mirrored, self._settings.run_dir)
+        if cut is not None and cut not in complete_cuts(self._folder):
+            mirror.fetch_cut(past.mirrored.copies[0], cut, self._settings.run_dir)
+
+    def _copy(self) -> str:
+        assert self._settings.mirror is not None  # else the core asks for none
+        keep = self.config.checkpoint_keep
+        return self._settings.mirror.copy(self._settings.run_dir, self._began, keep)
+
+    def _begin_copy(self) -> None:
+        def copy() -> None:
+            try:
+                result = Mirrored(self._copy())
+            except Exception as error:
+                result = Mirrored(error=error)
+            if not self.server.is_ending:
+                self.server.deliver(result)
+
+        self._runtime.thread(copy, "syncer-mirror").start()
+
+    def _copy_last(self, status: str) -> None:
+        """With the last checkpoint and the end of the tape."""
+        if self._settings.mirror is None:
+            return
+        timeouts = self._core.config.timeouts
+        least_s = timeouts.flush if status == "finished" else timeouts.shutdown
+        try:
+            within(self._core.checkpoints.last_copy_s(least_s), self._copy)
+        except (MirrorError, Replaced) as error:
+            log.error("the mirror lacks the last checkpoint (%s): keep the run's folder", error)
+
     # ------------------------------------------------------------------ Θ
 
     def _begin_with_version_0(self) -> None:
@@ -323,30 +399,60 @@ class SyncerRun:
             return None
         if self._settings.cut is not None:
             return read_cut(self._folder, self._settings.cut)
-        if not list_checkpoints(self._folder):
+        if self._settings.weights_from or not list_checkpoints(self._folder):
             return None  # the syncer ended before its first: the run starts over
         path = newest_checkpoint(self._folder, verify=True)
         if path is None:
             allowed = "with --resume, a run with a whole checkpoint"
-            fix = "All that are there are torn; put a whole one back, or start a run elsewhere."
+            fix = "All that are there are torn; put a whole one back, or give --from-learners."
             raise refuse("--run-dir", str(self._settings.run_dir), allowed, fix)
         return read_checkpoint(path)
 
-    # ------------------------------------------------------------------ clock, tape, loggers
+    # ------------------------------------------------------------------ start, tape, loggers
 
-    def _begin(self, restored: SyncerCheckpoint | None) -> Started:
-        """The run's id and beginning: a later start takes those of the first, so that learners
-        that go on belong to it even where no checkpoint was written yet."""
-        before = read_started(self._folder) if self._settings.resume else None
-        if before is None:
-            former = restored.state["run_id"] if restored else ""
-            run_id = former or self._settings.config.run_id or uuid.uuid4().hex[:12]
-            before = Started(run_id, time.time())
-        began = msgspec.structs.replace(before, settings=self._settings.given)
-        if began != before:
-            began.write(self._folder)
+    def _new_start(self, before: Started | None, restored: SyncerCheckpoint | None) -> Started:
+        """A later start takes the run's id and beginning from the first, so that learners that go
+        on belong to it even where no checkpoint was written yet."""
+        settings = self._settings
+        earlier = [one for one in (before, settings.past.mirrored.started) if one is not None]
+        began_ms = max([int(1000 * time.time()), *(one.began_ms + 1 for one in earlier)])
+        epoch = max([self._lock.epoch, settings.least_epoch, *(one.epoch + 1 for one in earlier)])
+        run_id = restored.state["run_id"] if restored else settings.config.run_id
+        if restored is not None:
+            epoch = max(epoch, restored.state["core"]["epoch"] + 1)
+        if before is None or (settings.weights_from and run_id not in ("", before.run_id)):
+            before = Started(run_id or uuid.uuid4().hex[:12], time.time())
+        return msgspec.structs.replace(
+            before,
+            settings=settings.given,
+            began_ms=began_ms,
+            epoch=epoch,
+            is_mirrored=settings.mirror is not None,
+            rebuilt_ms=began_ms if settings.weights_from else before.rebuilt_ms,
+        )
+
+    def _begin(self, before: Started | None) -> None:
+        self._lock.claim(self._began.epoch)
+        if before is not None and before.run_id != self._began.run_id:
+            set_tape_aside(self._settings.run_dir)  # of a run that was started by mistake
+        self._began.write(self._folder)
         reach("start.begun")
-        return began
+
+    def _make_core(
+        self, restored: SyncerCheckpoint | None, plugins: Sequence[SyncerPlugin]
+    ) -> SyncerCore:
+        began = self._began
+        return SyncerCore(
+            self.config,
+            run_id=began.run_id,
+            epoch=began.epoch,
+            restored=restored.state["core"] if restored else None,
+            resumed=self._settings.resume,
+            plugins=plugins,
+            start=Start(
+                began.began_ms, began.is_mirrored, began.rebuilt_ms, self._settings.weights_from
+            ),
+        )
 
     def _last_second(self) -> float:
         """The last one that the tape of a resumed run names."""

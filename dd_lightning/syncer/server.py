@@ -24,6 +24,7 @@ from dd_lightning.protocol import (
     MOVED,
     Action,
     ContributionHeader,
+    CopyToMirror,
     CutDone,
     CutFailed,
     Cuts,
@@ -47,6 +48,7 @@ from dd_lightning.protocol import (
     WriteCheckpoint,
 )
 from dd_lightning.syncer.checkpoints import Saved, cut_file, cut_of, note_last_cut, write_manifest
+from dd_lightning.syncer.mirror import Mirrored, MirrorError
 from dd_lightning.syncer.module import Merged, RoundStream
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.status import Operators, StatusFile, StatusReport, TapeFeed, UnknownPeers
@@ -128,6 +130,10 @@ class SyncerServer:
         cuts: the core's plug-in that takes consistent cuts.
         clock: seconds since the run's start.
         folder: the run's `syncer/`.
+
+    Attributes:
+        begin_copy: starts a copy to the mirror, whose end is given to `deliver`.
+        watch: is given each status.
     """
 
     def __init__(
@@ -146,6 +152,8 @@ class SyncerServer:
         self.is_ready = False  # Θ is known; or this thread has ended
         self.outcome: Done | None = None
         self.error: BaseException | None = None
+        self.begin_copy: Callable[[], None] = lambda: None
+        self.watch: Callable[[dict[str, Any]], None] = lambda status: None
         self._core, self._channel, self._stream, self._feed = core, channel, stream, feed
         self._outgoing = SendQueue(channel)
         self._clock, self._folder = clock, folder
@@ -161,7 +169,7 @@ class SyncerServer:
             channel, self._board.status, self._request_cut, self.request_stop, lambda: cuts.number
         )
         self._cuts = cuts
-        self._results: SimpleQueue[Merged | Saved | Warn] = SimpleQueue()
+        self._results: SimpleQueue[Merged | Saved | Mirrored | Warn] = SimpleQueue()
         self._codec: PayloadCodec | None = None  # once the layout is known
         self._attached: set[str] = set()  # sessions that were welcomed and have not closed
         self._asked_to_end: tuple[str, str] | None = None  # (status, reason)
@@ -185,9 +193,14 @@ class SyncerServer:
         """Whether it was told to end, or has."""
         return any(one is not None for one in (self._asked_to_end, self.outcome, self.error))
 
-    def deliver(self, result: Merged | Saved | Warn) -> None:
+    @property
+    def was_told_to_end(self) -> bool:
+        """By a signal or an operator."""
+        return self._asked_to_end is not None
+
+    def deliver(self, result: Merged | Saved | Mirrored | Warn) -> None:
         """A job is done, or something is to be said once (called in the training thread, or in that
-        of a checkpoint)."""
+        of a checkpoint or a copy)."""
         self._results.put(result)
         self._channel.wake()
 
@@ -330,6 +343,9 @@ class SyncerServer:
             if isinstance(result, Warn):
                 self._core.run.warn_once(result.text, result.text)
                 continue
+            if isinstance(result, Mirrored):
+                self._mirrored(result, now)
+                continue
             if isinstance(result, Merged):
                 self.published[result.job.fragment] = result.published
                 self._core.merged(result.job, result.result, now)
@@ -355,6 +371,13 @@ class SyncerServer:
             self._board.checkpoint = (saved.file, now)
             self._core.checkpointed(state, now)
 
+    def _mirrored(self, result: Mirrored, now: float) -> None:
+        if result.error is not None and not isinstance(result.error, MirrorError):
+            raise result.error  # another syncer has taken over, or a bug
+        if result.file:
+            self._board.mirror = (result.file, now)
+        self._core.mirrored(now, str(result.error or ""))
+
     # ------------------------------------------------------------------ ends
 
     def _end_if_asked(self, now: float) -> None:
@@ -376,7 +399,7 @@ class SyncerServer:
         if status not in (MOVED, "failed"):
             self._core.stop(reason, now)
             for action in self._core.take():
-                if not isinstance(action, Merge | WriteCheckpoint | Done):
+                if not isinstance(action, Merge | WriteCheckpoint | CopyToMirror | Done):
                     self._act(action, now)
             run = self._core.run
             for learner in sorted({account.learner for account in run.accounts.values()}):
@@ -420,6 +443,9 @@ class SyncerServer:
                 if isinstance(action, WriteCheckpoint) and _is_last(action):
                     reach("end.before_last_checkpoint")
                 self._stream.put(action)
+            case CopyToMirror():
+                self._board.has_mirror = True
+                self.begin_copy()
             case SetInitial(fragment, values):
                 assert self._codec is not None  # the values came by it
                 version, whole = self._core.run.versions[fragment], encode_values(values)
@@ -454,6 +480,7 @@ class SyncerServer:
             self._cut_failed(action.cut, f"its list of files was not written: {error}")
             return
         log.info("cut %s is complete", action.cut)
+        self._core.checkpoints.request_copy()
         self._operators.cut_ended(action.cut, manifest)
 
     def _cut_failed(self, cut: str, reason: str) -> None:
@@ -475,6 +502,8 @@ class SyncerServer:
         if event == "learner_stats":
             up, down = self._board.bytes_of(fields["learner"], fields["generation"])
             fields = fields | {"bytes_up": up, "bytes_down": down}
+        elif event == "merge":
+            self._board.merges, self._board.merged_s = self._board.merges + 1, now
         elif event == "note":
             log.info("%s", fields["text"])
         elif event == "refused":
@@ -483,7 +512,9 @@ class SyncerServer:
 
     def _write_status(self, now: float) -> None:
         ended = {} if self.outcome is None else {"state": self.outcome.status}
-        self._status.write(self._board.status(now) | ended, now)
+        status = self._board.status(now) | ended
+        self.watch(status)
+        self._status.write(status, now)
 
 
 def _is_last(job: WriteCheckpoint) -> bool:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import warnings
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -22,11 +23,15 @@ from dd_lightning.algorithm import (
     check_outer,
     refuse,
 )
+from dd_lightning.files import local_path
 from dd_lightning.protocol import AUTO, PRESETS, SyncerConfig
 from dd_lightning.records import TAPE
-from dd_lightning.syncer.checkpoints import read_manifest
-from dd_lightning.syncer.folder import EPOCH, LOCK, list_checkpoints, read_started
+from dd_lightning.syncer.checkpoints import cut_file, read_manifest
+from dd_lightning.syncer.folder import EPOCH, LOCK, list_checkpoints, newest_checkpoint
+from dd_lightning.syncer.mirror import Mirror
+from dd_lightning.syncer.resuming import Past, continued, find_past, still_given
 from dd_lightning.transport import (
+    Address,
     SyncerKeys,
     is_loopback,
     load_syncer_keys,
@@ -51,6 +56,12 @@ class SyncerSettings:
     keys: SyncerKeys | None = None
     cut: str | None = None  # restore the whole run from this consistent cut
     given: dict[str, Any] = field(default_factory=dict)  # what `config` was made of
+    mirror: Mirror | None = None
+    past: Past = field(default_factory=Past)
+    metrics: Address | None = None
+    from_learners: bool = False  # there is no checkpoint: `ask_learners` comes first
+    weights_from: tuple[str, ...] = ()  # what it has found, see `Start`
+    least_epoch: int = 0  # learners have been in the one before it
 
 
 def parse(argv: list[str]) -> SyncerSettings:
@@ -58,6 +69,7 @@ def parse(argv: list[str]) -> SyncerSettings:
 
     Raises:
         ValueError: a setting is wrong.
+        OSError: the mirror is needed, and does not answer.
         SystemExit: --help.
     """
     arguments = _parser().parse_intermixed_args(argv)
@@ -66,30 +78,41 @@ def parse(argv: list[str]) -> SyncerSettings:
     overrides = [*stay, *arguments.settings, *shard]
     given = _read_settings(arguments.config, overrides)
     index, count = SyncerConfig(shard=given.get("shard")).part
-    run_dir = part_folder(arguments.run_dir, index, count)  # so that all may be given one folder
-    began = read_started(run_dir / "syncer") if arguments.resume else None
-    if began is not None:
-        given = _read_settings(arguments.config, overrides, began.settings)
-    config = _load(given)
+    fix = "To keep a copy of the run there, give it as --mirror."
+    whole_run = local_path("--run-dir", arguments.run_dir, fix)
+    run_dir = part_folder(whole_run, index, count)  # so that all may be given one folder
+    _check_flags(arguments)
+    _check_count(whole_run, count)
+    mirror = None
+    if arguments.mirror is not None:
+        mirror = Mirror(arguments.mirror, run_dir.name if count > 1 else "")
+    past = _find_past(arguments, run_dir, mirror)
+    resume = arguments.resume or (arguments.auto_resume and bool(past.started or past.config))
+    if resume:
+        given = _read_settings(arguments.config, overrides, still_given(past))
+    is_continued = resume and past.config is not None
+    config = check_config(continued(past.config, given)) if is_continued else _load(given)
     keys = _load_keys(arguments.key, arguments.allow)
     _check_listen(arguments.listen, config.insecure or keys is not None)
     if keys is not None and config.insecure:
         warnings.warn("insecure: true has no effect with --key and --allow", stacklevel=2)
-    _check_count(arguments.run_dir, count)
-    _check_run_dir(run_dir, arguments.resume)
+    _check_run_dir(run_dir, resume, past, arguments.from_learners)
     if arguments.cut is not None:
-        if not arguments.resume:
-            raise refuse("--cut", arguments.cut, "an id together with --resume")
-        read_manifest(run_dir / "syncer", arguments.cut)
+        _check_cut(run_dir, arguments.cut, past)
+    was_rebuilt = resume and past.started is not None and past.started.rebuilt_ms > 0
     return SyncerSettings(
         listen=arguments.listen,
         run_dir=run_dir,
-        resume=arguments.resume,
+        resume=resume,
         config=config,
         loggers=_load_loggers(arguments.logger),
         keys=keys,
         cut=arguments.cut,
         given=given,
+        mirror=mirror,
+        past=past,
+        metrics=_load_metrics(arguments.metrics),
+        from_learners=(arguments.from_learners or was_rebuilt) and not is_continued,
     )
 
 
@@ -133,7 +156,11 @@ def _load(given: dict[str, Any]) -> SyncerConfig:
     algorithm = given.get("algorithm") or {}
     if isinstance(algorithm, dict):
         algorithm = {"preset": AUTO, **algorithm}
-    config = SyncerConfig.load({**given, "algorithm": algorithm})
+    return check_config(SyncerConfig.load({**given, "algorithm": algorithm}))
+
+
+def check_config(config: SyncerConfig) -> SyncerConfig:
+    """The same, once the classes that it names are found. Raises ValueError."""
     check_outer(config.algorithm.outer)
     check_kind("merge", config.algorithm.merge, MERGE_RULES)
     check_kind("codec", config.algorithm.codec, CODECS)
@@ -157,6 +184,18 @@ def _load_loggers(given: list[str]) -> dict[str, dict[str, Any]]:
     from dd_lightning.records import check_loggers
 
     return check_loggers(found)
+
+
+def _load_metrics(given: str | None) -> Address | None:
+    if given is None:
+        return None
+    try:
+        address = parse_address(f"tcp://{given}")
+    except ValueError:
+        raise refuse("--metrics", given, "HOST:PORT, as 0.0.0.0:9400") from None
+    if importlib.util.find_spec("prometheus_client") is None:
+        raise ValueError("--metrics needs a package that is missing: pip install prometheus-client")
+    return address
 
 
 def _load_keys(key: Path | None, allow: Path | None) -> SyncerKeys | None:
@@ -205,25 +244,63 @@ def _check_count(run: Path, count: int) -> None:
         raise refuse("--run-dir", str(run), "a folder whose run has as many syncers", fix)
 
 
-def _check_run_dir(run_dir: Path, resume: bool) -> None:
+def _find_past(arguments: argparse.Namespace, run_dir: Path, mirror: Mirror | None) -> Past:
+    may_resume = arguments.resume or arguments.auto_resume
+    past = find_past(run_dir, mirror, needs_mirror=may_resume and not arguments.from_learners)
+    if arguments.from_learners and not past.is_mirror_ahead:
+        is_damaged = newest_checkpoint(run_dir / "syncer", verify=True) is None
+        return replace(past, config=None) if is_damaged else past
+    return past
+
+
+def _check_flags(arguments: argparse.Namespace) -> None:
+    if arguments.cut is not None and (not arguments.resume or arguments.from_learners):
+        raise refuse("--cut", arguments.cut, "an id together with --resume, not --from-learners")
+    if arguments.from_learners and not arguments.resume:
+        raise ValueError("--from-learners needs --resume.")
+    if arguments.mirror is not None and not arguments.mirror.strip():
+        raise refuse("--mirror", arguments.mirror, "a URL, as s3://BUCKET/RUN, or a folder")
+
+
+def _check_run_dir(run_dir: Path, resume: bool, past: Past, from_learners: bool) -> None:
     syncer = run_dir / "syncer"
     if run_dir.exists() and not run_dir.is_dir():
         raise refuse("--run-dir", str(run_dir), "a folder, or a path where one can be made")
     if not resume and ((run_dir / TAPE).exists() or list_checkpoints(syncer)):
         fix = "To go on with that run, give --resume."
         raise refuse("--run-dir", str(run_dir), "a folder that holds no run yet", fix)
-    # some storage has a file only once it is closed, and the lock is held open
-    if resume and not any((syncer / name).exists() for name in (LOCK, EPOCH)):
-        fix = "Leave --resume out to start a run in an empty folder."
-        raise refuse(
-            "--run-dir", str(run_dir), "with --resume, a run whose syncer was started", fix
+    if not resume and past.config is not None:
+        raise ValueError(
+            f"--mirror holds run {past.mirrored.copies[0].run_id}; allowed: an empty place. To go "
+            "on with that run, give --resume."
         )
+    # some storage has a file only once it is closed, and the lock is held open
+    was_started = any((syncer / name).exists() for name in (LOCK, EPOCH))
+    if resume and not (was_started or past.started or past.config or from_learners):
+        fix = (
+            "If its disk is lost, add the run's --mirror URL, or --from-learners: the learners "
+            "train on meanwhile. Without --resume it is a new run, which they cannot join."
+        )
+        allowed = "with --resume, a run whose syncer was started"
+        raise refuse("--run-dir", str(run_dir), allowed, fix)
+
+
+def _check_cut(run_dir: Path, cut: str, past: Past) -> None:
+    if not any(f"syncer/{cut_file(cut)}" in copy.files for copy in past.mirrored.copies[:1]):
+        read_manifest(run_dir / "syncer", cut)
 
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """One line, like every other wrong setting; argparse would print its usage."""
         raise ValueError(f"{self.prog}: {message} (--help lists what is allowed)")
+
+
+def _path(text: str) -> Path:
+    try:
+        return local_path("it", text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(error) from None
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -238,12 +315,19 @@ def _parser() -> argparse.ArgumentParser:
         default="tcp://127.0.0.1:0",
         help="tcp://HOST:PORT: takes PORT and PORT+1; 0: any",
     )
-    add("--run-dir", type=Path, required=True, help="folder of the run")
-    add("--config", type=Path, help="YAML file of settings (the keys of SyncerConfig)")
-    add("--key", type=Path, metavar="FILE", help="syncer.key of `dd-lightning keys new`")
-    add("--allow", type=Path, metavar="FILE|DIR", help="allowed.yaml beside it: who may come in")
+    add("--run-dir", required=True, help="folder of the run")
+    add("--config", type=_path, help="YAML file of settings (the keys of SyncerConfig)")
+    add("--key", type=_path, metavar="FILE", help="syncer.key of `dd-lightning keys new`")
+    add("--allow", type=_path, metavar="FILE|DIR", help="allowed.yaml beside it: who may come in")
     add("--shard", metavar="K/N", help="number K (from 0) of N syncers that share the model")
     add("--resume", action="store_true", help="go on from the newest whole checkpoint")
+    auto = "resume if the folder or the mirror holds a run, else start one: for schedulers"
+    add("--auto-resume", action="store_true", help=auto)
+    mirror = "keep a copy of checkpoints and tape there (s3://BUCKET/RUN, a folder); resume from it"
+    add("--mirror", metavar="URL", help=mirror)
+    rebuild = "with --resume, where no checkpoint is left: take weights and settings from learners"
+    add("--from-learners", action="store_true", help=rebuild)
+    add("--metrics", metavar="HOST:PORT", help="serve Prometheus' /metrics, and /healthz")
     stay = "wait for more learners when all have left, until Ctrl-C or `dd-lightning stop`"
     add("--stay", action="store_true", help=stay)
     add("--cut", metavar="ID", help="with --resume: restore the whole run from this cut instead")

@@ -173,6 +173,9 @@ class StatusReport:
         began_s: float,
     ) -> None:
         self.checkpoint: tuple[str, float] | None = None  # file and when it was written
+        self.mirror: tuple[str, float] | None = None  # likewise, of the one that is mirrored
+        self.has_mirror = False
+        self.merges, self.merged_s = 0, began_s  # in this start, and when the last one was
         self._core_status, self._wire_bytes, self._odd = core_status, wire_bytes, odd
         self._began_s = began_s
         self._traffic: dict[str, _Traffic] = {}  # by learner
@@ -202,13 +205,20 @@ class StatusReport:
             row |= {"bytes_up": up, "bytes_down": down}
             row |= {"bytes_up_per_s": up_s, "bytes_down_per_s": down_s}
         malformed, refused = self._odd()
-        file, written_s = self.checkpoint or (None, None)
         return status | {
             "uptime_s": now - self._began_s,
             "malformed": malformed,
             "refused_queries": refused,
-            "checkpoint": {"file": file, "age_s": None if written_s is None else now - written_s},
+            "merges_of_start": self.merges,
+            "merge_age_s": now - self.merged_s,
+            "checkpoint": _aged(self.checkpoint, now),
+            "mirror": _aged(self.mirror, now) if self.has_mirror else None,
         }
+
+
+def _aged(written: tuple[str, float] | None, now: float) -> dict[str, Any]:
+    file, written_s = written or (None, None)
+    return {"file": file, "age_s": None if written_s is None else now - written_s}
 
 
 class TapeFeed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import threading
+import types
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -223,3 +224,23 @@ def test_a_resumed_run_may_have_another_outer_rate(tmp_path) -> None:
     trainer, _ = run(tmp_path, second, [merge_job(second, 2)], ckpt=path)
     (group,) = trainer.optimizers[0].param_groups
     assert (group["lr"], group["momentum"], group["nesterov"]) == (0.1, 0.0, False)
+
+
+@pytest.mark.parametrize("cut", [{}, {"cut": {"id": "c1"}}])
+def test_the_writer_survives_a_folder_that_vanishes(tmp_path, cut) -> None:
+    lock, told = RunLock(tmp_path / "syncer"), SimpleQueue()
+    writer = CheckpointWriter(tmp_path / "syncer", 3, lock.check, told.put)
+    (tmp_path / "syncer").rename(tmp_path / "away")
+    writer.on_train_batch_end(None, None, None, WriteCheckpoint(write_job(1).state | cut), 0)
+    lock.release()
+    assert "Bring the run's folder back" in told.get_nowait().refused
+
+
+def test_a_full_disk_keeps_the_first_and_the_newest_whole_checkpoint(tmp_path) -> None:
+    for merges in range(4):
+        torch.save({}, tmp_path / f"step-1-{merges}.ckpt")
+    (tmp_path / "step-1-3.ckpt").write_bytes(b"torn")
+    trainer = types.SimpleNamespace(save_checkpoint=lambda *_, **__: None)
+    writer = CheckpointWriter(tmp_path, 3, lambda: None, print)
+    writer.on_train_batch_end(trainer, None, None, WriteCheckpoint(write_job(4).state, True), 0)
+    assert sorted(path.name[-6] for path in tmp_path.iterdir()) == ["0", "2", "3"]

@@ -1,0 +1,375 @@
+"""A copy of the syncer's folder in any fsspec store, from which a run resumes on an empty machine.
+
+    files/DIGEST-NAME    checkpoints, cuts, and the tape in parts; never changed once written
+    copies/START-N.json  lists the files of one whole copy, and is written after them
+    starts/START.json    a start of the syncer, with the run's settings
+
+Only what a copy lists is ever read, and each file is checked against its digest. So an upload that
+was cut off is never taken, and the next copy removes it. `protocol/checkpoints.py` says when.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import posixpath
+import re
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, TypeVar
+
+import fsspec
+import msgspec
+import xxhash
+from fsspec.implementations.local import LocalFileSystem
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.files import replacing
+from dd_lightning.records import TAPE
+from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file, read_config
+from dd_lightning.syncer.folder import Started, newest_checkpoint
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+FILES, COPIES, STARTS = "files", "copies", "starts"
+BLOCK_BYTES = 16 << 20  # in memory at a time
+MOST_BLOCKS = 5000  # of a file; S3 takes 10,000
+TAPE_PART_BYTES = 2 << 20  # only the last part changes, and is uploaded again
+LEAST_COPIES = 2
+BUCKETS = {"s3", "gs", "abfs", "oss"}  # stores without folders
+# a store is not trusted with where its files go
+_PATH = re.compile(r"tape\.jsonl|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))")
+_NAMES = {FILES: r"[0-9a-f]{32}-[\w.-]+", COPIES: r"\d{15}-\d{9}\.json", STARTS: r"\d{15}\.json"}
+
+
+class MirrorError(OSError):
+    """The store does not answer, or refuses."""
+
+
+class Replaced(RuntimeError):
+    """A later start of the syncer writes to the mirror."""
+
+
+class _Damaged(ValueError):
+    """A file of the mirror is missing, or not what was uploaded."""
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """One whole copy of the syncer's folder."""
+
+    run_id: str
+    checkpoint: str  # its path in the run's folder
+    config: dict[str, Any]  # the checkpoint's
+    files: dict[str, list[str]]  # by path in the run's folder: its parts in `files/`
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """What a mirror holds."""
+
+    started: Started | None = None  # the latest start
+    copies: tuple[Copy, ...] = ()  # newest first
+
+
+@dataclass(frozen=True, slots=True)
+class Mirrored:
+    """How a copy has ended."""
+
+    file: str = ""  # the checkpoint that is now in the mirror, if the run has one
+    error: Exception | None = None
+
+
+def within(timeout_s: float, work: Callable[[], T]) -> T:
+    """The result of `work`, which runs in a daemon thread: a store that hangs holds nobody.
+
+    Raises:
+        MirrorError: it takes longer.
+    """
+    result: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(work())
+        except BaseException as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="syncer-mirror", daemon=True).start()
+    try:
+        return result.result(timeout_s)
+    except TimeoutError:
+        raise MirrorError(f"no answer within {timeout_s:g} s") from None
+
+
+class Mirror:
+    """The mirror of one syncer. Endpoint and credentials come from the store's usual environment.
+
+    Args:
+        url: as fsspec takes it, or a folder.
+        below: the folder in it of one of several syncers.
+
+    Raises:
+        ValueError: fsspec does not know the URL's scheme, or lacks the package for it.
+    """
+
+    def __init__(self, url: str, below: str = "") -> None:
+        self.url = re.sub(r"//[^/]*@", "//", url)  # without a password, for messages
+        try:
+            self._store, root = fsspec.url_to_fs(url)
+        except (ValueError, ImportError) as error:
+            allowed = "a folder, or a URL that fsspec can open, as s3://BUCKET/RUN"
+            raise refuse("--mirror", self.url, allowed, f"{error}.") from error
+        self._root = posixpath.join(root, below)
+        schemes = self._store.protocol
+        self._has_folders = BUCKETS.isdisjoint([schemes] if isinstance(schemes, str) else schemes)
+        self._lock = threading.Lock()  # one copy at a time
+        self._copies: dict[str, Copy] = {}  # by name; they never change
+        self._digests: dict[tuple[Any, ...], str] = {}  # of local files, by what identifies them
+        self._number = 0
+
+    def contents(self) -> Contents:
+        """Look into the store. Raises MirrorError."""
+        with self._errors():
+            starts = self._read_all(STARTS, Started)
+            return Contents(next(iter(starts.values()), None), tuple(self._read_copies().values()))
+
+    # ------------------------------------------------------------------ to the store
+
+    def copy(self, run_dir: Path, started: Started, keep: int) -> str:
+        """Upload what the store lacks, and remove all but the newest `keep` copies.
+
+        Returns:
+            The name of the checkpoint that is now there; "" if the run has none yet.
+
+        Raises:
+            MirrorError: the copies that were there stand.
+            Replaced: nothing was written.
+        """
+        with self._lock, self._errors():
+            copies = self._read_copies()
+            if other := {copy.run_id for copy in copies.values()} - {started.run_id}:
+                raise MirrorError(f"it holds run {min(other)}; give --mirror an empty place")
+            self._announce(started)
+            checkpoint = newest_checkpoint(run_dir / "syncer")
+            if checkpoint is None:
+                return ""
+            copy = self._upload(run_dir, checkpoint, started.run_id, list(copies.values()))
+            self._announce(started)
+            self._number += 1
+            name = f"{started.began_ms:015d}-{self._number:09d}.json"
+            self._put(COPIES, name, [msgspec.json.encode(copy)])
+            self._remove_old({name: copy, **copies}, max(LEAST_COPIES, keep))
+            return checkpoint.name
+
+    def _announce(self, started: Started) -> None:
+        """Make this start the mirror's only writer. Raises Replaced."""
+        name, starts = f"{started.began_ms:015d}.json", self._read_all(STARTS, Started)
+        for other in starts.values():
+            if other.run_id == started.run_id and other.began_ms > started.began_ms:
+                raise Replaced(
+                    f"epoch {other.epoch} of this run has started, and writes to {self.url}; this "
+                    f"is epoch {started.epoch}, which may not write any more"
+                )
+        if name not in starts:
+            self._put(STARTS, name, [msgspec.json.encode(started)])
+        self._remove(STARTS, [other for other in starts if other != name])
+
+    def _upload(self, run_dir: Path, checkpoint: Path, run_id: str, before: list[Copy]) -> Copy:
+        there = _parts_of(before) & self._list(FILES)
+        folder, config = run_dir / "syncer", read_config(checkpoint)
+        cuts = [folder / cut_file(cut) for cut in complete_cuts(folder)]
+        others = [*cuts, *(cut.with_suffix(".json") for cut in cuts), folder / LAST_CUT]
+        files = {  # cuts are fetched on demand only, so they may be in the mirror alone
+            path: parts
+            for copy in before[:1]
+            for path, parts in copy.files.items()
+            if "/cuts/" in path and there.issuperset(parts)
+        }
+        used: set[tuple[Any, ...]] = set()
+        # the tape comes last, so that it is not behind the checkpoint
+        for path in [checkpoint, *filter(Path.exists, others), run_dir / TAPE]:
+            parts = files[path.relative_to(run_dir).as_posix()] = []
+            with open(path, "rb") as file:  # from here on it may be removed
+                for identity, name, begin, end in _spans(file, path.name):
+                    if identity not in self._digests:
+                        self._digests[identity] = _digest(_blocks(file, begin, end))
+                    used.add(identity)
+                    parts.append(f"{self._digests[identity]}-{name}")
+                    if parts[-1] not in there:
+                        self._put(FILES, parts[-1], _blocks(file, begin, end), end - begin)
+        self._digests = {identity: self._digests[identity] for identity in used}
+        return Copy(run_id, f"syncer/{checkpoint.name}", config, files)
+
+    def _remove_old(self, copies: dict[str, Copy], keep: int) -> None:
+        """Lists go before the files that they name. `copies`: newest first."""
+        kept = dict(list(copies.items())[:keep])
+        self._remove(COPIES, self._list(COPIES) - kept.keys())
+        self._remove(FILES, self._list(FILES) - _parts_of(kept.values()))
+
+    # ------------------------------------------------------------------ from the store
+
+    def fetch(self, contents: Contents, run_dir: Path) -> None:
+        """Put the newest whole copy into the run's folder, its checkpoint last. A tape that is
+        there is set aside.
+
+        Raises:
+            MirrorError: the store does not answer.
+            ValueError: every checkpoint in it is damaged.
+        """
+        with self._errors():
+            if contents.started is not None:
+                contents.started.write(run_dir / "syncer")
+            if not contents.copies:
+                return
+            newest = contents.copies[0]
+            self._fetch_tape(newest.files[TAPE], run_dir)
+            with contextlib.suppress(KeyError, _Damaged):  # there was no cut
+                self._fetch_file(newest, f"syncer/{LAST_CUT}", run_dir)
+            for copy in contents.copies:
+                try:
+                    return self._fetch_file(copy, copy.checkpoint, run_dir)
+                except _Damaged as error:
+                    log.warning("%s; an older copy is tried", error)
+        fix = "All are damaged: resume with --from-learners, and another --mirror."
+        raise refuse("--mirror", self.url, "a mirror with a whole checkpoint", fix)
+
+    def fetch_cut(self, copy: Copy, cut: str, run_dir: Path) -> None:
+        """The syncer's part of a consistent cut. Raises as `fetch`."""
+        record = f"syncer/{cut_file(cut)}"
+        with self._errors():
+            for path in (record, record.replace(".ckpt", ".json")):
+                self._fetch_file(copy, path, run_dir)
+
+    def _fetch_file(self, copy: Copy, path: str, run_dir: Path) -> None:
+        parts = copy.files[path]
+        (run_dir / path).parent.mkdir(parents=True, exist_ok=True)
+        with replacing(run_dir / path, fsync=True) as file:
+            for part in parts:
+                self._download(part, file)
+
+    def _fetch_tape(self, parts: list[str], run_dir: Path) -> None:
+        """As far as it is whole: the weights matter more than their history."""
+        set_tape_aside(run_dir)
+        with replacing(run_dir / TAPE, fsync=True) as file:
+            for part in parts:
+                whole = file.tell()
+                try:
+                    self._download(part, file)
+                except _Damaged as error:
+                    log.warning("%s; the tape lacks all after its first %d bytes", error, whole)
+                    file.truncate(whole)
+                    break
+
+    def _download(self, part: str, target: IO[bytes]) -> None:
+        digest = xxhash.xxh3_128()
+        try:
+            with self._store.open(self._path(FILES, part), "rb") as source:
+                while block := source.read(BLOCK_BYTES):
+                    digest.update(block)
+                    target.write(block)
+        except FileNotFoundError:
+            raise _Damaged(f"{FILES}/{part} is missing in {self.url}") from None
+        if digest.hexdigest() != part.partition("-")[0]:
+            raise _Damaged(f"{FILES}/{part} in {self.url} is not what was uploaded")
+
+    # ------------------------------------------------------------------ the store
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        """Each store has exceptions of its own, and few of them are an OSError."""
+        try:
+            yield
+        except (Replaced, _Damaged):
+            raise
+        except Exception as error:
+            said = " ".join(str(error).split())
+            kind = "" if isinstance(error, MirrorError) else f"{type(error).__name__}: "
+            raise MirrorError(f"{self.url}: {kind}{said}") from error
+
+    def _path(self, *names: str) -> str:
+        return posixpath.join(self._root, *names)
+
+    def _list(self, folder: str) -> set[str]:
+        """Names of ours: whatever else lies there is left alone."""
+        self._store.invalidate_cache()
+        try:
+            paths = self._store.ls(self._path(folder), detail=False)
+        except FileNotFoundError:
+            return set()
+        return {name for p in paths if re.fullmatch(_NAMES[folder], name := posixpath.basename(p))}
+
+    def _read_all(
+        self, folder: str, kind: type[T], known: dict[str, T] | None = None
+    ) -> dict[str, T]:
+        """By name, newest first; without those that are half written, or were just removed."""
+        found = {}
+        for name in sorted(self._list(folder), reverse=True):
+            with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+                found[name] = (known or {}).get(name) or msgspec.json.decode(
+                    self._store.cat_file(self._path(folder, name)), type=kind
+                )
+        return found
+
+    def _read_copies(self) -> dict[str, Copy]:
+        found = self._read_all(COPIES, Copy, self._copies)
+        self._copies = {name: copy for name, copy in found.items() if _is_sound(copy)}
+        return dict(self._copies)
+
+    def _put(self, folder: str, name: str, blocks: Iterable[bytes], num_bytes: int = 0) -> None:
+        if self._has_folders:  # else it would make a bucket of a mistyped name
+            self._store.makedirs(self._path(folder), exist_ok=True)
+        block_size = max(BLOCK_BYTES, num_bytes // MOST_BLOCKS)
+        with self._store.open(self._path(folder, name), "wb", block_size=block_size) as file:
+            for block in blocks:
+                file.write(block)
+            if isinstance(self._store, LocalFileSystem):
+                file.flush()
+                os.fsync(file.fileno())
+
+    def _remove(self, folder: str, names: Iterable[str]) -> None:
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                self._store.rm_file(self._path(folder, name))
+
+
+def set_tape_aside(run_dir: Path) -> None:
+    """Keep the folder's tape under another name, as another one takes its place."""
+    if (run_dir / TAPE).exists():
+        number = len(list(run_dir.glob(f"{TAPE}.*.old")))
+        (run_dir / TAPE).rename(run_dir / f"{TAPE}.{number + 1}.old")
+
+
+def _is_sound(copy: Copy) -> bool:
+    has_all = {copy.checkpoint, TAPE} <= copy.files.keys() and "/step-" in copy.checkpoint
+    return has_all and all(_PATH.fullmatch(path) for path in copy.files)
+
+
+def _parts_of(copies: Iterable[Copy]) -> set[str]:
+    return {part for copy in copies for parts in copy.files.values() for part in parts}
+
+
+def _spans(file: IO[bytes], name: str) -> Iterator[tuple[tuple[Any, ...], str, int, int]]:
+    """The parts of a file: what identifies the content of each, its name, its begin and end."""
+    stat = os.fstat(file.fileno())
+    if name != TAPE:
+        yield (name, stat.st_ino, stat.st_mtime_ns, stat.st_size), name, 0, stat.st_size
+        return
+    for index, begin in enumerate(range(0, stat.st_size, TAPE_PART_BYTES)):
+        end = min(begin + TAPE_PART_BYTES, stat.st_size)  # it is only ever appended to
+        yield (name, stat.st_ino, begin, end), f"tape-{index:06d}.jsonl", begin, end
+
+
+def _blocks(file: IO[bytes], begin: int, end: int) -> Iterator[bytes]:
+    file.seek(begin)
+    for at in range(begin, end, BLOCK_BYTES):
+        yield file.read(min(BLOCK_BYTES, end - at))
+
+
+def _digest(blocks: Iterable[bytes]) -> str:
+    digest = xxhash.xxh3_128()
+    for block in blocks:
+        digest.update(block)
+    return digest.hexdigest()

@@ -1,0 +1,106 @@
+"""`--resume --from-learners`: a syncer without any checkpoint asks its learners what the run was.
+
+It listens until one joins that holds weights of the run, and answers nobody. The start that follows
+has that run's id and settings, and takes the global weights from such a learner.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from dd_lightning.protocol import MOST_EPOCHS, Answer, Join, Query, SyncerConfig
+from dd_lightning.syncer.folder import RunLock
+from dd_lightning.syncer.resuming import continued, overlay
+from dd_lightning.syncer.runtime import SyncerRuntime
+from dd_lightning.syncer.settings import SyncerSettings, check_config
+from dd_lightning.transport import Arrival, SyncerChannel
+
+log = logging.getLogger(__name__)
+POLL_S = 0.25
+LIVING, RESTARTED = "self", "checkpoint"  # `Join.state_from`
+WAITING = "the syncer has no checkpoint, and waits for a learner that holds the run's weights"
+# what a learner may tell; not how the syncer listens, or which part it has
+TOLD = ("algorithm", "timeouts", "learners", "max_steps", "budget_tokens", "seed",
+        "checkpoint_every_s", "checkpoint_keep")  # fmt: skip
+
+
+def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> SyncerSettings:
+    """The settings of the start that rebuilds the run.
+
+    Args:
+        announce: is given the address, once learners can come.
+
+    Raises:
+        TimeoutError: none came within `timeouts.resume`.
+        ValueError: a setting that was given is not the learners'.
+    """
+    with contextlib.ExitStack() as close:
+        close.callback(RunLock(settings.run_dir / "syncer", claim=False).release)
+        config = msgspec.structs.replace(settings.config, run_id="unknown")
+        listening = SyncerRuntime().listen(settings, config, close)
+        announce(listening.address)
+        log.info(WAITING)
+        join = _best_join(listening.channel, settings.config)
+    config, given = settings.config, settings.given
+    if isinstance(join.config.get("algorithm"), dict):
+        told = {name: join.config[name] for name in TOLD if name in join.config}
+        told["algorithm"] = _without_classes(told["algorithm"], given.get("algorithm") or {})
+        before = overlay(SyncerConfig().to_dict(), told)
+        config = check_config(continued(before, given))
+        given = config.to_dict()
+    return dataclasses.replace(
+        settings,
+        listen=listening.address,
+        config=msgspec.structs.replace(config, run_id=join.run_id or config.run_id),
+        given=given,
+        least_epoch=max(settings.least_epoch, join.epoch + 1),
+        weights_from=(LIVING,) if join.state_from == LIVING else (LIVING, RESTARTED),
+    )
+
+
+def _best_join(channel: SyncerChannel, config: SyncerConfig) -> Join:
+    """Of the first learner that has lived on. One that was restarted from its checkpoint has older
+    weights, so the others get `timeouts.rejoin` to come."""
+    best, until_s = None, time.monotonic() + config.timeouts.resume
+    while time.monotonic() < until_s:
+        for join in _joins(channel):
+            is_of_run = not config.run_id or join.run_id in ("", config.run_id)
+            if is_of_run and join.state_from == LIVING and join.epoch + 1 < MOST_EPOCHS:
+                return join
+            if is_of_run and join.state_from == RESTARTED and best is None:
+                best = msgspec.structs.replace(join, epoch=0)
+                until_s = time.monotonic() + config.timeouts.rejoin
+    if best is None:
+        raise TimeoutError(
+            f"no learner that holds weights of the run has come within timeouts.resume = "
+            f"{config.timeouts.resume:g} s. Listen where the learners dial (--listen), or start "
+            "one with ckpt_path='last'; then try again."
+        )
+    return best
+
+
+def _joins(channel: SyncerChannel) -> Iterable[Join]:
+    for event in channel.poll(POLL_S):
+        if isinstance(event, Arrival) and isinstance(event.message, Join):
+            yield event.message
+        elif isinstance(event, Arrival) and isinstance(event.message, Query):
+            channel.send(event.session, Answer(number=event.message.number, error=WAITING))
+
+
+def _without_classes(told: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """No learner chooses code for the syncer to import. Raises ValueError unless it is given."""
+    classes = [name for name, value in told.items() if "'_target_'" in repr(value)]
+    for name in classes:
+        if name not in given:
+            raise ValueError(
+                f"algorithm.{name} of the run is {told[name]!r}; a class is not taken on a "
+                "learner's word. Give that setting again."
+            )
+    return {name: given[name] if name in classes else value for name, value in told.items()}

@@ -1,0 +1,127 @@
+"""What a resumed syncer goes on from (its folder, its mirror, or its learners), and with which
+settings. Nothing here writes."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.protocol import FIXED, SyncerConfig
+from dd_lightning.syncer.checkpoints import read_config
+from dd_lightning.syncer.folder import (
+    Started,
+    list_checkpoints,
+    number_of,
+    read_started,
+)
+from dd_lightning.syncer.mirror import Contents, Mirror, MirrorError, within
+
+log = logging.getLogger(__name__)
+LOOK_S = 60.0  # for the mirror's answer, where the folder has no run
+GLANCE_S = 5.0  # where the syncer can start without it
+
+
+@dataclass(frozen=True, slots=True)
+class Past:
+    """What earlier starts of a run have left."""
+
+    started: Started | None = None
+    config: dict[str, Any] | None = None  # of the newest checkpoint; None: there is none
+    mirrored: Contents = field(default_factory=Contents)
+    is_mirror_ahead: bool = False  # so the folder is filled from it
+
+
+def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
+    """Of the folder or the mirror, whichever has the newer checkpoint.
+
+    Args:
+        needs_mirror: where the folder has no checkpoint, nothing may start without its answer.
+
+    Raises:
+        MirrorError: it is needed, and does not answer.
+        ValueError: it holds another run than the folder.
+    """
+    started = read_started(run_dir / "syncer")
+    checkpoint, config = _newest_readable(run_dir / "syncer")
+    mirrored = Contents()
+    if mirror is not None:
+        is_needed = needs_mirror and checkpoint is None
+        try:
+            mirrored = within(LOOK_S if is_needed else GLANCE_S, mirror.contents)
+        except MirrorError as error:
+            if is_needed:
+                raise MirrorError(
+                    f"--run-dir has no checkpoint, and --mirror does not answer ({error}). Try "
+                    "again; if the mirror is lost, give --resume --from-learners."
+                ) from error
+            log.warning("the mirror does not answer (%s); starting without what it holds", error)
+    copy = mirrored.copies[0] if mirrored.copies else None
+    if mirror and copy and started and checkpoint and copy.run_id != started.run_id:
+        allowed = f"the mirror of run {started.run_id}, or an empty place"
+        raise refuse("--mirror", mirror.url, allowed, f"It holds run {copy.run_id}.")
+    if copy and (checkpoint is None or number_of(Path(copy.checkpoint)) > number_of(checkpoint)):
+        return Past(mirrored.started or started, copy.config, mirrored, is_mirror_ahead=True)
+    if checkpoint is not None:
+        return Past(started, config, mirrored)
+    return Past(started or mirrored.started, None, mirrored, not started and bool(mirrored.started))
+
+
+def _newest_readable(folder: Path) -> tuple[Path | None, dict[str, Any] | None]:
+    """A checkpoint and its settings."""
+    for path in list_checkpoints(folder):
+        with contextlib.suppress(ValueError, FileNotFoundError):
+            return path, read_config(path)
+    return None, None
+
+
+def still_given(past: Past) -> dict[str, Any]:
+    """The settings that earlier starts were given, but for those on which a checkpoint has the
+    last word. (Release 0.1 stored them even if it then refused them.)"""
+    given = dict(past.started.settings) if past.started else {}
+    if past.config is not None and isinstance(algorithm := given.get("algorithm"), dict):
+        given["algorithm"] = {k: v for k, v in algorithm.items() if k not in (*FIXED, "preset")}
+    return given
+
+
+def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConfig:
+    """The settings `before`, but for those that are given. No preset and no `auto` is worked out
+    again, since another release may mean something else by them.
+
+    Raises:
+        ValueError: a setting is wrong, or may not change.
+    """
+    values, ran_with = overlay(before, given), before["algorithm"]
+    preset = ran_with["preset"]
+    if isinstance(algorithm := values["algorithm"], dict):
+        preset = algorithm["preset"]
+        if preset == ran_with["preset"]:
+            values["algorithm"] = {k: v for k, v in algorithm.items() if k != "preset"}
+        else:
+            values["algorithm"] = given["algorithm"]
+    max_steps = SyncerConfig.load(values).max_steps
+    config = SyncerConfig.load(values | {"max_steps": None}).as_before(before)
+    for name, now in config.to_dict()["algorithm"].items():
+        if name in FIXED and now != ran_with.get(name, now):
+            fix = "The global weights are split by it."
+            raise refuse(f"algorithm.{name}", now, f"{ran_with[name]!r}, as the run began", fix)
+    algorithm = msgspec.structs.replace(config.algorithm, preset=preset)
+    return msgspec.structs.replace(config, algorithm=algorithm, max_steps=max_steps)
+
+
+def overlay(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
+    """Nested settings, merged. Another class (`_target_`) takes no arguments from the one below."""
+    if above.get("_target_", below.get("_target_")) != below.get("_target_"):
+        return dict(above)
+    merged = dict(below)
+    for name, value in above.items():
+        if isinstance(below.get(name), Mapping) and isinstance(value, Mapping | None):
+            value = overlay(below[name], value or {})
+        merged[name] = value
+    return merged

@@ -1,0 +1,55 @@
+# Prometheus' alert rules for a syncer that has --metrics: name this file under `rule_files`.
+# The scrape job must be called dd-lightning. Raise the times if a validation takes longer.
+groups:
+  - name: dd-lightning
+    rules:
+      - alert: DDSyncerDown
+        expr: up{job="dd-lightning"} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The syncer at {{ $labels.instance }} does not answer"
+          description: "Unless the run is over, its learners train apart. Start it with --resume."
+      - alert: DDNoMerge
+        expr: dd_last_merge_age_seconds > 600
+        labels: {severity: critical}
+        annotations:
+          summary: "Nothing was merged for {{ $value | humanizeDuration }}"
+          description: "`dd-lightning status` shows who is there, and names the cause."
+      - alert: DDLearnerLost
+        expr: dd_learner_state{state="lost"} == 1 and on (instance, learner) dd_learner_silent_seconds < 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Learner {{ $labels.learner }} is lost"
+          description: "The others go on. See its log, and its job. This alert ends after a day."
+      - alert: DDLearnerStalled
+        expr: dd_learner_stalled == 1 and on (instance, learner) dd_learner_state{state="training"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Learner {{ $labels.learner }} trains without being merged"
+          description: "`dd-lightning status` names the cause."
+      # Without merges no checkpoint is written, and that has an alert of its own.
+      - alert: DDCheckpointOld
+        expr: dd_checkpoint_age_seconds - dd_last_merge_age_seconds > 1800
+        labels: {severity: critical}
+        annotations:
+          summary: "The last {{ $value | humanizeDuration }} of merges are in no checkpoint"
+          description: "The syncer's disk is full, gone or slow: see the syncer's log."
+      - alert: DDMirrorOld
+        expr: dd_mirror_age_seconds - dd_checkpoint_age_seconds > 1800
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror is {{ $value | humanizeDuration }} behind the newest checkpoint"
+          description: "The store is away or refuses: see the syncer's log."
+      # Under `apply: overwrite` about overlap / sync_every of all tokens is lost by design.
+      - alert: DDWorkLost
+        expr: |
+          sum by (instance) (delta(dd_learner_tokens{fate="lost"}[30m]))
+            / sum by (instance) (delta(dd_learner_tokens{fate=~"lost|merged"}[30m])) > 0.3
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the tokens trained are lost"
+          description: "`dd-lightning report RUN` shows whose, and why."

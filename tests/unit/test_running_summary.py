@@ -1,0 +1,55 @@
+"""The summary that is kept while a run lasts is that of its whole tape, which it reads once."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from dd_lightning.records import RunningSummary, RunReader, TapeError, running_summary, summarize
+from tests.fleet_tapes import fleet_tape
+
+pytestmark = pytest.mark.unit
+EVENTS = fleet_tape()
+HALF = len(EVENTS) // 2
+
+
+def append(folder: Path, events: list[dict], more: str = "") -> None:
+    (folder / "syncer").mkdir(exist_ok=True)
+    with open(folder / "tape.jsonl", "a") as tape:
+        tape.write("".join(json.dumps(event) + "\n" for event in events) + more)
+
+
+@pytest.fixture(autouse=True)
+def always_saved(monkeypatch) -> None:
+    monkeypatch.setattr(running_summary, "LEAST_SAVED_BYTES", 0)
+
+
+def test_a_later_start_reads_only_what_is_new(tmp_path, monkeypatch) -> None:
+    expected = summarize(EVENTS)
+    append(tmp_path, EVENTS[:HALF])
+    assert RunningSummary(tmp_path).finish() == summarize(EVENTS[:HALF])  # it has no ledgers
+    fed, feed = [], RunReader.feed
+    monkeypatch.setattr(RunReader, "feed", lambda self, one: (fed.append(one), feed(self, one)))
+    following = RunningSummary(tmp_path)
+    append(tmp_path, EVENTS[HALF:], '{"event": "half a li')
+    assert following.finish() == expected and len(fed) == len(EVENTS) - HALF
+
+
+@pytest.mark.parametrize("change", ["another tape", "damaged"])
+def test_a_state_that_does_not_fit_is_not_used(tmp_path, change) -> None:
+    append(tmp_path, fleet_tape(seed=1)[:HALF] if change == "another tape" else EVENTS[:HALF])
+    RunningSummary(tmp_path).finish()
+    if change == "damaged":
+        state = tmp_path / running_summary.STATE
+        state.write_text(state.read_text().replace('"sizes"', '"other"'))
+    (tmp_path / "tape.jsonl").unlink()
+    append(tmp_path, EVENTS)
+    assert RunningSummary(tmp_path).finish() == summarize(EVENTS)
+
+
+def test_a_line_that_is_no_event_is_named(tmp_path) -> None:
+    append(tmp_path, EVENTS, "rubbish\n")
+    with pytest.raises(TapeError, match=f"line {len(EVENTS) + 1} is not JSON"):
+        RunningSummary(tmp_path).finish()

@@ -1,0 +1,147 @@
+"""The mirror in a folder: what is uploaded, what is kept, and what is never taken."""
+
+from __future__ import annotations
+
+import json
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+
+from dd_lightning.syncer import Started, read_started
+from dd_lightning.syncer import mirror as module
+from dd_lightning.syncer.mirror import Mirror, MirrorError, Replaced, within
+from dd_lightning.theta import STATE_KEY
+
+pytestmark = pytest.mark.unit
+FIRST = Started("r", 0.0, {"seed": 7}, began_ms=1000, epoch=1)
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch) -> None:
+    monkeypatch.setattr(module, "TAPE_PART_BYTES", 64)
+
+
+class Site:
+    """A run's folder and its mirror."""
+
+    def __init__(self, folder: Path, url: str = "") -> None:
+        self.run, self.store, self.empty = folder / "run", folder / "store", folder / "empty"
+        self.url = url or str(self.store)
+        self.mirror = Mirror(self.url)
+        (self.run / "syncer" / "cuts").mkdir(parents=True)
+        (self.empty / "syncer").mkdir(parents=True)
+
+    def write(self, merges: int, started: Started = FIRST) -> str:
+        state = {STATE_KEY: {"core": {"config": {"merges": merges}}}}
+        torch.save(state, self.run / "syncer" / f"step-1-{merges}.ckpt")
+        with open(self.run / "tape.jsonl", "a") as tape:
+            tape.write(json.dumps({"event": "note", "t_s": merges, "text": "x" * 50}) + "\n")
+        return self.mirror.copy(self.run, started, keep=2)
+
+    def fetch(self) -> list[str]:
+        other = Mirror(self.url)
+        other.fetch(other.contents(), self.empty)
+        return [path.name for path in (self.empty / "syncer").glob("*.ckpt")]
+
+    def files(self, pattern: str) -> list[Path]:
+        return sorted((self.store / "files").glob(pattern))
+
+
+@pytest.fixture
+def site(tmp_path) -> Site:
+    return Site(tmp_path)
+
+
+@pytest.mark.parametrize("scheme", ["", "file://", "memory:/"])
+def test_an_empty_machine_gets_checkpoint_tape_and_settings(tmp_path, scheme) -> None:
+    site = Site(tmp_path, f"{scheme}{tmp_path}/store")
+    assert [site.write(merges) for merges in (1, 2)] == ["step-1-1.ckpt", "step-1-2.ckpt"]
+    assert site.fetch() == ["step-1-2.ckpt"] and read_started(site.empty / "syncer") == FIRST
+    for path in ("tape.jsonl", "syncer/step-1-2.ckpt"):
+        assert (site.empty / path).read_bytes() == (site.run / path).read_bytes()
+
+
+def test_only_new_parts_are_uploaded_and_old_copies_are_removed(site) -> None:
+    site.write(1)
+    [first] = site.files("*tape-000000*")
+    written = first.stat().st_mtime_ns
+    (site.store / "files" / "notes.txt").write_text("not ours")
+    for merges in (2, 3, 4):
+        site.write(merges)
+    assert first.stat().st_mtime_ns == written and site.files("notes.txt")
+    assert sorted(path.name[-6] for path in site.files("*.ckpt")) == ["3", "4"]
+    assert len(list((site.store / "copies").iterdir())) == 2
+
+
+def test_an_upload_that_was_cut_off_is_not_taken_and_is_made_again(site, monkeypatch) -> None:
+    site.write(1)
+    put = Mirror._put
+
+    def cut_off(self, folder, name, blocks, num_bytes=0):
+        put(self, folder, name, [next(iter(blocks))[:100]])
+        raise ConnectionError("gone")
+
+    with monkeypatch.context() as patch, pytest.raises(MirrorError, match="ConnectionError: gone"):
+        patch.setattr(Mirror, "_put", cut_off)
+        site.write(2)
+    (site.store / "copies" / f"{1000:015d}-{9:09d}.json").write_text('{"run_id": "r", "che')
+    assert site.fetch() == ["step-1-1.ckpt"]
+    site.mirror.copy(site.run, FIRST, keep=2)
+    assert "step-1-2.ckpt" in site.fetch()
+
+
+def test_a_damaged_checkpoint_gives_way_to_an_older_one(site) -> None:
+    site.write(1), site.write(2)
+    site.files("*step-1-2.ckpt")[0].write_bytes(b"rotten")
+    site.files("*tape-000002*")[0].unlink()
+    assert site.fetch() == ["step-1-1.ckpt"]
+    assert (site.empty / "tape.jsonl").read_bytes() == (site.run / "tape.jsonl").read_bytes()[:128]
+    site.files("*step-1-1.ckpt")[0].unlink()
+    with pytest.raises(ValueError, match="All are damaged: resume with --from-learners"):
+        site.fetch()
+
+
+def test_a_store_that_was_emptied_is_filled_again(site) -> None:
+    site.write(1)
+    site.store.rename(site.store.with_name("lost"))
+    site.write(2)
+    assert site.fetch() == ["step-1-2.ckpt"]
+    assert (site.empty / "tape.jsonl").read_bytes() == (site.run / "tape.jsonl").read_bytes()
+
+
+def test_an_earlier_start_and_another_run_write_nothing(site) -> None:
+    site.write(1)
+    Mirror(site.url).copy(site.run, Started("r", 0.0, began_ms=2000, epoch=2), keep=2)
+    with pytest.raises(Replaced, match="epoch 2 of this run has started"):
+        site.write(2)
+    with pytest.raises(MirrorError, match="it holds run r"):
+        site.write(3, Started("other", 0.0, began_ms=3000))
+    assert len(site.files("*.ckpt")) == 1 and site.mirror.contents().started.epoch == 2
+
+
+def test_cuts_outlive_the_disk_and_are_fetched_on_demand(site) -> None:
+    cut = [site.run / "syncer" / "cuts" / f"c1.{kind}" for kind in ("ckpt", "json")]
+    for path in cut:
+        path.write_text(path.name)
+    site.write(1)
+    for path in cut:
+        path.unlink()
+    site.write(2), site.write(3)
+    site.mirror.fetch_cut(site.mirror.contents().copies[0], "c1", site.empty)
+    assert (site.empty / "syncer" / "cuts" / "c1.ckpt").read_text() == "c1.ckpt"
+
+
+def test_a_copy_that_names_a_file_outside_the_run_is_none(site) -> None:
+    site.write(1)
+    [listed] = (site.store / "copies").iterdir()
+    listed.write_text(listed.read_text().replace("syncer/step", "../step"))
+    assert Mirror(site.url).contents().copies == ()
+
+
+def test_a_store_that_hangs_holds_nobody() -> None:
+    released = threading.Event()
+    with pytest.raises(MirrorError, match=r"no answer within 0\.01 s"):
+        within(0.01, released.wait)
+    released.set()
