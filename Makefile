@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.installed
 AIM_PORT ?= 43800
 
-.PHONY: setup demo test test-all test-gpu lint dashboard clean
+.PHONY: setup demo test test-all test-gpu lint docs dashboard clean
 
 setup: $(STAMP)
 
@@ -39,6 +39,9 @@ test test-all: lint
 # On a machine with an accelerator; elsewhere its tests are skipped, in words.
 test-gpu: $(STAMP)
 	$(BIN)/python -m pytest -rs tests/gpu
+
+docs: $(STAMP)
+	$(BIN)/python scripts/build_docs.py
 
 dashboard: $(STAMP)
 	$(BIN)/dd-lightning dashboard --port $(AIM_PORT)

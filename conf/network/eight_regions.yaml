@@ -1,5 +1,6 @@
 # Eight AWS regions, every pair measured: Virginia, Ohio, Oregon, Ireland, Frankfurt, Tokyo,
-name: eight_regions   # Singapore, Sydney (in this order)
+# Singapore, Sydney (in this order).
+name: eight_regions
 regions: [us_east, us_east2, us_west, eu_west, eu_central, ap_northeast, ap_southeast, ap_sydney]
 syncer_region: us_east
 links:
