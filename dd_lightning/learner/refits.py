@@ -49,9 +49,11 @@ class Finished:
         )
 
     def is_before(self, welcome: Welcome) -> bool:
-        """Whether it was in the run that has sent this welcome."""
+        """Whether it was in the run that has sent this welcome. Not if the syncer was resumed
+        since: new processes go on with a resumed run, and so may new modules."""
         own = self.welcome
-        return own.run_id == welcome.run_id and own.generation < welcome.generation
+        is_same = (own.run_id, own.epoch) == (welcome.run_id, welcome.epoch)
+        return is_same and own.generation < welcome.generation
 
 
 FINISHED: dict[Identity, Finished] = {}  # the last of each learner of this process
