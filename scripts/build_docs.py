@@ -50,8 +50,9 @@ def main(site: Path) -> None:
     logging.basicConfig(level=logging.WARNING, format="%(levelname)s %(message)s")
     with tempfile.TemporaryDirectory() as pages:
         copy_pages(Path(pages))
-        given = {"docs_dir": pages, "site_dir": str(site.absolute()), "nav": navigation()}
-        config = load_config(str(ROOT / "docs/mkdocs.yml"), use_directory_urls=False, **given)
+        given: dict[str, Any] = {"docs_dir": pages, "site_dir": str(site.absolute())}
+        given |= {"nav": navigation(), "use_directory_urls": False}
+        config = load_config(str(ROOT / "docs/mkdocs.yml"), **given)
         config.plugins["mkdocstrings"].config["handlers"]["python"]["paths"] = [str(ROOT)]
         build(config)
     print(site / "index.html")
