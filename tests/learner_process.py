@@ -33,6 +33,7 @@ if __name__ == "__main__":
     parser.add_argument("--width", type=int, default=5, help="of the model")
     parser.add_argument("--connect-timeout", type=float, default=30.0)
     parser.add_argument("--step-s", type=float, default=0.0)
+    parser.add_argument("--folder", help="of its checkpoints, from the last of which it goes on")
     arguments = parser.parse_args()
     strategy = DecoupledDiLoCoStrategy(
         arguments.address,
@@ -40,5 +41,10 @@ if __name__ == "__main__":
         connect_timeout=arguments.connect_timeout,
     )
     tell = Tell(arguments.step_s)
-    trainer = pl.Trainer(**QUIET, strategy=strategy, max_steps=-1, callbacks=[tell])
-    trainer.fit(Regression(width=arguments.width), loader())
+    options, last = QUIET | {"callbacks": [tell]}, None
+    if arguments.folder:
+        folder = f"{arguments.folder}/{arguments.learner}"
+        saves = pl.callbacks.ModelCheckpoint(folder, every_n_train_steps=10, save_last=True)
+        options, last = QUIET | {"callbacks": [tell, saves], "enable_checkpointing": True}, "last"
+    trainer = pl.Trainer(**options, strategy=strategy, max_steps=-1)
+    trainer.fit(Regression(width=arguments.width), loader(), ckpt_path=last)

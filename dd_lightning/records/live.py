@@ -134,7 +134,7 @@ def render(status: Mapping[str, Any]) -> RenderableType:
         *(Text(_open_round(one)) for one in rounds),
         Text(_fill(BELOW, status, **values)),
     ]
-    if warnings := status.get("warnings"):
+    if warnings := status.get("problems") or status.get("warnings"):
         lines.append(Text(f"warning: {warnings[-1]}", style="yellow"))
     return Group(*lines)
 

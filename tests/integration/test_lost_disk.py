@@ -85,3 +85,44 @@ def test_it_goes_on_from_its_learners_and_from_an_older_backup(tmp_path, shards)
         assert run.said["resumed"]["epoch"] == 2
         run.until_all_are_merged(epoch=4)
         run.stop()
+
+
+@slow
+def test_it_goes_on_from_restarted_learners_and_takes_one_that_nobody_planned(tmp_path) -> None:
+    with Unattended(tmp_path) as run:
+        run.start_syncers(*SETTINGS)
+        run.start_learners("--folder", str(tmp_path))
+        run.until_all_are_merged(epoch=1)
+        until(lambda: {one["learner"] for one in run.events("learner_checkpoint")} == {"0", "1"})
+        run.lose_disk()
+        for learner in run.learners:
+            learner.kill()
+            learner.wait(END_S)
+        run.start_syncers("--resume", "--from-learners", *SETTINGS)
+        run.start_learners("--folder", str(tmp_path), ids="201")  # nobody planned learner 2
+        run.until_all_are_merged(epoch=1)
+        joins = {one["learner"]: one for one in run.events("join")}
+        assert all(joins[one]["state_from"] == "checkpoint" for one in "01")
+        assert all(joins[one]["state_step"] >= 10 for one in "01") and "was not planned" in run.log
+        run.stop()
+
+
+@slow
+def test_a_syncer_that_was_replaced_ends_and_its_learners_go_over(tmp_path) -> None:
+    mirror = ("--mirror", str(tmp_path / "mirror"))
+    (tmp_path / "new").mkdir()
+    with Unattended(tmp_path) as old, Unattended(tmp_path / "new") as new:
+        old.start_syncers(*mirror, *SETTINGS)
+        name = tmp_path / "name"  # stands for a DNS name: learners look it up at every attempt
+        name.symlink_to(old.run_dir)
+        old.address = str(name)
+        old.start_learners()
+        old.until_all_are_merged(epoch=1)
+        old.until_mirrored()
+        new.start_syncers("--resume", *mirror)
+        name.unlink()
+        name.symlink_to(new.run_dir)
+        assert old.syncers[0].wait(END_S) == 1 and "may not write any more" in old.log
+        new.learners = old.learners
+        new.until_all_are_merged(epoch=2)
+        new.stop()
