@@ -121,7 +121,8 @@ class Unattended:
         summaries = [json.loads(file.read_text()) for file in files]
         for summary in summaries:
             for learner in summary["per_learner"].values():
+                assert learner["tokens_merged"] > 0
                 for row in learner["ledger"]:
-                    assert row["merged"] > 0 and row["pending"] == 0
+                    assert row["pending"] == 0
                     assert row["processed"] == row["merged"] + row["lost"]
         return summaries

@@ -205,7 +205,8 @@ class Admission:
         if wanted is not None and 0 <= wanted < count:
             if wanted not in taken:
                 return wanted
-            if message.continues:  # it goes on reading that data, whatever it is told
+            # one that trains goes on reading that data, whatever it is told
+            if message.continues or taken.issuperset(range(count)):
                 slots = itertools.count(wanted, count)
         return next(slot for slot in slots if slot not in taken)
 
