@@ -32,9 +32,7 @@ class OptimizerConfig:
         eps: of AdamW.
     """
 
-    kind: str = "adamw"
     lr: float = 4e-3
-    muon_lr: float = 2e-2
     schedule: str = "cosine"
     warmup_steps: int = 30
     total_steps: int = 0
@@ -42,6 +40,8 @@ class OptimizerConfig:
     weight_decay: float = 0.1
     beta1: float = 0.9
     beta2: float = 0.95
+    kind: str = "adamw"
+    muon_lr: float = 2e-2
     decay_share: float = 0.2
     eps: float = 1e-8
 
