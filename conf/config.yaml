@@ -20,7 +20,10 @@ mode: processes  # processes | simulate: a simulated run in virtual time
 learners: 4  # independent learners, each a process or a group of them
 seed: 1  # of the data's order, initial values and all that is drawn
 budget: {tokens: null}  # the run ends when so many have been merged; null: no such limit
-evaluate: {every_s: 30}  # how often the global model's validation loss is measured
+evaluate:
+  every_s: 30  # how often the global model's validation loss is measured
+  accelerator: auto  # auto: on the last GPU of the syncer's machine, if it has any | cpu
+  timeout_s: 3600  # for the last evaluation
 checkpoint: {every_s: 30, keep: 3}  # of the syncer; the newest `keep` files stay
 objective: validation_loss  # what a run returns to a sweeper: a measure, or a list of some
 

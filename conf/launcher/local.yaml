@@ -8,3 +8,5 @@ step_log: false  # true: each learner writes the duration of every step to steps
 max_restarts: auto  # of each process that dies; auto: 20 where chaos kills, else 0
 restart_after_s: 1.0  # seconds from a process's death to its next start
 resume: null  # last, or a cut's id: continue the run in hydra.run.dir
+mirror: null  # an fsspec URL or a folder, to which the syncer copies its checkpoints
+metrics: null  # HOST:PORT at which the syncer serves Prometheus' /metrics and /healthz

@@ -1,7 +1,7 @@
 # Arguments of every learner's lightning.Trainer; others with `+trainer.name=value`.
 max_steps: 1000
 max_epochs: -1              # the data streams are endless: max_steps ends a learner
-accelerator: cpu
+accelerator: auto           # a GPU for each rank where there are any, else the CPU; simulated: cpu
 precision: 32-true
 gradient_clip_val: 1.0
 accumulate_grad_batches: 1

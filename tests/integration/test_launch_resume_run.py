@@ -131,3 +131,19 @@ def test_a_folder_without_a_run_is_refused_by_name(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert done.returncode == 2 and done.stderr.count("\n") == 1
     assert done.stderr.startswith("launcher.resume is 'last'") and "holds no run" in done.stderr
+
+
+@pytest.mark.timeout(3 * WAIT_S)
+def test_a_finished_run_is_extended(launch, text, tmp_path):
+    folder, said = tmp_path / "run", tmp_path / "launcher.log"
+    first = launch(*SETTINGS, f"task.data.path={text}", "trainer.max_steps=40")
+    assert first.wait(timeout=WAIT_S) == 0, said.read_text()
+    before = json.loads((folder / "summary.json").read_text())
+    second = launch("launcher.resume=last", "trainer.max_steps=100")
+    assert second.wait(timeout=WAIT_S) == 0, said.read_text()
+    summary = json.loads((folder / "summary.json").read_text())
+    assert summary["status"] == "finished" and summary["rounds"] > before["rounds"]
+    assert summary["loss"]["validation"] < before["loss"]["validation"]
+    assert [one["steps"] for one in summary["per_learner"].values()] == [100, 100]
+    assert "tokens merged: " in said.read_text()
+    assert f"final validation loss: {summary['loss']['validation']:.4f}" in said.read_text()

@@ -81,3 +81,19 @@ def test_a_learner_is_killed_and_all_finish(tmp_path):
     assert all("tested True" in text for text in logs.values())
     assert read_steps(tmp_path / "run" / "learners" / "0")  # `launcher.step_log` holds for scripts
     assert (tmp_path / "run" / "report.html").is_file()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_S + 10)
+def test_learners_begin_as_new_processes_do_and_say_why_they_fail(tmp_path):
+    (tmp_path / "train.py").write_text(
+        "import os, lightning, torch\n"
+        "print(torch.rand(1).item(), os.environ['PYTORCH_NVML_BASED_CUDA_CHECK'])\n"
+        "raise KeyError('no such column')\n"
+    )
+    done = run(tmp_path, "train.py")
+    logs = [path.read_text().split()[:2] for path in tmp_path.glob("run/learners/*/*.log")]
+    assert logs[0][0] != logs[1][0] and logs[0][1] == "1"
+    assert done.returncode == 1
+    reason = "ended with exit code 1: KeyError: 'no such column'"
+    assert f"{reason}; end of" in done.stdout and done.stderr.strip().endswith(reason)

@@ -8,11 +8,14 @@ import pytest
 import yaml
 
 from dd_lightning.lab.launch import (
+    changes_in,
     check_settings,
     newest_evaluated,
     put_aside,
     read_run,
+    store_changes,
     without_effect,
+    write_configs,
 )
 from tests.unit.test_launch_settings import resolved
 
@@ -85,3 +88,25 @@ def test_the_evaluator_goes_on_after_what_was_evaluated(tmp_path):
     rows = [{"file": name, "loss": 1.0} for name in ("step-1-0.ckpt", "step-1-9.ckpt")]
     (tmp_path / "evaluations.jsonl").write_text("".join(json.dumps(r) + "\n" for r in rows))
     assert newest_evaluated(tmp_path) == tmp_path / "syncer" / "step-1-9.ckpt"
+
+
+def test_a_finished_run_is_extended_and_keeps_all_else(folder):
+    write_configs(check_settings(resolved("trainer.max_steps=100", "algorithm.codec=none")), folder)
+    (folder / "summary.json").write_text(json.dumps({"status": "finished"}))
+    before = yaml.safe_load((folder / "syncer.yaml").read_text())
+
+    def resumed(*overrides):
+        changes = changes_in(overrides, resolved(*overrides))
+        return check_settings(read_run(folder, "last", changes)), changes
+
+    with pytest.raises(ValueError, match="To extend it, add a larger"):
+        resumed("trainer.max_steps=100", "seed=4")
+    with pytest.raises(ValueError, match=r"trainer\.max_steps is 50, but the run .* has 100"):
+        resumed("trainer.max_steps=50")
+    settings, changes = resumed("trainer.max_steps=90000", "seed=4", "launcher.mirror=/copy")
+    store_changes(settings, folder, changes)
+    assert yaml.safe_load((folder / "syncer.yaml").read_text()) == before | {"max_steps": 90000}
+    again = check_settings(read_run(folder, "last"))  # as after another interruption
+    assert (again.experiment.max_steps, again.experiment.seed) == (90000, 1)
+    assert again.syncer.algorithm == settings.syncer.algorithm
+    assert again.launcher.mirror == "/copy"

@@ -73,3 +73,8 @@ def test_learners_share_the_gpus(monkeypatch, given, learners, shares):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", given)
     found = [devices_of(number, learners) for number in range(learners)]
     assert [one.get("CUDA_VISIBLE_DEVICES") for one in found] == shares
+
+
+def test_a_run_that_goes_on_takes_the_script_s_new_arguments(script):
+    found = to_overrides(["launcher.resume=last", script, "--steps", "900"])
+    assert found == ["task=script", "task.arguments=['--steps','900']", "launcher.resume=last"]

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import hydra
+import yaml
 from hydra.core.hydra_config import HydraConfig
 from hydra.errors import HydraException, MissingConfigException, OverrideParseException
 from hydra.types import RunMode
@@ -28,11 +29,17 @@ from omegaconf.errors import (
 )
 
 from dd_lightning.algorithm import wants_traceback
+from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.lab.launch import (
+    CONFIG,
     RUNNING,
+    ChildFailed,
     NoAnswer,
     Outcome,
     Settings,
+    changes_in,
+    check_command_line,
+    check_run_folder,
     check_settings,
     close_fork_server,
     engine_of,
@@ -40,8 +47,11 @@ from dd_lightning.lab.launch import (
     leave_at_once,
     name_aim_experiment,
     open_view,
+    quoted_twice,
     read_run,
+    result_lines,
     run_locally,
+    store_changes,
     submit_run,
     sweep,
     watch_run,
@@ -53,6 +63,7 @@ from dd_lightning.records import TAPE
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
 ENGINE_OPTIONS = ("launcher.syncer", "launcher.learner")
+WRONG_SETTINGS = (ValueError, HydraException, OmegaConfBaseException, yaml.YAMLError)
 FAILED, WRONG_SETTING, INTERRUPTED = 1, 2, 130  # exit codes
 
 
@@ -68,15 +79,17 @@ def main(argv: list[str] | None = None) -> None:
     """Run Hydra with these arguments (None: the process's own); SystemExit unless all went well."""
     if argv is not None:
         sys.argv = ["dd-lightning launch", *argv]
+    use_our_yaml_reader()
     sys.argv[1:] = allow_engine_options(sys.argv[1:])
     before, shows_all = os.environ.get(FULL_ERROR), wants_traceback()
     os.environ[FULL_ERROR] = "1"  # so that Hydra hands errors to us instead of printing them
     try:
+        check_command_line(sys.argv[1:])
         _job()
     except KeyboardInterrupt:
         close_fork_server()
         leave_at_once(INTERRUPTED)  # the user is waiting
-    except (_PastHydra, RunFailed, ValueError, HydraException, OmegaConfBaseException) as error:
+    except (_PastHydra, RunFailed, *WRONG_SETTINGS) as error:
         told = error.__cause__ if isinstance(error, _PastHydra) else error
         if shows_all:
             raise told from None
@@ -128,8 +141,10 @@ def run_experiment(config: DictConfig) -> Any:
     values: Any = OmegaConf.to_container(config, resolve=True, throw_on_missing=True)
     values = name_aim_experiment(values, hydra_config.runtime.choices.get("experiment"))
     if hydra_config.mode != RunMode.MULTIRUN:
+        check_run_folder("hydra.run.dir", hydra_config.run.dir)
         return _play(folder, values, _is_on_cluster(folder, values))
-    is_worker = hydra_config.runtime.choices.get("hydra/launcher") == "joblib"
+    check_run_folder("hydra.sweep.dir", hydra_config.sweep.dir)
+    is_worker = "joblib" in hydra_config.launcher._target_
     with (
         sweep.ends_with_sweep() if is_worker else nullcontext(),
         sweep.own_folder(folder, values, hydra_config.overrides.task),
@@ -162,12 +177,19 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
 def _play(folder: Path, values: dict[str, Any], is_on_cluster: bool) -> Any:
     """One run in `folder`; its objective, or None where it goes on without us."""
     if is_on_cluster:  # since a launcher that has left
-        wait = bool(values["launcher"]["wait"])
+        wait, values = bool(values["launcher"].get("wait", True)), _of_folder(folder, values)
         outcome = watch_run(engine_of(values, folder), folder, open_view(folder), wait)
     else:
         settings = _settings_of(folder, values)
-        outcome, values = _execute(settings, folder), settings.values
-    print(f"{outcome.status}: {folder}", flush=True)
+        try:
+            outcome, values = _execute(settings, folder), settings.values
+        except ChildFailed as error:  # before anything runs: its data could not be made
+            print(error, flush=True)
+            outcome = Outcome("failed", [str(error)])
+        except NoAnswer as error:
+            raise RunFailed(str(error)) from error
+    lines = [] if outcome.status in (RUNNING, "failed") else result_lines(folder)
+    print(*lines, f"{outcome.status}: {folder}", sep="\n", flush=True)
     if outcome.status == RUNNING:
         return None
     if outcome.status == "interrupted":
@@ -180,6 +202,7 @@ def _play(folder: Path, values: dict[str, Any], is_on_cluster: bool) -> Any:
 
 def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
     """Whether a cluster's engine has the run. Raises RunFailed where it does not say."""
+    values = _of_folder(folder, values)  # a run is where it was started, whatever is asked now
     if is_data_parallel(values) or values["launcher"].get("name") == "local":
         return False
     try:
@@ -191,11 +214,19 @@ def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
         ) from error
 
 
+def _of_folder(folder: Path, values: dict[str, Any]) -> dict[str, Any]:
+    """The configuration of the run that was started in `folder`, if one was; else `values`."""
+    stored = yaml.safe_load((folder / CONFIG).read_text()) if (folder / CONFIG).is_file() else None
+    return stored if isinstance(stored, dict) and "launcher" in stored else values
+
+
 def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
     """Checked; those of the run in `folder` where that is continued."""
+    overrides = HydraConfig.get().overrides.task
+    changes = changes_in(overrides, values)
     if (resume := values["launcher"].get("resume")) is not None:
-        values = read_run(folder, resume)
-        for sentence in without_effect(HydraConfig.get().overrides.task):
+        values = read_run(folder, resume, changes)
+        for sentence in without_effect(overrides):
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
     settings = check_settings(values)
     if settings.resume is None and (folder / TAPE).exists():
@@ -203,6 +234,8 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
             f"hydra.run.dir is {str(folder)!r}, which holds a run already; allowed: a folder "
             f"without {TAPE}, or launcher.resume=last to go on with that run."
         )
+    if settings.resume is not None and settings.experiment.mode != "simulate":
+        store_changes(settings, folder, changes)
     if not is_data_parallel(values):
         for sentence in settings.syncer.cautions():
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
@@ -212,6 +245,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
 def _execute(settings: Settings, folder: Path) -> Outcome:
     """In processes, which have torch and Lightning imported for them, or simulated in this one."""
     view = open_view(folder)
+    view.told.update(settings.syncer.cautions())  # the syncer says them again
     if not settings.launcher.is_local:
         engine = engine_of(settings.values, folder)
         submit_run(engine, settings, folder)
@@ -242,6 +276,12 @@ def one_line(error: BaseException) -> str:
         return f"{group} is {given!r}; allowed: {' | '.join(map(str, error.options))}.{hint}"
     if isinstance(error, OverrideParseException) and "=" not in error.override:
         return f"{error.override!r} is no setting; allowed: KEY=VALUE, as in algorithm.fragments=8."
+    if isinstance(error, OverrideParseException):
+        key, _, value = error.override.partition("=")
+        return (
+            f"{key} is {value!r}, which Hydra cannot read. A brace list, and text with a space or "
+            f"one of , = ( ) [ ] {{ }}, needs quotes twice: {quoted_twice(key, value)}"
+        )
     cause: BaseException | None = error
     while cause is not None:
         is_unknown_key = isinstance(cause, ConfigKeyError | ConfigAttributeError)

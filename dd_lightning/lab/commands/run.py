@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from hydra.core.override_parser.types import Quote, QuotedString
 
 from dd_lightning.commands import OneLineParser
+from dd_lightning.files import local_path
 from dd_lightning.lab.commands import launch
 
 SETTING = re.compile(r"^[~+]*[\w./@]+=")  # of the launcher, before the script
@@ -57,11 +58,14 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
         threads = max(1, (cores or 1) // max(1, given.learners))
         overrides += [f"launcher.threads_per_process={threads}"]
     if any(one.startswith("launcher.resume=") for one in settings):
-        overrides = []  # the run's folder has them
+        # the run's folder has them; only the script's arguments may change
+        overrides = [overrides[0], overrides[2]] if arguments else []
     for name in ("network", "chaos", "launcher"):
         value = getattr(given, name)
         overrides += [] if value is None else [f"{name}={value}"]
-    overrides += [] if given.folder is None else [f"hydra.run.dir={_quoted(given.folder)}"]
+    if given.folder is not None:
+        folder = local_path("--folder", given.folder, "For a copy there, add launcher.mirror=URL.")
+        overrides += [f"hydra.run.dir={_quoted(str(folder))}"]
     return overrides + settings
 
 

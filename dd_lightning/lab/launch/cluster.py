@@ -51,7 +51,7 @@ def submit_run(engine: Engine, settings: Settings, folder: Path) -> None:
     (folder / SUMMARY).unlink(missing_ok=True)  # of the start before
     shutil.rmtree(folder / JOBS, ignore_errors=True)
     if not settings.experiment.is_script:
-        ProcessStarter(settings, folder, Interrupt()).make_data()
+        ProcessStarter(settings, folder, Interrupt(), View(folder).say).make_data()
     engine.submit(settings, RunProcesses.of_experiment(settings, folder))
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
@@ -36,8 +37,10 @@ def main(config: Path) -> int:
     """Check the task, and where a learner has settings of its own its task too; make the data."""
     values = yaml.safe_load(config.read_text())
     try:
+        is_local = (values.get("launcher") or {}).get("name", "local") == "local"
         for learner in (values.get("learner") or {}).get("overrides") or ():
-            check(learner_values(values, str(learner))["task"], makes_data=False)
+            if is_local:  # on a cluster its files may be where only that learner sees them
+                check(learner_values(values, str(learner))["task"], makes_data=False)
         check(values["task"], makes_data=True)
     except ValueError as error:
         print(json.dumps({"refused": str(error)}), flush=True)
@@ -71,4 +74,5 @@ def _function(settings: Mapping[str, Any], file: str, name: str) -> Callable[...
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     sys.exit(main(Path(sys.argv[1])))

@@ -13,6 +13,7 @@ from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
 from dd_lightning.transport import LEARNER
 
+DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each
 JOBS = "jobs"  # folder of the run: each learner's job has a file, with its exit code at the end
 
 

@@ -169,12 +169,16 @@ def main() -> None:
     control = socket.socket(fileno=int(sys.argv[1]))
     if setproctitle is not None:
         setproctitle.getproctitle()  # it looks for its place in memory while nothing has changed
+    before = set(os.environ)
     for name in sys.argv[2:]:
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
+    # as Lightning's PYTORCH_NVML_BASED_CUDA_CHECK: a fork does not import it again
+    set_by_imports = {name: os.environ[name] for name in os.environ.keys() - before}
     gc.freeze()  # forks share the memory of what is imported, unless a collection writes to it
     server = os.getpid()
     request, files = _serve(control)
+    request["environment"] = set_by_imports | request["environment"]
     _begin(request, files, server)
     sys.excepthook = _print_without_this_file
     code = 1
@@ -243,6 +247,7 @@ def _begin(request: Mapping[str, Any], files: Sequence[int], server: int) -> Non
     if "numpy" in sys.modules:
         sys.modules["numpy"].random.seed()  # else all forks draw the same; Python's own is seeded
     if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()  # those of GPUs are seeded at their first use
         sys.modules["torch"].set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
     with os.fdopen(status, "wb", 0) as to:
         to.write(b"%d\n" % os.getpid())

@@ -12,7 +12,7 @@ import os
 import signal
 import time
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from lightning.fabric.plugins.environments import (
     SLURMEnvironment,
     TorchElasticEnvironment,
 )
+from lightning.pytorch.accelerators import CUDAAccelerator
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import (
@@ -37,19 +38,21 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
 from dd_lightning.lab.launch.callbacks import callbacks_of_run, own_rank
+from dd_lightning.lab.launch.engine import DEVICES
 from dd_lightning.lab.launch.processes import leave_at_once
-from dd_lightning.lab.launch.settings import GROUPS, Experiment, Learner, learner_values
-from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE
-from dd_lightning.lab.launch.task import build_data, build_module, takes_slots
+from dd_lightning.lab.launch.settings import GROUPS, Experiment, Learner, data_share, learner_values
+from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, MOVED_CODE
+from dd_lightning.lab.launch.task import accelerator_here, build_data, build_module, takes_slots
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.protocol import read_struct
+from dd_lightning.scheduler import is_started_again
 
 log = logging.getLogger(__name__)
 CHECKPOINTS = "checkpoints"  # folder of a learner's own, in learners/<id>
 
 
 def main(argv: list[str] | None = None) -> None:
-    """Parse the command line and train; end with `LEFT_CODE` where a signal ends it in order."""
+    """Parse the command line and train; a signal ends it with `MOVED_CODE` or `LEFT_CODE`."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("config", type=Path, help="the run folder's config.yaml")
     learner = os.environ.get("DD_LEARNER")
@@ -70,7 +73,9 @@ def main(argv: list[str] | None = None) -> None:
         log.info("left: %s", error or "told to end")
         # Other ranks than the first end with 0: the first one watches them, and Lightning would
         # take any other code for a crash and kill it while it writes its checkpoint.
-        leave_at_once(LEFT_CODE if own_rank() == 0 else FINISHED_CODE)
+        if own_rank() != 0:
+            leave_at_once(FINISHED_CODE)
+        leave_at_once(MOVED_CODE if is_started_again(default=False) else LEFT_CODE)
 
 
 def train(
@@ -93,15 +98,21 @@ def train(
         runtime: of a simulated learner.
         callbacks: of a simulated learner, instead of checkpoints and `callbacks_of_run`.
     """
-    values = learner_values(values, learner)
+    of_run, values = values, learner_values(values, learner)
     experiment = read_struct(Experiment, values)
     num_slots = experiment.num_data_slots
     slot = wanted_slot(learner, folder, num_slots)
     # learners differ in dropout and augmentation; all get the same initial model from the syncer
     pl.seed_everything(experiment.seed + number_of(learner), workers=True)
     module = build_module(values)
-    data = build_data(values, slot or 0, num_slots)  # `DataSlot` corrects it after the join
+
+    def share(slot: int) -> tuple[int, int]:
+        return data_share(of_run, learner, slot, num_slots)
+
+    data = build_data(values, *share(slot or 0))  # `DataSlot` corrects it after the join
     ranks = ranks_of(experiment.learner)
+    accelerator = accelerator_here(experiment.trainer.get("accelerator", "auto"))
+    _check_gpus(accelerator, ranks["devices"])
     num_ranks = ranks["devices"] * ranks.get("num_nodes", 1)
     strategy = DecoupledDiLoCoStrategy(
         syncer,
@@ -123,12 +134,12 @@ def train(
         )
         callbacks = [checkpoints, *callbacks_of_run(values, learner, folder)]
     trainer = pl.Trainer(
-        **experiment.trainer,
+        **experiment.trainer | {"accelerator": accelerator},
         **ranks,
         strategy=strategy,
         default_root_dir=str(folder),
         logger=False if csv is None else CSVLogger(str(folder), name="csv", **csv),
-        callbacks=[DataSlot(folder, takes_slots(values)), *callbacks],
+        callbacks=[DataSlot(folder, takes_slots(values), share), *callbacks],
     )
     last = newest_whole(folder / CHECKPOINTS) or checkpoint
     trainer.fit(module, datamodule=data, ckpt_path=None if last is None else str(last))
@@ -142,10 +153,21 @@ def ranks_of(learner: Learner) -> dict[str, Any]:
     elif os.environ.get("DD_RANKS") == "srun":  # in a batch script of ours
         environment, nodes = SLURMEnvironment(auto_requeue=False), int(os.environ["SLURM_NNODES"])
     else:  # this process starts the others, in whatever job it is
-        plugins = {"plugins": [LightningEnvironment()]} if learner.name in GROUPS else {}
-        return {"devices": learner.devices, **plugins}
+        devices = int(os.environ.get(DEVICES, learner.devices))
+        is_group = learner.name in GROUPS or devices > 1
+        return {"devices": devices, **({"plugins": [LightningEnvironment()]} if is_group else {})}
     devices = environment.world_size() // nodes
     return {"devices": devices, "num_nodes": nodes, "plugins": [environment]}
+
+
+def _check_gpus(accelerator: str, ranks: int) -> None:
+    """Raise ValueError where this machine has GPUs, but not one for each of its ranks."""
+    found = CUDAAccelerator.auto_device_count() if accelerator in ("cuda", "gpu") else 0
+    if 0 < found < ranks:
+        raise ValueError(
+            f"the learner has {ranks} ranks on this machine and sees {found} GPUs; allowed: a GPU "
+            "for each rank. Lower learner.devices, or set trainer.accelerator=cpu."
+        )
 
 
 def inner_of(name: str, module: nn.Module, ranks: int) -> str | Strategy:
@@ -187,10 +209,13 @@ class DataSlot(pl.Callback):
 
     Args:
         in_data: whether the datamodule divides the data itself, by its `data_slot`.
+        share: a slot's part of this learner's files, and of how many; None: the slot itself.
     """
 
-    def __init__(self, folder: Path, in_data: bool) -> None:
-        self._folder, self._in_data = folder, in_data
+    def __init__(
+        self, folder: Path, in_data: bool, share: Callable[[int], tuple[int, int]] | None = None
+    ) -> None:
+        self._folder, self._in_data, self._share = folder, in_data, share
 
     def on_joined(self, trainer: pl.Trainer) -> None:
         """Called by our strategy; the training data is still to be made."""
@@ -199,9 +224,14 @@ class DataSlot(pl.Callback):
             self._folder.mkdir(parents=True, exist_ok=True)
             (self._folder / SLOT_FILE).write_text(f"{slot}\n")
         data = trainer.datamodule
-        if self._in_data and data.data_slot != slot:
+        if not self._in_data:
+            return
+        part = slot
+        if self._share is not None:
+            part, data.num_data_slots = self._share(slot)
+        if data.data_slot != part:
             log.info("data slot %d, given by the syncer", slot)
-            data.data_slot = slot
+            data.data_slot = part
 
 
 # -------------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from typing import Any, NoReturn, Self
 
 from dd_lightning.commands import THREAD_VARIABLES
 from dd_lightning.lab.launch.forks import Fork, ForkServer, end_with_parent
+from dd_lightning.lab.launch.logs import failure_reason
 
 POLL_S = 0.02
 AT_ONCE_S = 0.3  # between signals that are one
@@ -184,6 +185,10 @@ class Child:
             file.seek(max(0, size - 16384))
             text = file.read().decode(errors="replace")
         return "\n".join(text.splitlines()[-lines:])
+
+    def reason(self) -> str:
+        """Why it has failed, in one line of its own; "" unless it has ended with an exit code."""
+        return failure_reason(self.log, self._log_start) if (self.exit_code() or 0) > 0 else ""
 
     def description(self) -> str:
         """How it ended, for a message."""

@@ -38,7 +38,7 @@ from dd_lightning.lab.launch.supervision import (
 )
 from dd_lightning.lab.launch.sweep import put_aside
 from dd_lightning.lab.launch.view import View
-from dd_lightning.records import TAPE
+from dd_lightning.records import TAPE, read_account
 from dd_lightning.syncer import read_started
 
 WATCH_S = 0.1
@@ -118,6 +118,8 @@ class Run:
         elif self._settings.cut is not None:
             put_aside(self._folder, self._settings.cut)
         self._prepare()  # nothing runs yet: Ctrl-C may end the launcher right here
+        if (account := read_account(self._folder)) is not None:
+            self._view.say("\n".join(account.lines()))
         with self._host.interrupt, self._view:
             self._play()
             self._finish()
@@ -258,7 +260,6 @@ class Run:
 # A run in processes of this machine.
 
 
-LAST_EVALUATION_S = 300.0  # for the evaluator, once everyone else has ended
 END_STAGE_S = 0.5  # learners get so long to say goodbye before the syncer is told to end
 KILL_MARGIN_S = 0.5  # beyond timeouts.shutdown; with it an interrupted run ends within 5 s
 
@@ -287,7 +288,7 @@ class LocalHost:
     ) -> None:
         self.interrupt = Interrupt()
         self.clock, self.sleep = time.monotonic, time.sleep
-        self.starter = starter or ProcessStarter(settings, folder, self.interrupt)
+        self.starter = starter or ProcessStarter(settings, folder, self.interrupt, say)
         supervisor = Supervisor(settings.max_restarts, settings.restart_after_s)
         self.processes = SupervisedProcesses(self.starter.start, supervisor, folder / TAPE, say)
         disk_mib = settings.faults.disk_mib
@@ -327,12 +328,13 @@ class LocalHost:
         if evaluator is None:
             return
         evaluator.close_stdin()
-        deadline = time.monotonic() + LAST_EVALUATION_S
+        timeout_s = self._settings.experiment.evaluate.timeout_s
+        deadline = time.monotonic() + timeout_s
         while (code := evaluator.wait(WATCH_S)) is None:
             if self.interrupt.requested:
                 return
             if time.monotonic() > deadline:
-                said = f"the evaluator did not end within {LAST_EVALUATION_S:g} s"
+                said = f"the evaluator did not end within {timeout_s:g} s (evaluate.timeout_s)"
                 raise ChildFailed(evaluator, said)
         if code != 0:
             raise ChildFailed(evaluator)

@@ -30,6 +30,7 @@ from dd_lightning.algorithm import (
     refuse,
 )
 from dd_lightning.lab.chaos import FaultPlan, RunShape
+from dd_lightning.lab.launch.disks import is_on_network_disk
 from dd_lightning.lab.launch.simulated import (
     JoinLeaveSchedule,
     Positive,
@@ -97,6 +98,8 @@ class Launcher(Struct, frozen=True, kw_only=True):
     max_restarts: Annotated[int, Meta(ge=0)] | Literal["auto"]  # of each process
     restart_after_s: Seconds  # from the death of a process to its next start
     resume: str | None = None  # last, or the id of a cut
+    mirror: str | None = None  # the syncer's --mirror
+    metrics: str | None = None  # the syncer's --metrics
     queue_s: Seconds = 0.0  # a learner that is queued again is waited for so long
     wait: bool = True  # watch the run to its end
     setup: str = ""  # lines of shell before each process
@@ -143,6 +146,8 @@ class Evaluate(Struct, frozen=True, kw_only=True):
     """`evaluate.*`"""
 
     every_s: Positive
+    accelerator: Literal["auto", "cpu"] = "auto"
+    timeout_s: Positive = 3600.0  # for the last evaluation, once everyone else has ended
 
 
 class Checkpoint(Struct, frozen=True, kw_only=True):
@@ -268,6 +273,11 @@ class Experiment(Struct, frozen=True, kw_only=True):
         return self.algorithm.get("max_learners") or self.learners
 
     @property
+    def evaluator_accelerator(self) -> str:
+        """`cpu` where training or evaluation asks for that; else `auto`."""
+        return "cpu" if self.trainer.get("accelerator") == "cpu" else self.evaluate.accelerator
+
+    @property
     def step_floor_s(self) -> float:
         """The shortest step of this learner."""
         own = self.learner.step_floor_s
@@ -279,6 +289,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
 
 
 OVERRIDABLE = ("trainer", "task", "learner")
+DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that say what is trained on
 
 
 def learner_values(values: Mapping[str, Any], learner: str) -> dict[str, Any]:
@@ -286,6 +297,29 @@ def learner_values(values: Mapping[str, Any], learner: str) -> dict[str, Any]:
     overrides = values["learner"].get("overrides") or {}
     own = {str(key): value for key, value in overrides.items()}.get(learner) or {}
     return _merge(values, own)
+
+
+def data_files(values: Mapping[str, Any]) -> list[Any]:
+    """What a learner's configuration trains on; equal for learners that have the same files."""
+    return [values["task"]["data"].get(key) for key in DATA_FILES]
+
+
+def data_share(values: Mapping[str, Any], learner: str, slot: int, slots: int) -> tuple[int, int]:
+    """Which part of its files a learner reads, and of how many parts.
+
+    Files are divided among the learners that have the same ones: a region's own are read whole.
+
+    Args:
+        values: of the whole run.
+        slot: the learner's data slot, one of `slots`.
+    """
+    if not values["learner"].get("overrides"):
+        return slot, slots
+    own = data_files(learner_values(values, learner))
+    same = [one for one in range(slots) if data_files(learner_values(values, str(one))) == own]
+    if slot not in same:  # a newcomer in the slot of a learner with other files
+        same = sorted([*same, slot])
+    return same.index(slot), len(same)
 
 
 def _merge(base: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
@@ -307,6 +341,10 @@ def _check_overrides(values: Mapping[str, Any], overrides: Mapping[int | str, An
             read_struct(Experiment, learner_values(values, str(learner)))
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from error
+        data, own_data = values["task"].get("data", {}), own.get("task", {}).get("data", {})
+        if "train" in own_data and data.get("validation") is None:
+            fix = "What is held out of task.data.train may be among that learner's files."
+            raise refuse("task.data.validation", None, f"files, since {name} has a `train`", fix)
 
 
 # -------------------------------------------------------------------------------------------------
@@ -471,11 +509,17 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     is_baseline = is_data_parallel(values)
     if is_baseline:
         values = _check_data_parallel(values)
+    trainer = values.get("trainer")
+    is_auto = isinstance(trainer, Mapping) and trainer.get("accelerator", "auto") == "auto"
+    if is_auto and values.get("mode") == "simulate":  # the same sums on every machine
+        values["trainer"] = {**values["trainer"], "accelerator": "cpu"}
     experiment = read_struct(Experiment, values)
     _check_overrides(values, experiment.learner.overrides or {})
     if experiment.launcher.is_local:
         _check_port_is_free(*parse_listen(experiment.launcher.listen))
     values["logger"] = _check_loggers(experiment.logger or {})
+    if experiment.launcher.resume is None:
+        values["logger"] = _without_aim_on_a_network_disk(values["logger"], experiment.launcher)
     if experiment.mode == "simulate":
         JoinLeaveSchedule.from_config(values)
     for sentence in _without_effect(experiment):
@@ -582,6 +626,22 @@ def _check_loggers(loggers: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     return own | check_loggers({name: loggers[name] for name in loggers if name != CSV})
 
 
+def _without_aim_on_a_network_disk(
+    loggers: dict[str, dict[str, Any]], launcher: Launcher
+) -> dict[str, dict[str, Any]]:
+    """Aim's repository is a database that needs a local disk. By default it is in the current
+    folder, which on a cluster all nodes share."""
+    if loggers.get("aim", {}).get("repo") != ".":
+        return loggers
+    if launcher.is_local and not is_on_network_disk(Path.cwd()):
+        return loggers
+    _warn(
+        f"Aim is left out: its repository would be in {Path.cwd()}, which other machines share. "
+        "Set logger.aim.repo to a folder on the syncer's own disk, or to aim://HOST:PORT."
+    )
+    return {name: own for name, own in loggers.items() if name != "aim"}
+
+
 def _check_algorithm(algorithm: AlgorithmConfig) -> None:
     """What `SyncerConfig` leaves open: names and classes of one's own."""
     kinds = {"merge": MERGE_RULES, "fragmentation": FRAGMENTERS, "codec": CODECS}
@@ -604,6 +664,9 @@ def _without_effect(experiment: Experiment) -> Iterator[str]:
             names = ", ".join(f"simulate.{name}" for name in changed)
             yield f"{names}: no effect under mode=processes, where steps take as long as they take."
         return
+    for name in ("mirror", "metrics"):
+        if getattr(experiment.launcher, name) is not None:
+            yield f"launcher.{name} has no effect under mode=simulate."
     floor_s = experiment.launcher.step_floor_s
     if floor_s not in (0, given.step_s):  # equal ones deceive nobody, as in experiment=smoke
         yield (

@@ -10,19 +10,20 @@ port numbers.
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import yaml
 
 from dd_lightning.lab import RUN_CONFIG
+from dd_lightning.lab.launch.devices import COUNT, GPUS, deal_gpus, visible_gpus
 from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
+from dd_lightning.lab.launch.logs import DataProgress
 from dd_lightning.lab.launch.processes import Child, Interrupt, scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings, parse_listen
 from dd_lightning.lab.launch.supervision import (
@@ -47,6 +48,7 @@ SYNCER_CONFIG = "syncer.yaml"  # what the syncer is started with
 PROXY_CONFIG = "proxy.json"
 PREPARE = "prepare"  # name of the process that checks the task and makes its data
 REFUSED = "refused"  # what that process says of a wrong setting
+AFTER_STDIN = "--after-stdin"  # its flag: it makes the data only once its stdin is closed
 PRELOADED = (
     "torch",
     "lightning.pytorch",
@@ -61,16 +63,16 @@ PRELOADED_FOR_SCRIPT = ("torch.utils.tensorboard", "lightning.pytorch", "dd_ligh
 PRELOADED_FOR_OTHER = ("torch.utils.tensorboard", "pytorch_lightning")
 OTHER_LIGHTNING = re.compile(r"^\s*(?:import|from)\s+pytorch_lightning\b", re.MULTILINE)
 KEYS = "keys"  # folder, where launcher.keys=true
-GPUS = "CUDA_VISIBLE_DEVICES"
 CUTS = "cuts"  # folder of consistent cuts, the syncer's and each learner's
 READY_POLL_S = 0.05
 
 
 class ChildFailed(RuntimeError):
-    """A process ended, or did not get ready; the message has the last lines of its log."""
+    """A process ended, or did not get ready; the message has its reason and the end of its log."""
 
     def __init__(self, child: Child, said: str = "") -> None:
-        super().__init__(f"{said or child.description()}; end of {child.log}:\n{child.tail()}")
+        said = ": ".join(filter(None, (said or child.description(), child.reason())))
+        super().__init__(f"{said}; end of {child.log}:\n{child.tail()}")
 
 
 def write_configs(settings: Settings, folder: Path) -> None:
@@ -86,7 +88,15 @@ def write_configs(settings: Settings, folder: Path) -> None:
 class ProcessStarter:
     """Starts the processes of one run in its folder."""
 
-    def __init__(self, settings: Settings, folder: Path, interrupt: Interrupt) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        folder: Path,
+        interrupt: Interrupt,
+        say: Callable[[str], None] = print,
+    ) -> None:
+        self._say = say
+        self._gpus = deal_gpus(settings, visible_gpus())  # `prepare` asks torch
         self.address = ""  # of the syncer, once it listens
         self._forks: ForkServer | None = None  # once `prepare` was called
         self._settings, self._folder, self._interrupt = settings, folder, interrupt
@@ -120,37 +130,64 @@ class ProcessStarter:
             self._forks = _fork_server(_imports_of(task["script"]), threads)
             while not self._forks.is_ready(READY_POLL_S):  # Ctrl-C ends the launcher here
                 pass
+            self._deal_gpus()
             return
         self._forks = _fork_server(PRELOADED, threads)
-        early = None  # checks the task and makes its data meanwhile; `make_data` waits for it
+        log = self._folder / f"{PREPARE}.log"
+        progress = DataProgress(log, self._say)
+        early = None  # checks the task and makes its data meanwhile
         if not self._forks.is_ready(0.0) and any(map(package_of, (task["module"], task["data"]))):
-            command, log = _python("-m", EARLY, str(self._config)), self._folder / f"{PREPARE}.log"
+            command = _python("-m", EARLY, str(self._config))
             early = Child(PREPARE, command, log, scrubbed_environment(1))
         try:
             while not self._forks.is_ready(READY_POLL_S):
+                progress.show()
                 if early is not None:
                     _raise_refusal(early)
-            self.make_data()
+            self._make_data(progress, early)
         finally:
             if early is not None:
                 early.kill()
+        self._deal_gpus()
 
     def make_data(self) -> None:
-        """Check the settings of the task's own classes, and make its data.
+        """Check the settings of the task's own classes, and make its data, however long it takes.
 
         Raises:
             ValueError: a setting is refused.
             ChildFailed: the data cannot be made.
         """
-        command = _python("-m", "dd_lightning.lab.launch.task", str(self._config))
-        child = self._start(PREPARE, command)
+        self._make_data(DataProgress(self._folder / f"{PREPARE}.log", self._say), None)
+
+    def _make_data(self, progress: DataProgress, early: Child | None) -> None:
+        """The checks run at once; the data is left to `early` for as long as that runs."""
+        command = _python("-m", "dd_lightning.lab.launch.task", str(self._config), AFTER_STDIN)
+        child = self._start(PREPARE, command, keep_stdin=True)
         try:
-            code = child.wait()
+            while (code := child.wait(READY_POLL_S)) is None:
+                progress.show()
+                if early is None or early.exit_code() is not None:
+                    child.close_stdin()
+                if early is not None and early.exit_code():
+                    _raise_refusal(early)
         finally:  # also where Ctrl-C ends the launcher
             child.kill()
+        progress.show()
         _raise_refusal(child)
         if code:
             raise ChildFailed(child)
+
+    def _deal_gpus(self) -> None:
+        """Give out the GPUs that torch finds, and say who has which."""
+        command = _python("-m", "dd_lightning.lab.launch.devices")
+        child = self._start(PREPARE, command)
+        try:
+            count = self.wait_for(child, COUNT)
+        finally:
+            child.kill()
+        self._gpus = deal_gpus(self._settings, visible_gpus(count))
+        if used := [f"{role}: {','.join(own)}" for role, own in self._gpus.items() if own]:
+            self._say(f"GPUs of {'; '.join(used)}")
 
     def start_syncer(self, resume: bool = False) -> Child:
         """Start the syncer; it listens once it has printed "listening".
@@ -166,6 +203,9 @@ class ProcessStarter:
             command += ["--key", str(keys), "--allow", str(folder / KEYS / ALLOWED_FILE)]
         for name, own in settings.loggers.items():
             command += ["--logger", f"{name}={json.dumps(own)}"]
+        for name in ("mirror", "metrics"):
+            if (value := getattr(settings.launcher, name)) is not None:
+                command += [f"--{name}={value}"]
         if resume and settings.cut is not None and not self._has_newer_checkpoint():
             command += ["--cut", settings.cut]
         environment = {"DD_LAUNCHED": "1"}  # the launcher writes the summary, with evaluations
@@ -221,7 +261,6 @@ class ProcessStarter:
             task = settings.experiment.task
             command = _python(task["script"], *map(str, task["arguments"]))
             environment[RUN_CONFIG] = str(self._config.absolute())
-            environment |= devices_of(int(learner), len(settings.learner_ids))
         else:
             module = "dd_lightning.lab.launch.learner"
             command = _python("-m", module, str(self._config), "--learner", learner)
@@ -236,8 +275,10 @@ class ProcessStarter:
         environment: Mapping[str, str] | None = None,
         **options: Any,
     ) -> Child:
-        """As a fork, with a log of its name; other options as of `Child`."""
+        """As a fork, with a log of its name and its own GPUs; other options as of `Child`."""
         whole = scrubbed_environment(self._settings.launcher.threads_per_process, environment)
+        if name in self._gpus:
+            whole[GPUS] = ",".join(self._gpus[name])
         own = {"log": self._folder / f"{name}.log", "forks": self._forks}
         return Child(name, command, environment=whole, **(own | options))
 
@@ -275,16 +316,6 @@ def _raise_refusal(child: Child) -> None:
 
 def _python(*arguments: str) -> list[str]:
     return [*PYTHON, *arguments]
-
-
-def devices_of(number: int, learners: int) -> dict[str, str]:
-    """Variables that give a learner its share of this machine's GPUs; none where there is none."""
-    given = os.environ.get(GPUS)
-    found = [str(index) for index, _ in enumerate(Path("/dev").glob("nvidia[0-9]*"))]
-    gpus = found if given is None else [one for one in given.split(",") if one]
-    if not gpus:
-        return {}
-    return {GPUS: ",".join(gpus[number::learners] or [gpus[number % len(gpus)]])}
 
 
 def _imports_of(script: str) -> tuple[str, ...]:

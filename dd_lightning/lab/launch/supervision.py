@@ -269,7 +269,7 @@ class SupervisedProcesses:
             else:
                 what, why = self.supervisor.ended(role, code, self._clock())
             if what == RESTART:
-                why_ended = f" ({child.tail(1)})" if code > 0 else ""  # a signal says it itself
+                why_ended = f" ({child.reason()})" if code > 0 else ""  # a signal says it itself
                 self._say(f"{child.description()}{why_ended}; it is started again")
             found.append(Ended(role, child, what, why))
         return found

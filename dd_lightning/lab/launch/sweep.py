@@ -28,6 +28,7 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from dd_lightning.lab.launch.extension import CHANGEABLE, is_extended, with_changes
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
 from dd_lightning.lab.launch.settings import LAST
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
@@ -49,11 +50,12 @@ SETTING = "launcher.resume"
 CHECKPOINTS = "checkpoints"
 
 
-def read_run(folder: Path, resume: str) -> dict[str, Any]:
+def read_run(folder: Path, resume: str, changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """The resolved configuration of the run in `folder`, to continue it.
 
     Args:
         resume: "last": from the newest checkpoints; else the id of a cut: all as it was there.
+        changes: of the command line, as of `changes_in`.
 
     Raises:
         ValueError: no run there, one that has finished, or one without that cut.
@@ -64,10 +66,12 @@ def read_run(folder: Path, resume: str) -> dict[str, Any]:
             f"{where}, which holds no run; allowed: the folder of a run (the one with {TAPE} in "
             f"it). Leave {SETTING} out to start a new one."
         )
-    if read_status(folder) == "finished":
+    stored: dict[str, Any] = yaml.safe_load((folder / CONFIG).read_text())
+    values = with_changes(stored, changes or {})
+    if read_status(folder) == "finished" and not is_extended(stored, changes or {}):
         raise ValueError(
-            f"{where}, whose run has finished: there is nothing to go on with. Start a new run, "
-            "or export this one's model with `dd-lightning export`."
+            f"{where}, whose run has finished: there is nothing to go on with. To extend it, add "
+            "a larger trainer.max_steps or budget.tokens, whichever has ended it."
         )
     if resume != LAST and not (folder / "syncer" / CUTS / f"{resume}.json").is_file():
         found = sorted(path.stem for path in (folder / "syncer" / CUTS).glob("*.json"))
@@ -75,7 +79,6 @@ def read_run(folder: Path, resume: str) -> dict[str, Any]:
             f"{where}, which has no such cut; allowed: {' | '.join([LAST, *found])}. Cuts are made "
             "with `dd-lightning checkpoint`."
         )
-    values: dict[str, Any] = yaml.safe_load((folder / CONFIG).read_text())
     values["launcher"] = {**values["launcher"], "resume": resume}
     return values
 
@@ -85,7 +88,7 @@ def without_effect(overrides: Iterable[str]) -> list[str]:
     return [
         f"{override} has no effect: with {SETTING} everything is the run's own config.yaml"
         for override in overrides
-        if not override.lstrip("+~").startswith((SETTING, "hydra."))
+        if not override.lstrip("+~").startswith((SETTING, "hydra.", "task=script", *CHANGEABLE))
     ]
 
 
@@ -101,7 +104,7 @@ def put_aside(folder: Path, cut: str) -> None:
 # Which folder of a sweep belongs to a job.
 
 
-NO_PART = ("resume", "wait")  # of `launcher`: they change no run
+NO_PART = ("resume", "wait", "mirror", "metrics")  # of `launcher`: they change no run
 RESOLVER = "job_folder"  # conf/config.yaml asks it for hydra.sweep.subdir
 
 
@@ -194,7 +197,7 @@ def own_folder(
             f"configuration; allowed: ${{{RESOLVER}:${{hydra.job.num}}}} (the default), or a name "
             "that no other job of the sweep has."
         )
-    with open(folder / JOB) as mark:
+    with open(folder / JOB, "r+") as mark:  # NFS locks exclusively only what is open for writing
         try:
             fcntl.flock(mark, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -19,10 +19,12 @@ import torch
 import yaml
 from hydra.errors import InstantiationException
 from hydra.utils import get_class, instantiate
+from lightning.pytorch.accelerators import CUDAAccelerator
 
-from dd_lightning.lab.launch.settings import Experiment, learner_values
-from dd_lightning.lab.launch.starter import CONFIG, REFUSED
+from dd_lightning.lab.launch.settings import Experiment, data_files, data_share, learner_values
+from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, REFUSED
 from dd_lightning.protocol import read_struct
+from dd_lightning.records import ACCOUNT
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import load_theta, put_together, read_checkpoint
 
@@ -68,24 +70,61 @@ def _build(values: Mapping[str, Any], part: str, **extra: Any) -> Any:
 def check_task(values: Mapping[str, Any], num_data_slots: int) -> pl.LightningDataModule:
     """Build module, Trainer and data of each kind of learner once; ValueError where one refuses its
     settings. Returns the data of learners without overrides, to prepare."""
-    learners = [learner_values(values, str(one)) for one in values["learner"]["overrides"] or {}]
-    for own in (*learners, values):
-        build_module(own)
-        _check_trainer(own["trainer"])
-        data = build_data(own, 0, num_data_slots)
-    return data
+    is_local = values["launcher"].get("name", "local") == "local"
+    for learner in map(str, values["learner"]["overrides"] or {}):
+        own = learner_values(values, learner)
+        if own["task"]["module"] != values["task"]["module"]:
+            build_module(own)
+        _check_trainer(own["trainer"], is_local)
+        if is_local or data_files(own) == data_files(values):  # else only that learner sees them
+            build_data(own, *data_share(values, learner, int(learner), num_data_slots))
+    build_module(values)
+    _check_trainer(values["trainer"], is_local)
+    return build_data(values, 0, num_data_slots)
 
 
-def _check_trainer(arguments: Mapping[str, Any]) -> None:
+def _check_trainer(arguments: Mapping[str, Any], trains_here: bool) -> None:
+    """A login node or the syncer's machine has not the learners' hardware, and does not need it."""
     quiet = logging.getLogger("lightning.pytorch.utilities.rank_zero")
     level = quiet.level
     quiet.setLevel(logging.ERROR)
+    here = {"accelerator": accelerator_here(arguments.get("accelerator", "auto"))}
+    if not trains_here:
+        here = {"accelerator": "cpu", "precision": "32-true"}  # `check_trainer` has seen both
     try:
-        pl.Trainer(**arguments, devices=1, logger=False, enable_checkpointing=False)
+        pl.Trainer(**{**arguments, **here}, devices=1, logger=False, enable_checkpointing=False)
     except Exception as error:  # Lightning's own kinds share no base class
         raise ValueError(f"trainer is {dict(arguments)}, refused by Lightning: {error}") from error
     finally:
         quiet.setLevel(level)
+
+
+def accelerator_here(name: str) -> str:
+    """What `auto` is on this machine: `cuda` or `cpu`. Lightning's own would take a Mac's GPU."""
+    if name != "auto":
+        return name
+    return "cuda" if CUDAAccelerator.is_available() else "cpu"
+
+
+def prepare_task(values: Mapping[str, Any], data: pl.LightningDataModule, folder: Path) -> None:
+    """Make the run's data, and that of this machine's learners with files of their own.
+
+    Args:
+        data: of `check_task`.
+        folder: of the run; it gets the account of what is read and what is left out.
+    """
+    experiment = read_struct(Experiment, values)
+    prepared, files = [data], [data_files(values)]
+    for learner in map(str, experiment.learner.overrides or {}):
+        own = learner_values(values, learner)
+        if experiment.launcher.is_local and data_files(own) not in files:
+            share = data_share(values, learner, int(learner), experiment.num_data_slots)
+            prepared.append(build_data(own, *share))
+            files.append(data_files(own))
+    for number, one in enumerate(prepared):
+        one.prepare_data()
+        if callable(account := getattr(one, "account", None)):
+            account().write(folder / f"{ACCOUNT}{f'-{number}' if number else ''}.json")
 
 
 def main() -> int:
@@ -93,7 +132,10 @@ def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     values = yaml.safe_load(Path(sys.argv[1]).read_text())
     try:
-        check_task(values, read_struct(Experiment, values).num_data_slots).prepare_data()
+        data = check_task(values, read_struct(Experiment, values).num_data_slots)
+        if AFTER_STDIN in sys.argv:
+            sys.stdin.read()
+        prepare_task(values, data, Path(sys.argv[1]).parent)
     except ValueError as error:
         print(json.dumps({REFUSED: str(error)}), flush=True)
         return 2
@@ -130,10 +172,16 @@ class Trained:
 
 
 def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:
-    """A Trainer that validates as the run's learners compute, and writes nothing."""
+    """A Trainer that writes nothing, and validates in the learners' precision with what this
+    machine has."""
+    asked = (values["trainer"].get("accelerator"), values.get("evaluate", {}).get("accelerator"))
+    accelerator = "cpu" if "cpu" in asked else accelerator_here("auto")
+    precision = values["trainer"]["precision"]
+    if accelerator == "cpu" and str(precision).startswith("transformer-engine"):
+        precision = "bf16-mixed"  # its 8-bit kernels are for GPUs
     return pl.Trainer(
-        accelerator=values["trainer"]["accelerator"],
-        precision=values["trainer"]["precision"],
+        accelerator=accelerator,
+        precision=precision,
         devices=1,
         logger=False,
         enable_checkpointing=False,
@@ -169,7 +217,10 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
 def untrained(values: dict[str, Any], file: Path) -> Trained:
     """The run's model as it began, for comparison."""
     pl.seed_everything(values["seed"], workers=True, verbose=False)
-    return Trained(build_module(values).train(False), file, values)
+    module = build_module(values)
+    if next(module.parameters(), None) is None:  # it makes its networks only now
+        module.configure_model()
+    return Trained(module.train(False), file, values)
 
 
 def _run_of(file: Path) -> Path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from pathlib import Path
@@ -11,12 +12,43 @@ import msgspec
 from rich.console import Console
 from rich.live import Live
 
-from dd_lightning.records import plain_line, read_evaluations, render
+from dd_lightning.lab.chaos import NewRows
+from dd_lightning.records import SUMMARY, TAPE, plain_line, read_evaluations, render
+
+TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
+EXPORT_FORMATS = {  # by the task's name; all others are Lightning checkpoints
+    "causal_lm": "hf",
+    "vlm": "hf",
+    "clip": "open_clip",
+    "classifier": "state_dict",
+    "script": "safetensors",
+}
 
 
 def open_view(folder: Path) -> View:
     """A table where stdout is a terminal, plain lines elsewhere."""
     return TableView(folder, Console()) if sys.stdout.isatty() else View(folder)
+
+
+def result_lines(folder: Path) -> list[str]:
+    """What the terminal shows last: the data, what was merged, the loss, how to get the model."""
+    if not (folder / SUMMARY).is_file():
+        return []
+    summary = msgspec.json.decode((folder / SUMMARY).read_bytes(), type=dict[str, Any])
+    lines = list((summary.get("data") or {}).get("lines", ()))
+    if learners := summary.get("per_learner", {}).values():
+        merged, trained = (sum(one[key] for one in learners) for key in ("tokens_merged", "tokens"))
+        lines += [f"tokens merged: {merged:,.0f} of {trained:,.0f} trained on"]
+    loss = summary.get("loss") or {}
+    if loss.get("validation") is not None:
+        which = "final" if summary["status"] == "finished" else "last"
+        began = "" if loss.get("initial") is None else f" (at the start {loss['initial']:.4f})"
+        lines += [f"{which} validation loss: {loss['validation']:.4f}{began}"]
+    if any((folder / "syncer").glob("*.ckpt")):
+        kind = EXPORT_FORMATS.get(summary.get("task", ""))
+        words = ["dd-lightning", "export", str(folder), *(["--format", kind] if kind else [])]
+        lines += [f"the model: {shlex.join(words)}"]
+    return lines
 
 
 class View:
@@ -28,13 +60,15 @@ class View:
         self._folder = folder
         self._due_s = 0.0
         self._written_ns = 0  # when the syncer wrote what was shown last
-        self._notes_told = 0
+        self.told: set[str] = set()  # the syncer's notes and warnings: each is shown once
+        tape = folder / TAPE
+        self._tape = NewRows(tape, tape.stat().st_size if tape.exists() else 0, TOLD)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        return None
+        self._tell_news({})
 
     def say(self, text: str) -> None:
         """Show a message that stays."""
@@ -51,11 +85,17 @@ class View:
         status = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
         for evaluation in read_evaluations(self._folder):
             status["validation_loss"] = evaluation["loss"]
-        notes = status.get("notes", [])
-        for note in notes[self._notes_told :]:
-            self.say(note)
-        self._notes_told = len(notes)
+        self._tell_news(status)
         self._show(status)
+
+    def _tell_news(self, status: dict[str, Any]) -> None:
+        """The tape has all of them; the status also those from before this view began."""
+        news = [("note", text) for text in status.get("notes", ())]
+        news += [("warning", text) for text in status.get("warnings", ())]
+        for kind, text in [*news, *((row["event"], row["text"]) for row in self._tape.read())]:
+            if text not in self.told:
+                self.told.add(text)
+                self.say(text if kind == "note" else f"warning: {text}")
 
     def _show(self, status: dict[str, Any]) -> None:
         self.say(plain_line(status))
@@ -75,6 +115,7 @@ class TableView(View):
         return self
 
     def __exit__(self, *_: object) -> None:
+        super().__exit__()
         self._live.__exit__(None, None, None)
 
     def say(self, text: str) -> None:

@@ -54,6 +54,10 @@ class VirtualProcess(Child):
         """Nothing: it has no standard output."""
         return None
 
+    def reason(self) -> str:
+        """Its error, in one line; "" without one."""
+        return "" if self.error is None else repr(self.error).splitlines()[0]
+
     def tail(self, lines: int = 15) -> str:
         """The last lines of its error."""
         if self.error is None:

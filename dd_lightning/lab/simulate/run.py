@@ -7,6 +7,7 @@ durations come from `simulate.*`, links from `network`. The same seed gives the 
 
 from __future__ import annotations
 
+import functools
 import logging
 import time as real_time
 from collections import Counter
@@ -33,6 +34,7 @@ from dd_lightning.lab.launch import (
     Supervisor,
     View,
     learner_role,
+    prepare_task,
 )
 from dd_lightning.lab.simulate.learner import VirtualLearner
 from dd_lightning.lab.simulate.network import VirtualNetwork
@@ -73,7 +75,8 @@ class SimulatedRun:
                 "simulated run is repeated exactly by its seed instead."
             )
         self._host = VirtualHost(settings, folder, view)
-        self._run = Run(settings, folder, data.prepare_data, view, self._host, draw)
+        prepare = functools.partial(prepare_task, settings.values, data, folder)
+        self._run = Run(settings, folder, prepare, view, self._host, draw)
         self.time = self._host.time
 
     def execute(self) -> Outcome:

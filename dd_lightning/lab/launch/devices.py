@@ -1,0 +1,85 @@
+"""Which GPUs of this machine each process of a run gets, as its `CUDA_VISIBLE_DEVICES`.
+
+`python -m dd_lightning.lab.launch.devices` prints how many torch finds. The launcher asks in this
+way, because it never imports torch itself.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from dd_lightning.lab.launch.settings import Settings, learner_values
+from dd_lightning.lab.launch.supervision import EVALUATOR, learner_role
+
+GPUS = "CUDA_VISIBLE_DEVICES"
+COUNT = "gpus"  # key of the line that `main` prints
+MAY_USE_GPUS = ("auto", "gpu", "cuda")  # values of `accelerator`
+
+
+def visible_gpus(count: int | None = None) -> list[str]:
+    """The GPUs that this process may use, as `CUDA_VISIBLE_DEVICES` names them.
+
+    Args:
+        count: how many torch finds; None: as many as have a device file.
+    """
+    if (given := os.environ.get(GPUS)) is not None:
+        return [one for one in given.split(",") if one][:count]
+    if count is None:
+        count = len(list(Path("/dev").glob("nvidia[0-9]*")))
+    return [str(index) for index in range(count)]
+
+
+def deal_by_ranks(ranks: Mapping[str, int], gpus: Sequence[str]) -> dict[str, list[str]]:
+    """A GPU for each rank of each role, in order; from the first again when they have run out.
+
+    No role gets a GPU twice, so one with more ranks than there are GPUs gets too few.
+    """
+    shares, taken = {}, 0
+    for role, count in ranks.items():
+        turns = range(taken, taken + min(count, len(gpus)))
+        shares[role] = [gpus[turn % len(gpus)] for turn in turns]
+        taken += len(turns)
+    return shares
+
+
+def deal_evenly(number: int, learners: int, gpus: Sequence[str]) -> list[str]:
+    """The share of a user's script, whose number of ranks is not known."""
+    return list(gpus[number::learners]) or [gpus[number % len(gpus)]]
+
+
+def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
+    """The GPUs of each process of this machine that computes, by role; empty without any GPU."""
+    if not gpus:
+        return {}
+    learners = settings.learner_ids if settings.launcher.is_local else []
+    if settings.experiment.is_script:
+        return {learner_role(one): deal_evenly(int(one), len(learners), gpus) for one in learners}
+    ranks = {}
+    for learner in learners:
+        own = learner_values(settings.values, learner)
+        uses_gpus = own["trainer"].get("accelerator", "auto") in MAY_USE_GPUS
+        ranks[learner_role(learner)] = own["learner"]["devices"] if uses_gpus else 0
+    shares = deal_by_ranks(ranks, gpus)
+    # the last GPU is free if any is, and else has the fewest learners
+    evaluates_on_gpu = settings.experiment.evaluator_accelerator in MAY_USE_GPUS
+    return shares | {EVALUATOR: [gpus[-1]] if evaluates_on_gpu else []}
+
+
+def devices_of(number: int, learners: int) -> dict[str, str]:
+    """Variables that give a script its share of this machine's GPUs; none where there is none."""
+    gpus = visible_gpus()
+    return {GPUS: ",".join(deal_evenly(number, learners, gpus))} if gpus else {}
+
+
+def main() -> None:
+    """Print the number of GPUs; that opens no CUDA context."""
+    import torch
+
+    print(json.dumps({COUNT: torch.cuda.device_count()}), flush=True)
+
+
+if __name__ == "__main__":
+    main()

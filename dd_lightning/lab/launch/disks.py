@@ -1,0 +1,25 @@
+"""Whether a folder is on a disk that other machines share."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+MOUNTS = Path("/proc/self/mounts")
+NETWORK = re.compile(  # types of file system
+    r"nfs.*|cifs|smb3|lustre|gpfs|beegfs|ceph|panfs|wekafs|afs"
+    r"|fuse\.(ceph.*|glusterfs|sshfs|s3fs|gcsfuse|rclone|juicefs)"
+)
+
+
+def is_on_network_disk(folder: Path, mounts: Path = MOUNTS) -> bool:
+    """By the type of the file system that is mounted there; False where the system does not say."""
+    if not mounts.exists():
+        return False
+    types = {}
+    for line in mounts.read_text(errors="surrogateescape").splitlines():
+        _, point, kind, *_ = line.split(" ")
+        types[Path(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point))] = kind
+    folder = folder.resolve()
+    kind = next((types[one] for one in (folder, *folder.parents) if one in types), "")
+    return NETWORK.fullmatch(kind) is not None

@@ -1,0 +1,72 @@
+"""What the user is shown of a process's log: why it failed, and how its data preparation goes."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+TAIL_BYTES = 65536
+MOST_REASON = 500  # characters; the log has the rest
+TRACEBACK = "Traceback (most recent call last):"
+RANK = re.compile(r"^\[rank\d+\]: ?")  # torch.distributed puts it before each line of a traceback
+# what torchrun, srun and our batch scripts write after the process that they started has failed
+AFTERWORD = re.compile(r"srun: |slurmstepd|\d\d:\d\d:\d\d ended with |\S+\.ChildFailedError")
+PROGRESS = re.compile(r" (?:INFO|WARNING) (data: .*)")  # logged by the tasks' data modules
+SILENCE_S = 30.0
+
+
+def failure_reason(log: Path, start: int = 0) -> str:
+    """One line: the exception of the log's last traceback, else its last line; "" for no log.
+
+    Args:
+        start: offset in bytes from which on the log is of the process in question.
+    """
+    if not log.is_file():
+        return ""
+    with open(log, "rb") as file:
+        file.seek(max(start, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+        text = file.read().decode(errors="replace")
+    exception, last, in_traceback = "", "", False
+    for line in (RANK.sub("", line).rstrip() for line in text.splitlines()):
+        if line.endswith(TRACEBACK):  # a progress bar may stand before it
+            in_traceback = True
+        elif AFTERWORD.match(line):
+            in_traceback = False
+        elif line and not line[0].isspace():
+            last = line
+            if in_traceback:
+                exception, in_traceback = line, False
+    return (exception or last)[:MOST_REASON]
+
+
+class DataProgress:
+    """Shows what data preparation logs from now on, and while it is silent that it goes on."""
+
+    def __init__(
+        self, log: Path, say: Callable[[str], None], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._log, self._say, self._clock = log, say, clock
+        self._offset = log.stat().st_size if log.exists() else 0
+        self._began_s = self._said_s = clock()
+
+    def show(self) -> None:
+        """Say what is new."""
+        now = self._clock()
+        lines = PROGRESS.findall(self._read())
+        if not lines and now - self._said_s >= SILENCE_S:
+            lines = [f"data: still being prepared after {now - self._began_s:.0f} s ({self._log})"]
+        for line in lines:
+            self._say(line)
+            self._said_s = now
+
+    def _read(self) -> str:
+        if not self._log.exists():
+            return ""
+        with open(self._log, "rb") as file:
+            file.seek(self._offset)
+            whole, newline, _ = file.read().rpartition(b"\n")
+        self._offset += len(whole + newline)
+        return whole.decode(errors="replace")
