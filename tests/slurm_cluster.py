@@ -14,6 +14,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
@@ -55,6 +56,14 @@ KillWait=10
 SchedulerParameters=sched_interval=1,bf_interval=1
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
+PREEMPTING = """\
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+MessageTimeout=3
+PartitionName=lent Nodes=ALL PriorityTier=1 GraceTime=60 PreemptMode=REQUEUE State=UP
+PartitionName=owner Nodes=ALL PriorityTier=9 PreemptMode=OFF State=UP
+PartitionName=closed Nodes=ALL PreemptMode=OFF State=DOWN Hidden=YES
+"""
 
 
 def unpack() -> Path:
@@ -81,9 +90,10 @@ def unpack() -> Path:
 
 
 class SlurmCluster:
-    """Used in a `with` block. `environment` is for whoever talks to it."""
+    """Used in a `with` block. `environment` is for whoever talks to it; `more` are lines of
+    slurm.conf."""
 
-    def __init__(self, folder: Path, nodes: int) -> None:
+    def __init__(self, folder: Path, nodes: int, more: str = "") -> None:
         self.folder, self.nodes = folder, [f"n{number}" for number in range(1, nodes + 1)]
         root = unpack()
         libraries = next((root / "usr" / "lib").glob("*-linux-gnu"))
@@ -104,7 +114,7 @@ class SlurmCluster:
         for number, name in enumerate(self.nodes, 1):
             own = f"NodeHostname={host} NodeAddr=127.0.0.1 Port={first + number} CPUs=4"
             text += f"NodeName={name} {own} RealMemory=4000 State=UNKNOWN\n"
-        (folder / "slurm.conf").write_text(text)
+        (folder / "slurm.conf").write_text(text + more)
         key = folder / "munge.key"
         key.write_bytes(os.urandom(128))
         key.chmod(0o400)
@@ -141,6 +151,20 @@ class SlurmCluster:
             command, env=self.environment, capture_output=True, text=True, timeout=START_S
         )
         return done.stdout.strip()
+
+    @contextlib.contextmanager
+    def standing_still(self) -> Iterator[None]:
+        """The controller does not answer meanwhile, as one that is overloaded."""
+        self._daemons["slurmctld"].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._daemons["slurmctld"].send_signal(signal.SIGCONT)
+
+    def preempt(self, node: str) -> None:
+        """The node's owner wants it for a moment; with `PREEMPTING`."""
+        options = ("--partition=owner", f"--nodelist={node}", "--exclusive", "--output=/dev/null")
+        assert self.run("sbatch", *options, "--wrap=sleep 1")
 
     def start_node(self, node: str) -> None:
         """Also again, after `kill_node`."""

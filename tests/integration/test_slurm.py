@@ -10,8 +10,8 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import RunProcesses, Settings, Slurm, check_settings
-from tests.slurm_cluster import SlurmCluster
+from dd_lightning.lab.launch import NoAnswer, RunProcesses, Settings, Slurm, check_settings
+from tests.slurm_cluster import PREEMPTING, SlurmCluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 WAIT_S = 60.0
@@ -43,7 +43,7 @@ def said(file: Path, lines: list[str]) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with SlurmCluster(tmp_path_factory.mktemp("slurm"), nodes=3) as cluster:
+    with SlurmCluster(tmp_path_factory.mktemp("slurm"), nodes=3, more=PREEMPTING) as cluster:
         before = dict(os.environ)
         os.environ.update(cluster.environment)
         yield cluster
@@ -96,3 +96,69 @@ def test_what_slurm_refuses_is_told_and_nothing_is_left(cluster, tmp_path) -> No
     with pytest.raises(ValueError, match=r"launcher.learner.\*.*invalid partition"):
         engine.submit(settings, RunProcesses(tmp_path, ["true"], ["true"]))
     assert set(engine.states().values()) <= {"completing"}  # for a moment, of what was cancelled
+
+
+def until_empty(engine: Slurm) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while engine.states():
+        assert time.monotonic() < deadline, engine.states()
+        time.sleep(0.2)
+
+
+@pytest.mark.slow
+def test_text_stays_text_and_jobs_are_found_whatever_the_profile(cluster, tmp_path, monkeypatch):
+    folder = tmp_path / "my run's $5 `pwd` 10%jobs #1"
+    folder.mkdir()
+    comment = 'my "run" #1'
+    profile = {"SQUEUE_PARTITION": "owner", "SBATCH_PARTITION": "owner", "SBATCH_EXPORT": "NONE"}
+    for name, value in (profile | {"SBATCH_WAIT": "1", "SCANCEL_PARTITION": "owner"}).items():
+        monkeypatch.setenv(name, value)
+    options = [f"++launcher.{part}.partition=all" for part in ("syncer", "learner")]
+    options += [f"++launcher.{part}.job_name=mine" for part in ("syncer", "learner")]
+    options += [f"++launcher.learner.comment='{comment}'", "++launcher.learner.time=12:00:00"]
+    head = ["/bin/sh", "-c", 'until [ -e "$0/end" ]; do sleep 0.1; done', str(folder)]
+    learner = ["/bin/sh", "-c", 'echo "$DD_SYNCER"; echo "$DD_KEY"; sleep 600']
+    Slurm(folder).submit(settings_of("learners=1", *options), RunProcesses(folder, head, learner))
+    (tmp_path / "link").symlink_to(folder)
+    engine = Slurm(tmp_path / "link")  # as a later launcher, which names the folder otherwise
+    said(engine.log("learner 0"), [str(folder), f"{folder}/keys/learner-0.key"])
+    cluster.run("sbatch", "--array=1", str(folder / "slurm" / "learner.sh"))
+    said(engine.log("learner 1"), [str(folder), f"{folder}/keys/learner-1.key"])
+    assert engine.states() == dict.fromkeys(("syncer", "learner 0", "learner 1"), "running")
+    shown = cluster.run("squeue", "-h", "--name=mine", "--format=%P %l %k").splitlines()
+    assert shown.count(f"all 12:00:00 {comment}") == 2 and len(shown) == 3
+    (folder / "end").touch()
+    until_empty(engine)
+    assert (folder / "jobs" / "learner-0").read_text() == "130\n"
+
+
+@pytest.mark.slow
+def test_a_controller_that_stands_still_gives_no_answer(cluster, tmp_path) -> None:
+    settings = settings_of("learners=1", "++launcher.syncer.partition=closed")
+    Slurm(tmp_path).submit(settings, RunProcesses(tmp_path, ["true"], ["true"]))
+    engine = Slurm(tmp_path)
+    with cluster.standing_still(), pytest.raises(NoAnswer, match="timed out"):
+        engine.states()
+    assert engine.states().keys() == {"syncer", "learner 0"}
+    engine.cancel()
+    until_empty(engine)
+
+
+@pytest.mark.slow
+def test_preemption_with_a_grace_time_is_a_move(cluster, tmp_path) -> None:
+    options = [f"++launcher.{part}.partition=lent" for part in ("syncer", "learner")]
+    options += ["++launcher.syncer.nodelist=n1", "++launcher.learner.nodelist=n2", "learners=1"]
+    (tmp_path / "keys").mkdir()
+    (tmp_path / "keys" / "learner-0.key").touch()
+    commands = [("bash", "-c", text.format(tmp_path)) for text in (HEAD, LEARNER)]
+    engine = Slurm(tmp_path)
+    engine.submit(settings_of(*options), RunProcesses(tmp_path, *commands))
+    head, learner, begin = tmp_path / "head", tmp_path / "learner-0", "begin 0/1 "
+    said(learner, [begin])
+    cluster.preempt("n1")
+    cluster.preempt("n2")
+    said(head, ["begin", "moved", "begin"])
+    said(learner, [begin, "moved", begin])
+    assert (tmp_path / "jobs" / "learner-0").read_text() == ""
+    (tmp_path / "end").touch()
+    until_empty(engine)

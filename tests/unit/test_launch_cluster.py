@@ -50,6 +50,14 @@ def test_a_run_whose_job_ends_without_a_summary_has_failed(tmp_path):
     assert outcome.status == "failed" and "syncer.log" in outcome.problems[0]
 
 
+def test_the_reason_of_a_learner_s_failure_comes_first(tmp_path):
+    (tmp_path / "jobs").mkdir()
+    (tmp_path / "jobs" / "learner-0").write_text("1\n")
+    (tmp_path / "learner 0.log").write_text("KeyError: 'x'\n10:00:00 ended with 1 on n1\n")
+    (problem,) = watch_run(Engine(tmp_path, 0), tmp_path, View(tmp_path)).problems
+    assert problem.startswith("learner 0 has failed with exit code 1: KeyError: 'x' (")
+
+
 def test_who_does_not_wait_leaves_the_run_as_it_is(tmp_path):
     engine = Engine(tmp_path, 100)
     assert watch_run(engine, tmp_path, View(tmp_path), wait=False).status == "running"

@@ -89,12 +89,14 @@ def main(argv: list[str] | None = None) -> None:
     except KeyboardInterrupt:
         close_fork_server()
         leave_at_once(INTERRUPTED)  # the user is waiting
-    except (_PastHydra, RunFailed, *WRONG_SETTINGS) as error:
+    except (_PastHydra, RunFailed, NoAnswer, *WRONG_SETTINGS) as error:
         told = error.__cause__ if isinstance(error, _PastHydra) else error
         if shows_all:
             raise told from None
         print(one_line(told), file=sys.stderr, flush=True)
-        raise SystemExit(FAILED if isinstance(told, RunFailed) else WRONG_SETTING) from None
+        raise SystemExit(
+            FAILED if isinstance(told, RunFailed | NoAnswer) else WRONG_SETTING
+        ) from None
     finally:
         close_fork_server()
         os.environ.pop(FULL_ERROR, None)
@@ -112,7 +114,7 @@ def allow_engine_options(words: Iterable[str]) -> list[str]:
 def _job(config: DictConfig) -> Any:
     try:
         return run_experiment(config)
-    except (ValueError, RunFailed) as error:
+    except (ValueError, RunFailed, NoAnswer) as error:
         if HydraConfig.get().mode != RunMode.RUN:
             raise  # to the sweeper; here Hydra's line says which job it was
         raise _PastHydra from error
@@ -186,8 +188,6 @@ def _play(folder: Path, values: dict[str, Any], is_on_cluster: bool) -> Any:
         except ChildFailed as error:  # before anything runs: its data could not be made
             print(error, flush=True)
             outcome = Outcome("failed", [str(error)])
-        except NoAnswer as error:
-            raise RunFailed(str(error)) from error
     lines = [] if outcome.status in (RUNNING, "failed") else result_lines(folder)
     print(*lines, f"{outcome.status}: {folder}", sep="\n", flush=True)
     if outcome.status == RUNNING:

@@ -16,12 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.commands import Asker
-from dd_lightning.lab.launch.engine import JOBS, Engine, NoAnswer, RunProcesses
+from dd_lightning.lab.launch.engine import JOBS, Engine, NoAnswer, RunProcesses, failed_jobs
+from dd_lightning.lab.launch.logs import failure_reason
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.launch.run import Outcome
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import ProcessStarter, write_configs
-from dd_lightning.lab.launch.supervision import SYNCER
+from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 from dd_lightning.lab.launch.sweep import read_status
 from dd_lightning.lab.launch.view import View
 from dd_lightning.records import SUMMARY, TAPE
@@ -77,8 +78,11 @@ def watch_run(engine: Engine, folder: Path, view: View, wait: bool = True) -> Ou
             _end(folder, engine, jobs)
             return Outcome("interrupted")
     status = read_status(folder) or "failed"
-    problems = [] if status == "finished" else [f"its last words are in {engine.log(SYNCER)}"]
-    return Outcome(status, problems)
+    if status == "finished":
+        return Outcome(status)
+    log = engine.log(SYNCER)
+    last_words = ": ".join(filter(None, (f"its last words are in {log}", failure_reason(log))))
+    return Outcome(status, ["; ".join([*jobs.failures[:1], last_words])])
 
 
 class Jobs:
@@ -100,6 +104,7 @@ class Jobs:
         self._is_silent = False
         self._asked_s, self._pause_s = float("-inf"), ASK_ENGINE_S
         self._signs: tuple[bool, ...] = ()
+        self.failures: list[str] = []  # a sentence for each learner that has failed for good
 
     def is_over(self) -> bool:
         """Whether it is known for certain that the head's job has ended; asks where that is due."""
@@ -128,6 +133,12 @@ class Jobs:
                 self._say(f"{role}: {state}")
                 self._pause_s = ASK_ENGINE_S
         self._states, self._is_silent = states, False
+        for learner, code in failed_jobs(self._folder).items():
+            log = self._engine.log(role := learner_role(learner))
+            failure = f"{role} has failed with exit code {code}: {failure_reason(log)} ({log})"
+            if failure not in self.failures:
+                self.failures.append(failure)
+                self._say(failure)
 
 
 def _wants_to_end() -> bool:

@@ -11,6 +11,7 @@ from typing import Protocol
 from dd_lightning.lab import RUN_CONFIG
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
+from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE
 from dd_lightning.transport import LEARNER
 
 DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each
@@ -24,6 +25,13 @@ def ended_jobs(folder: Path, learners: Collection[str]) -> list[int] | None:
     files.update((folder / JOBS).glob("*"))
     said = [file.read_text().strip() if file.exists() else "" for file in files]
     return [int(code) for code in said] if all(said) else None
+
+
+def failed_jobs(folder: Path) -> dict[str, int]:
+    """Exit codes of the learners whose jobs have failed for good, by their ids."""
+    said = {file.name: file.read_text().strip() for file in (folder / JOBS).glob(f"{LEARNER}-*")}
+    codes = {name.removeprefix(f"{LEARNER}-"): int(code) for name, code in said.items() if code}
+    return {one: code for one, code in codes.items() if code not in (FINISHED_CODE, LEFT_CODE)}
 
 
 def learner_job(folder: Path, learner: str) -> Path:
@@ -89,7 +97,7 @@ class Engine(Protocol):
         """
 
     def cancel(self) -> None:
-        """End all jobs of the run."""
+        """End all jobs of the run. Raises NoAnswer."""
 
     def log(self, role: str) -> Path:
         """The file with what a role's job has printed."""

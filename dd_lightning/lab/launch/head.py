@@ -32,6 +32,7 @@ from dd_lightning.lab.launch.supervision import (
 from dd_lightning.lab.launch.sweep import read_run, read_status
 from dd_lightning.lab.launch.view import View
 from dd_lightning.records import TAPE
+from dd_lightning.scheduler import is_started_again
 
 CODES = {"finished": 0, "failed": 1, "interrupted": 130}
 
@@ -52,7 +53,11 @@ def main(folder: Path) -> int:
         return WRONG_SETTING_CODE
     view = View(folder)
     host = HeadHost(settings, folder, view.say)
-    return CODES[Run(settings, folder, host.starter.prepare, view, host).execute().status]
+    try:
+        return CODES[Run(settings, folder, host.starter.prepare, view, host).execute().status]
+    except ValueError as error:  # of the task, which this machine checks again
+        print(error, file=sys.stderr, flush=True)
+        return WRONG_SETTING_CODE
 
 
 class HeadHost(LocalHost):
@@ -66,8 +71,8 @@ class HeadHost(LocalHost):
         return codes is None
 
     def end(self) -> list[str]:
-        """At SIGTERM the scheduler takes this machine away: the run itself goes on."""
-        if self.interrupt.signal != signal.SIGTERM:
+        """At SIGTERM the scheduler takes this machine away: the run goes on, unless cancelled."""
+        if self.interrupt.signal != signal.SIGTERM or not is_started_again(default=True):
             return super().end()
         children = self.processes.children
         if SYNCER in children:

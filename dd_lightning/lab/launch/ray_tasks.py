@@ -6,115 +6,26 @@ launcher: `ray job submit -- dd-lightning launch launcher=ray ...` keeps that in
 
 from __future__ import annotations
 
-import shlex
-import signal
-import socket
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import ray
-from ray.util.placement_group import placement_group, remove_placement_group
-from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from dd_lightning.files import write_atomically
-from dd_lightning.lab.launch.engine import JOBS, RunProcesses, learner_job
-from dd_lightning.lab.launch.processes import Child, scrubbed_environment
+from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job
+from dd_lightning.lab.launch.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.supervision import (
-    FINISHED_CODE,
-    LEFT_CODE,
-    SYNCER,
-    WRONG_SETTING_CODE,
-    learner_role,
-)
+from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 
-FINAL = (FINISHED_CODE, WRONG_SETTING_CODE, LEFT_CODE)  # after these it is not started again
-WAIT_S = 1.0
 FOLDER = "ray"  # of logs
-# of a learner over several nodes: torchrun gives its processes their ranks
-TORCHRUN = ("-m", "torch.distributed.run")
+# a lost node or worker is retried by Ray itself; `Job.run` says when else
+RETRIES = {"max_retries": -1, "retry_exceptions": [ProcessDied]}
 
 
-class ProcessDied(RuntimeError):
-    """Ray runs the task again."""
-
-
-@dataclass(frozen=True, slots=True)
-class Job:
-    """A process for a worker of Ray."""
-
-    name: str
-    command: Sequence[str]
-    log: Path
-    threads: int
-    setup: str
-    environment: Mapping[str, str] = field(default_factory=dict)
-    ended: Path | None = None  # file that gets its exit code
-
-    def run(
-        self, nodes: int = 1, devices: int = 1, bundle: Mapping[str, float] | None = None
-    ) -> int:
-        """Its exit code. It ends with this worker, however the worker ends.
-
-        Args:
-            nodes: more than one: by torchrun.
-            devices: processes on each node.
-            bundle: resources of each node.
-
-        Raises:
-            ProcessDied: it is to be started again.
-        """
-        if self.ended is not None:
-            write_atomically(self.ended, "")
-        code = self._run() if bundle is None else self._run_on(nodes, devices, dict(bundle))
-        if self.ended is not None:
-            write_atomically(self.ended, str(code))
-        return code
-
-    def _run(self) -> int:
-        # Ray starts its workers with SIGINT blocked, and children inherit that
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-        shell = ("bash", "-c", f"{self.setup}\nexec {shlex.join(self.command)}")
-        own = {**self.environment, "DD_RETURNS": "true"}  # Ray starts it again
-        child = Child(self.name, shell, self.log, scrubbed_environment(self.threads, own))
-        while (code := child.wait(WAIT_S)) is None:
-            pass
-        if code in FINAL:
-            return code
-        raise ProcessDied(f"{child.description()} on {socket.gethostname()}")
-
-    def _run_on(self, nodes: int, devices: int, bundle: dict[str, float]) -> int:
-        group = placement_group([bundle] * nodes, strategy="STRICT_SPREAD")
-        try:
-            ray.get(group.ready())
-            places = [PlacementGroupSchedulingStrategy(group, index) for index in range(nodes)]
-            own = {"num_cpus": bundle["CPU"], "num_gpus": bundle.get("GPU", 0), "max_retries": 0}
-            first = ray.remote(_free_address).options(**own, scheduling_strategy=places[0])
-            host, port = ray.get(first.remote())
-            parts = []
-            for index, place in enumerate(places):
-                ranks = ("--nnodes", nodes, "--node-rank", index, "--nproc-per-node", devices)
-                ranks = (*ranks, "--master-addr", host, "--master-port", port)
-                command = (self.command[0], *TORCHRUN, *map(str, ranks), *self.command[1:])
-                log = self.log.with_suffix(f".{index}.log")
-                part = replace(self, command=command, log=log, ended=None)
-                task = ray.remote(Job.run).options(**own, scheduling_strategy=place)
-                parts.append(task.remote(part))
-            codes = []
-            while parts:  # the first that dies is the end of all: they wait for each other
-                done, parts = ray.wait(parts)
-                codes += ray.get(done)
-            return max(codes)
-        finally:
-            remove_placement_group(group)  # ends its workers, where one has died
-
-
-def _free_address() -> tuple[str, int]:
-    with socket.socket() as probe:
-        probe.bind(("", 0))
-        return ray.util.get_node_ip_address(), probe.getsockname()[1]
+def ranks_per_node(options: Mapping[str, Any], devices: int) -> int:
+    """One for each GPU that a task's options book; without any, `devices`."""
+    return math.ceil(options.get("num_gpus") or devices)
 
 
 class RayTasks:
@@ -137,29 +48,30 @@ class RayTasks:
         if not ray.is_initialized():
             ray.init(log_to_driver=False)  # the cluster of RAY_ADDRESS, else one of this machine
 
-        def job(role: str, command: Sequence[str], **more: Any) -> Job:
-            threads, setup = launcher.threads_per_process, launcher.setup
-            return Job(role, command, self.log(role), threads, setup, **more)
-
-        options = {"max_retries": -1, "retry_exceptions": [ProcessDied]}
-        head = ray.remote(Job.run).options(name=SYNCER, **options, **(launcher.syncer or {}))
-        self._tasks[SYNCER] = head.remote(job(SYNCER, processes.head))
-        given = dict(launcher.learner or {})
-        nodes, devices = int(given.pop("nodes", 1)), settings.experiment.learner.devices
-        for learner in settings.learner_ids:
-            role = learner_role(learner)
-            environment, ended = (
-                processes.learner_environment(learner),
-                learner_job(self._run, learner),
+        def start(
+            role: str, command: Sequence[str], options: Mapping[str, Any], **more: Any
+        ) -> None:
+            threads, pause_s = launcher.threads_per_process, settings.restart_after_s
+            job = Job(
+                role, command, self.log(role), threads, launcher.setup, pause_s=pause_s, **more
             )
-            own = job(role, processes.learner, environment=environment, ended=ended)
-            if nodes == 1:
-                task = ray.remote(Job.run).options(name=role, **options, **given)
-                self._tasks[role] = task.remote(own)
-            else:
-                bundle = {"CPU": given.get("num_cpus", 1), "GPU": given.get("num_gpus", 0)}
-                task = ray.remote(Job.run).options(name=role, num_cpus=0, **options)
-                self._tasks[role] = task.remote(own, nodes, devices, bundle)
+            task = ray.remote(Job.run).options(**{"name": role, **RETRIES, **options})
+            self._tasks[role] = task.remote(job)
+
+        start(SYNCER, processes.head, launcher.syncer or {})
+        given = dict(launcher.learner or {})
+        count = int(given.pop("nodes", 1))
+        ranks = ranks_per_node(given, settings.experiment.learner.devices)
+        booked = {DEVICES: str(ranks)} if given.get("num_gpus") else {}
+        for learner in settings.learner_ids:
+            start(
+                learner_role(learner),
+                processes.learner,
+                given if count == 1 else {"num_cpus": 0},  # then it only places its parts
+                environment=processes.learner_environment(learner) | booked,
+                ended=learner_job(self._run, learner),
+                nodes=None if count == 1 else Nodes(count, ranks, given),
+            )
 
     def states(self) -> dict[str, str]:
         """Of the tasks that this launcher has submitted; Ray's dashboard says where they are."""
@@ -172,8 +84,7 @@ class RayTasks:
         return {role: self._state(role) for role in self._tasks}
 
     def _state(self, role: str) -> str:
-        log = self.log(role)
-        if log.exists() or log.with_suffix(".0.log").exists():
+        if self.log(role).exists():
             return "with Ray"
         free = {name: round(left) for name, left in ray.available_resources().items()}
         asked = "syncer" if role == SYNCER else "learner"

@@ -7,47 +7,54 @@ the learner, also after a requeue.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-import shlex
+import json
+import os
+import re
+import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
-from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses, learner_job
+from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
 from dd_lightning.lab.launch.processes import scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.lab.launch.slurm_scripts import (
+    FATE,
+    FATE_FILE,
+    HEAD,
+    IDS,
+    LEARNER,
+    BatchScripts,
+    sbatch_arguments,
+)
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 
 COMMAND_S = 60.0  # for an answer of Slurm
 FOLDER = "slurm"
-HEAD, LEARNER = "syncer", "learner"  # names of scripts and logs
+WHERE = "where.json"  # in IDS: the arguments with which squeue and scancel find the jobs
+# Variables of a user's profile that would hide jobs, or make other jobs than ours. The other
+# SBATCH_* stay, as defaults for what the run does not say.
+IGNORED = (
+    "SQUEUE_",
+    "SCANCEL_",
+    "SBATCH_ARRAY_INX",
+    "SBATCH_ERROR",
+    "SBATCH_EXPORT",
+    "SBATCH_WAIT",
+)
+SILENT = re.compile(r"no answer in|timed out|Unable to contact|Zero Bytes", re.IGNORECASE)
 
-# A crash is started again on the nodes that the job has. A lost node, preemption and the time limit
-# (of which USR1 tells a minute before) are Slurm's requeue.
-SCRIPT = """\
-#!/bin/bash
-{options}
-# {about}
-{variables}{setup}
-trap 'scontrol requeue "$task"' USR1
-crashes=0
-while :; do
-  began=$SECONDS
-  srun --kill-on-bad-exit=1 {command} &
-  while wait $!; code=$?; [ $code = 138 ]; do :; done  # 138: USR1 came, and srun goes on
-  echo "$(date +%T) ended with $code on $SLURM_JOB_NODELIST"
-  case $code in 0|2|130) break;; 75) exit 75;; esac
-  crashes=$((SECONDS - began < 120 ? crashes + 1 : 0))
-  [ $crashes -lt 5 ] || break
-  sleep {pause_s:g}
-done
-{last}
-exit $code
-"""
-RETURNS = """\
-export DD_RETURNS="scontrol show job -o $task | grep -q Restarts=$((${SLURM_RESTART_COUNT:-0} + 1))"
-"""  # a requeue is counted at once; a cancelled job keeps its number
+
+class Queued(NamedTuple):
+    """A job of the run, or a task of its array, as Slurm has it."""
+
+    job: str  # id
+    role: str
+    state: str
 
 
 class Slurm:
@@ -55,137 +62,117 @@ class Slurm:
 
     def __init__(self, run: Path) -> None:
         self._folder = run / FOLDER
+        self._ids = self._folder / IDS
         digest = hashlib.sha256(str(run).encode()).hexdigest()[:8]
-        # of the jobs, by which Slurm finds them
-        self.names = {part: f"dd-{digest}-{part}" for part in (HEAD, LEARNER)}
+        self.names = {part: f"dd-{digest}-{part}" for part in (HEAD, LEARNER)}  # by default
 
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
         """Learners start after the syncer, so that none holds a GPU while that one is queued."""
-        self._folder.mkdir(exist_ok=True)
-        self._write_head(settings, processes)
-        self._write_learner(settings, processes)
+        scripts = BatchScripts(settings, processes, self._folder, self.names)
+        texts = {f"{HEAD}.sh": scripts.head(), f"{LEARNER}.sh": scripts.learner(), FATE_FILE: FATE}
+        shutil.rmtree(self._ids, ignore_errors=True)  # of a start that is over
+        self._ids.mkdir(parents=True, exist_ok=True)
+        for name, text in texts.items():
+            (self._folder / name).write_text(text)
         threads = settings.launcher.threads_per_process
-        head = self._sbatch(HEAD, threads)
         try:
-            self._sbatch(LEARNER, threads, f"--dependency=after:{head}")
-        except ValueError:
-            self.cancel()
+            head = self._sbatch(HEAD, scripts.options(HEAD), threads)
+            options = scripts.options(LEARNER)
+            after = ",".join(filter(None, (f"after:{head}", options.get("dependency"))))
+            self._sbatch(LEARNER, options | {"dependency": after}, threads)
+        except (ValueError, NoAnswer):
+            with contextlib.suppress(NoAnswer):
+                self.cancel()
             raise
 
     def states(self) -> dict[str, str]:
         """Of those that are queued or running."""
-        names = ",".join(self.names.values())
-        asked = _run("squeue", "--noheader", "--array", f"--name={names}", "--format=%j|%K|%T|%r")
-        if asked.returncode:
-            raise NoAnswer(f"Slurm does not answer ({' '.join(asked.stderr.split())})")
-        found = {}
-        for line in asked.stdout.splitlines():
-            name, task, state, reason = line.strip().split("|")
-            role = SYNCER if name == self.names[HEAD] else learner_role(task)
-            waits = f" ({reason})" if reason != "None" else ""
-            found[role] = f"{state.lower()}{waits}"
-        return found
+        return {one.role: one.state for one in self._queued()}
 
     def cancel(self) -> None:
-        """Running ones get SIGTERM first."""
-        for name in self.names.values():
-            _run("scancel", f"--name={name}")
+        """Running ones get SIGTERM first. Raises NoAnswer."""
+        if jobs := sorted({one.job for one in self._queued()}):
+            done = _run("scancel", "--quiet", *self._where(), *jobs)
+            if done.returncode:
+                raise NoAnswer(f"Slurm has not cancelled {', '.join(jobs)} ({_said(done)})")
 
     def log(self, role: str) -> Path:
         """In `RUN/slurm`."""
         return self._folder / (f"{HEAD}.log" if role == SYNCER else f"{role.replace(' ', '-')}.log")
 
-    # ------------------------------------------------------------------ the two scripts
+    def _queued(self) -> list[Queued]:
+        """One question for the jobs of the run's user, in all partitions. Raises NoAnswer."""
+        form = "--format=%F|%K|%T|%r|%j|%o"
+        asked = _run("squeue", "--noheader", "--all", "--array", *self._where(), form)
+        if asked.returncode:
+            raise NoAnswer(f"Slurm does not answer ({_said(asked)})")
+        found = []
+        for line in asked.stdout.splitlines():
+            if line.count("|") < form.count("|"):
+                continue  # the name of a cluster
+            job, task, state, reason, name_and_script = line.strip().split("|", 4)
+            waits = f" ({reason})" if reason != "None" else ""
+            for part, role in ((HEAD, SYNCER), (LEARNER, learner_role(task))):
+                if self._is_ours(part, job, name_and_script):
+                    found.append(Queued(job, role, f"{state.lower()}{waits}"))
+        return found
 
-    def _write_head(self, settings: Settings, processes: RunProcesses) -> None:
-        self._write(
-            HEAD,
-            settings,
-            processes.head,
-            {"ntasks": 1, **(settings.launcher.syncer or {})},
-            about="The syncer, evaluations, the report. Started again it goes on where it was.",
-            variables=f"task=$SLURM_JOB_ID\n{RETURNS}",
-            last=f"scancel --quiet --name={self.names[LEARNER]}  # who is left looks for a syncer "
-            "in vain",
+    def _is_ours(self, part: str, job: str, name_and_script: str) -> bool:
+        """By its id, which Slurm may give out again, and so only with a script of that name.
+
+        No id is noted of a job that was added by hand and still waits, or whose sbatch got no
+        answer: these are known by their script's path, or by the name that it gives them.
+        """
+        has_id = (self._ids / f"{part}-{job}").exists()
+        script = f"{part}.sh" if has_id else f"|{self._folder / part}.sh"
+        return name_and_script.endswith(script) or name_and_script.startswith(
+            f"{self.names[part]}|"
         )
 
-    def _write_learner(self, settings: Settings, processes: RunProcesses) -> None:
-        given, experiment = settings.launcher.learner or {}, settings.experiment
-        own = {
-            "output": self._folder / f"{LEARNER}-%a.log",
-            "array": f"0-{experiment.learners - 1}",
-            "ntasks_per_node": given.get("gpus_per_node", experiment.learner.devices),
-            **given,
-        }
-        environment = processes.learner_environment("$SLURM_ARRAY_TASK_ID")
-        exports = "\n".join(f'export {name}="{value}"' for name, value in environment.items())
-        ended = learner_job(processes.folder, "$SLURM_ARRAY_TASK_ID")
-        self._write(
-            LEARNER,
-            settings,
-            processes.learner,
-            own,
-            about="One task of this array is one learner; `sbatch --array=7 THIS_FILE` adds one.",
-            variables="task=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID\n"
-            f"export DD_RANKS=srun\n{exports}\n{RETURNS}"
-            f'ended="{ended}"; mkdir -p "${{ended%/*}}"; : > "$ended"\n',
-            last='bash -c "$DD_RETURNS" || echo $code > "$ended"  # for good',
-        )
+    def _where(self) -> list[str]:
+        file = self._ids / WHERE
+        return json.loads(file.read_text()) if file.exists() else [f"--user={os.getuid()}"]
 
-    def _write(
-        self,
-        part: str,
-        settings: Settings,
-        command: Sequence[str],
-        options: Mapping[str, Any],
-        **fields: str,
-    ) -> None:
-        """Write a script; `fields` are more of `SCRIPT`."""
-        own = {
-            "job_name": self.names[part],
-            "output": self._folder / f"{part}.log",
-            "open_mode": "append",
-            "requeue": True,
-            "signal": "B:USR1@60",
-            **options,
-        }
-        script = SCRIPT.format(
-            options=sbatch_options(own),
-            setup=settings.launcher.setup.rstrip(),
-            command=shlex.join(command),
-            pause_s=settings.restart_after_s,
-            **fields,
-        )
-        (self._folder / f"{part}.sh").write_text(script)
+    def _sbatch(self, part: str, options: Mapping[str, object], threads: int) -> str:
+        """Submit a script and note its job's id, which is returned.
 
-    def _sbatch(self, part: str, threads: int, *arguments: str) -> str:
-        """Submit a script; the id of its job. Raises ValueError where Slurm refuses it."""
-        environment = scrubbed_environment(threads)
-        script = str(self._folder / f"{part}.sh")
-        done = _run("sbatch", "--parsable", *arguments, script, environment=environment)
-        if done.returncode:
-            said = " ".join(done.stderr.split())
-            raise ValueError(
-                f"Slurm refuses the {part}'s job, whose options are launcher.{part}.*: {said}"
+        The options are given again as arguments: variables SBATCH_* override a script's lines.
+
+        Raises:
+            ValueError: Slurm refuses it.
+            NoAnswer: whether Slurm has taken it is not known.
+        """
+        arguments = [*sbatch_arguments(options), str(self._folder / f"{part}.sh")]
+        done = _run("sbatch", "--parsable", *arguments, environment=scrubbed_environment(threads))
+        if done.returncode and SILENT.search(done.stderr):
+            raise NoAnswer(
+                f"Slurm does not answer ({_said(done)}), and may have taken the {part}'s job: "
+                f"cancel what `squeue --me` shows of {self._folder}, and give the command again."
             )
-        return done.stdout.strip().partition(";")[0]
+        if done.returncode:
+            raise ValueError(
+                f"Slurm refuses the {part}'s job, whose options are launcher.{part}.*: "
+                f"{_said(done)}"
+            )
+        job, _, cluster = done.stdout.split()[-1].partition(";")
+        where = [f"--user={os.getuid()}", *([f"--clusters={cluster}"] if cluster else [])]
+        write_atomically(self._ids / WHERE, json.dumps(where))
+        (self._ids / f"{part}-{job}").touch()
+        return job
 
 
-def sbatch_options(options: Mapping[str, Any]) -> str:
-    """The lines `#SBATCH --key=value` of a script; `cpus_per_task` is `--cpus-per-task`."""
-    lines = []
-    for name, value in options.items():
-        if value is None or value is False:
-            continue
-        flag = "--" + str(name).replace("_", "-")
-        lines.append(f"#SBATCH {flag}" if value is True else f"#SBATCH {flag}={value}")
-    return "\n".join(lines)
+def _said(done: subprocess.CompletedProcess[str]) -> str:
+    return " ".join(done.stderr.split())
 
 
-def _run(*command: str, environment: Mapping[str, str] | None = None) -> Any:
+def _run(
+    *command: str, environment: Mapping[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
+    given = (environment or os.environ).items()
+    own = {name: value for name, value in given if not name.startswith(IGNORED)}
     try:
         return subprocess.run(
-            command, capture_output=True, text=True, timeout=COMMAND_S, env=environment, check=False
+            command, capture_output=True, text=True, errors="replace", timeout=COMMAND_S, env=own
         )
     except FileNotFoundError:
         raise ValueError(

@@ -36,8 +36,9 @@ KILLED_CODE = -signal.SIGKILL
 WRONG_SETTING_CODE = 2  # it would end the same way again
 LEFT_CODE = 130  # it was told to end (SIGINT, SIGTERM) and did, in order
 LEFT_CODES = (LEFT_CODE, -signal.SIGTERM, -signal.SIGINT)  # the signals: before it had begun
-MOVED_CODE = 75  # a syncer that got SIGTERM: its run goes on with the next start
+MOVED_CODE = 75  # it was evicted (SIGTERM), and goes on with its next start
 CRASH_LOOP = 5  # failed starts in a row with the same exit code, after which it is given up
+QUICK_CRASH_S = 600.0  # on a cluster a start has failed if it crashes within this time
 MOST_BACK_OFF_S = 30.0
 
 # A learner is at work from its first step on, or when it had none left to do. A syncer is at work

@@ -1,0 +1,168 @@
+"""What a task of Ray does for a run: it runs one job's process, again and again until that is over.
+
+A crash is started again in place, and given up in a crash loop. A process that was evicted, or
+whose node is lost, is placed anew by Ray, and that is not counted.
+"""
+
+from __future__ import annotations
+
+import shlex
+import signal
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray import exceptions
+from ray.util.placement_group import placement_group, remove_placement_group
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.processes import Child, scrubbed_environment
+from dd_lightning.lab.launch.supervision import (
+    CRASH_LOOP,
+    FINISHED_CODE,
+    LEFT_CODE,
+    MOVED_CODE,
+    QUICK_CRASH_S,
+    WRONG_SETTING_CODE,
+)
+
+FINAL = (FINISHED_CODE, WRONG_SETTING_CODE, LEFT_CODE)  # after these it is not started again
+EVICTED = (MOVED_CODE, -signal.SIGTERM)
+LOST = (  # how Ray tells of a task whose node or worker is gone
+    exceptions.NodeDiedError,
+    exceptions.WorkerCrashedError,
+    exceptions.LocalRayletDiedError,
+    exceptions.ObjectLostError,
+    exceptions.TaskPlacementGroupRemoved,
+    exceptions.OutOfMemoryError,
+)
+WAIT_S = 1.0
+TORCHRUN = ("-m", "torch.distributed.run")  # gives the processes of several nodes their ranks
+
+
+class ProcessDied(RuntimeError):
+    """Ray runs the task again, on whichever node has room."""
+
+
+@dataclass(frozen=True, slots=True)
+class Nodes:
+    """The nodes of a learner that has several.
+
+    Args:
+        ranks: processes on each.
+        options: of a Ray task, for each.
+    """
+
+    count: int
+    ranks: int
+    options: Mapping[str, Any]
+
+    def bundle(self) -> dict[str, float]:
+        """What these options take of a node, as a placement group names it."""
+        options = self.options
+        bundle = {
+            "CPU": options.get("num_cpus", 1),
+            "GPU": options.get("num_gpus"),
+            "memory": options.get("memory"),
+            **(options.get("resources") or {}),
+        }
+        if kind := options.get("accelerator_type"):
+            bundle[f"accelerator_type:{kind}"] = 0.001  # as Ray asks for it itself
+        return {name: amount for name, amount in bundle.items() if amount}
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A process for a worker of Ray. It ends with that worker, however the worker ends.
+
+    Args:
+        pause_s: between a crash and the next start.
+        ended: the file that gets its last exit code.
+        nodes: where it has several.
+    """
+
+    name: str
+    command: Sequence[str]
+    log: Path
+    threads: int
+    setup: str
+    environment: Mapping[str, str] = field(default_factory=dict)
+    ended: Path | None = None
+    pause_s: float = 1.0
+    nodes: Nodes | None = None
+
+    def run(self) -> int:
+        """Its last exit code. Raises ProcessDied where it is to be placed anew."""
+        if self.ended is not None:
+            write_atomically(self.ended, "")
+        crashes = 0
+        while True:
+            code, seconds = self.start() if self.nodes is None else self._start_on(self.nodes)
+            if code in EVICTED:
+                raise ProcessDied(f"{self.name} was evicted from {socket.gethostname()}")
+            crashes = crashes + 1 if seconds < QUICK_CRASH_S else 0
+            if code in FINAL or crashes >= CRASH_LOOP:
+                break
+            time.sleep(self.pause_s)
+        if self.ended is not None:
+            write_atomically(self.ended, str(code))
+        return code
+
+    def start(self) -> tuple[int, float]:
+        """Run the process once, here; its exit code, and for how many seconds it ran."""
+        # Ray starts its workers with SIGINT blocked, and children inherit that
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+        shell = ("bash", "-c", f"{self.setup}\nexec {shlex.join(self.command)}")
+        own = {**self.environment, "DD_RETURNS": "true"}  # Ray starts it again
+        began_s = time.monotonic()
+        child = Child(self.name, shell, self.log, scrubbed_environment(self.threads, own))
+        while (code := child.wait(WAIT_S)) is None:
+            pass
+        child.kill()  # what it may have started itself
+        return code, time.monotonic() - began_s
+
+    def _start_on(self, nodes: Nodes) -> tuple[int, float]:
+        """As `start`, on so many nodes; the first part that fails is the end of all."""
+        labels = nodes.options.get("label_selector")
+        selectors = {"bundle_label_selector": [labels] * nodes.count} if labels else {}
+        group = placement_group([nodes.bundle()] * nodes.count, "STRICT_SPREAD", **selectors)
+
+        def on(index: int, function: Any) -> Any:
+            place = PlacementGroupSchedulingStrategy(group, index)
+            own = {**nodes.options, "max_retries": 0, "scheduling_strategy": place}
+            return ray.remote(function).options(**own)
+
+        try:
+            ray.get(group.ready())
+            host, port = ray.get(on(0, _free_address).remote())
+            running = [
+                on(index, Job.start).remote(self._part(nodes, index, host, port))
+                for index in range(nodes.count)
+            ]
+            while True:
+                (done,), running = ray.wait(running)
+                code, seconds = ray.get(done)
+                if code != FINISHED_CODE or not running:
+                    return code, seconds
+        except LOST as error:
+            raise ProcessDied(f"{self.name} has lost a node: {error}") from None
+        finally:
+            remove_placement_group(group)  # ends the parts that are left
+
+    def _part(self, nodes: Nodes, index: int, host: str, port: int) -> Job:
+        ranks = ("--nnodes", nodes.count, "--node-rank", index, "--nproc-per-node", nodes.ranks)
+        master = ("--master-addr", host, "--master-port", port)
+        command = (self.command[0], *TORCHRUN, *map(str, (*ranks, *master)), *self.command[1:])
+        log = self.log.with_suffix(f".{index}.log") if index else self.log
+        return replace(self, command=command, log=log)
+
+
+def _free_address() -> tuple[str, int]:
+    with socket.socket() as probe:
+        probe.bind(("", 0))
+        return ray.util.get_node_ip_address(), probe.getsockname()[1]
