@@ -114,7 +114,6 @@ def restore_cut(
             )
             if found["anchor"] is not None:
                 encode(state.last_sent)
-    core.is_late = any(state.base is not None for state in core.fragments)
     for state, merged_upto in zip(core.fragments, welcome.merged_upto, strict=True):
         state.settle(merged_upto, core.step, core.odometer)
 

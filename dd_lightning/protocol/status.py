@@ -61,7 +61,7 @@ class Advice:
                 "latency",
                 f"a merged fragment reaches its learner {late:.1f} steps after the snapshot, more "
                 f"than H/5 of algorithm.sync_every={every}, and an overwrite loses those steps: "
-                f"sync_every >= {math.ceil(late / LATE_SHARE)}, algorithm.apply=rebase or a faster "
+                f"sync_every >= {math.ceil(late / LATE_SHARE)}, algorithm.apply=auto or a faster "
                 "link would do",
             )
 
