@@ -28,6 +28,7 @@ import zmq
 from zmq.utils import z85
 
 from dd_lightning.files import write_atomically
+from dd_lightning.yaml_files import read_yaml
 
 SYNCER, LEARNER, OPERATOR = "syncer", "learner", "operator"
 SYNCER_FILE, ALLOWED_FILE = "syncer.key", "allowed.yaml"
@@ -159,11 +160,9 @@ def _read_secret(path: Path, kinds: Sequence[str]) -> dict[str, Any]:
 
 def _read_yaml(path: Path) -> dict[str, Any]:
     try:
-        values = yaml.safe_load(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise ValueError(f"the file {path} cannot be read: {error.strerror}. {MAKE}") from None
-    except (yaml.YAMLError, UnicodeDecodeError):
-        raise ValueError(f"the file {path} is no YAML, so no key file of ours. {MAKE}") from None
+        values = read_yaml(path)
+    except ValueError as error:  # a typing error is mended in the file, not by new keys
+        raise ValueError(f"the file {error}" + ("" if path.exists() else f" {MAKE}")) from None
     if not isinstance(values, dict):
         raise ValueError(f"the file {path} holds no mapping, so it is no key file. {MAKE}")
     return values
