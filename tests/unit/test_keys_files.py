@@ -89,7 +89,7 @@ def damaged(folder, tmp_path, old, new):
         ("'secret': '", "'secret': 'xx", "'secret' in .* is no key; allowed: 40 characters"),
         ("'syncer'", "'sincer'", "'syncer' in .* is no key"),
         ("'public': '", "'public': '#####' #", "'public' in .* is no key"),
-        ("'kind'", "\t: [", "is no YAML"),
+        ("'kind'", "\t: [", "line 4: a tab"),
     ],
 )
 def test_a_damaged_key_file_teaches(folder, tmp_path, old, new, said):
