@@ -30,6 +30,7 @@ from dd_lightning.protocol import (
     Contributed,
     ContributionHeader,
     Deliver,
+    Extra,
     Fail,
     Fragment,
     Initial,
@@ -146,6 +147,7 @@ class Comm(ABC):
         self.staging = Staging()  # the module's, once it is known
         self.dial_at_s = 0.0  # not before
         self.failed = ""  # why this learner cannot take part
+        self.extra: dict[str, Extra] = {}  # the newest records that came; replaced, not changed
         self._tensors = tensors
         self._codec: PayloadCodec | None = None
         self._theta = ReceivedVersions()
@@ -253,6 +255,7 @@ class Comm(ABC):
             names = [name for fragment in message.fragments for name in fragment]
             frozen = set(message.frozen)
             tensors = [one.of_run(frozen) for one in as_cut(self._tensors, names)]
+            tensors += message.buffers  # the last of a name counts
             self._codec = PayloadCodec(tensors, message.fragments, config.algorithm.codec)
             self._backoff_s = BACKOFF_S[0]
         elif isinstance(message, Fragment):
@@ -263,6 +266,8 @@ class Comm(ABC):
                 self._lose_channel(str(error))
                 return
             self.traffic.came(message, payload)
+            if message.payload.extra:
+                self.extra = self.extra | {one.name: one for one in message.payload.extra}
             payload = self.staging.add(payload)
         self.inbox.put(Delivery(message, payload, self.now()))
 
