@@ -8,21 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import IntEnum
-from types import FrameType
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from dd_lightning.learner.errors import CannotTakePart
-from dd_lightning.learner.lightning import _HandlersCompose
 
 MOST_ERROR_BYTES = 4000
 KNOWN_S = 2.0  # how long rank 0 waits until the others know its error
@@ -33,39 +30,15 @@ _RAISED = {
 }
 
 
-class SharedStop:
-    """SIGTERM to one rank: all stop after the same step.
-
-    Lightning's own handler issues a collective wherever the training thread happens to be, which
-    meets whatever collective the others are in. This one only notes the signal; the next boundary
-    shares it.
-    """
-
-    def __init__(self, trainer: Any) -> None:
-        self._noted = False
-        self._connector = trainer._signal_connector
+class Stop(Protocol):
+    """Whether this process was told to end (SIGTERM); `stopping.py` has those of the loops."""
 
     @property
     def told(self) -> bool:
-        """Whether this process got SIGTERM; the others know from the next boundary on."""
-        return self._noted or self._connector.received_sigterm
-
-    def listen(self) -> None:
-        """Take the place of Lightning's handler, which it has registered by now; others stay."""
-        registered = signal.getsignal(signal.SIGTERM)
-        if not isinstance(registered, _HandlersCompose):
-            return  # not in the main thread: nobody gets signals here
-        registered.signal_handlers = [
-            self._note if handler == self._connector._sigterm_notifier_fn else handler
-            for handler in registered.signal_handlers
-        ]
-
-    def _note(self, number: int, frame: FrameType | None) -> None:
-        self._noted = True
+        """This process got the signal; the other ranks know from the next boundary on."""
 
     def obey(self) -> None:
-        """Lightning's loop ends before the next batch, on every rank."""
-        self._connector.received_sigterm = True
+        """Some rank got it: the loop is to end after this step."""
 
 
 class Op(IntEnum):
@@ -109,7 +82,7 @@ class Group:
         stop: of this rank.
     """
 
-    def __init__(self, timeout: timedelta | None, stop: SharedStop) -> None:
+    def __init__(self, timeout: timedelta | None, stop: Stop) -> None:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.stop = stop
         # Small numbers go between CPUs: a GPU's collective would make the training thread wait for
