@@ -152,9 +152,12 @@ def estimate_run(
     interval_s = max(interval_s, merge_s * part)
     steady_h = interval_s * fragments / step_s
 
-    def rebases(latency: float) -> bool:
+    def lost_share(latency: float) -> float:
+        """Of the steps between a copy and its apply."""
         is_late = latency > LATE_SHARE * algorithm.sync_every
-        return algorithm.apply == "rebase" or (algorithm.apply == AUTO and is_late)
+        if algorithm.apply == "mix" or (algorithm.apply == AUTO and is_late):
+            return 1 - algorithm.mix_alpha
+        return float(algorithm.apply != "rebase")
 
     rows = []
     for index, way in enumerate(ways):
@@ -179,7 +182,7 @@ def estimate_run(
                 rho_s=way.rtt_s + way.alone_s + gigabytes * ENCODE_S,
                 latency_steps=latency,
                 staleness=int(latency / steady_h),
-                overwrite_cost=0.0 if rebases(latency) else min(1.0, latency / steady_h),
+                overwrite_cost=lost_share(latency) * min(1.0, latency / steady_h),
                 bytes_up_per_step=up_per_step,
                 bytes_down_per_step=(rounds * received + ends) * (down + HEADER_BYTES_DOWN)
                 + ends * (whole + HEADER_BYTES_DOWN),
@@ -202,7 +205,7 @@ def estimate_run(
     learner_bytes = THETA_BYTES + LEFT_OUT_BYTES * (codec in BOTH_WAYS)  # Θ as it came
     if device == "cpu":
         learner_bytes += TRAINING_BYTES + GRADIENT_BYTES
-    elif algorithm.apply in ("rebase", AUTO):
+    elif algorithm.apply == "rebase":
         learner_bytes += THETA_BYTES  # once more, in pinned memory
     return Estimate(
         learners=tuple(rows),
@@ -416,7 +419,7 @@ def _advice(
         said.append(
             f"learner {worst.learner} loses {100 * worst.overwrite_cost:.0f}% of its work between "
             f"snapshot and apply: algorithm.sync_every={5 * worst.latency_steps:.0f} or more, or "
-            "algorithm.apply=rebase"
+            "algorithm.apply=auto"
         )
     if needed > memory:
         said.append(
