@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.interfaces import gloo_group
 
 MOST_ERROR_BYTES = 4000
 KNOWN_S = 2.0  # how long rank 0 waits until the others know its error
@@ -71,11 +72,17 @@ class Order:
     data: bytes
 
 
+def _integers(numbers: Sequence[int]) -> Tensor:
+    """On the CPU, whatever the user has made torch's default device."""
+    return torch.tensor(numbers, dtype=torch.int64, device="cpu")
+
+
 class Group:
     """Collectives among the processes of one learner.
 
-    A rank that is gone shows as a RuntimeError in the others at once (its connections close), one
-    that hangs after the process group's timeout; either ends the whole learner, never another one.
+    A rank that is gone shows as a RuntimeError in the others at once (its connections close); one
+    that hangs, or that they wait for in NCCL, after the process group's timeout. Either ends the
+    whole learner, never another one.
 
     Args:
         timeout: of the process group; the longest that ranks wait for each other.
@@ -88,7 +95,7 @@ class Group:
         # Small numbers go between CPUs: a GPU's collective would make the training thread wait for
         # all that is queued on the device before it.
         gloo = dist.get_backend() == dist.Backend.GLOO
-        self._control = None if gloo else dist.new_group(backend="gloo", timeout=timeout)
+        self._control = None if gloo else gloo_group(timeout)
         self._timeout, self._in_section = timeout, False
         self._patience_s = PATIENCE_S if timeout is None else timeout.total_seconds() / 4
         self._ordered_s = 0.0
@@ -107,7 +114,7 @@ class Group:
         Raises:
             RuntimeError: an optimizer stepped on some ranks only.
         """
-        lanes = torch.tensor([tokens, has_stepped, is_busy, self.stop.told])
+        lanes = _integers([tokens, has_stepped, is_busy, self.stop.told])
         dist.all_reduce(lanes, group=self._control)
         total, stepped, busy, stops = lanes.tolist()
         if stepped not in (0, self.size):
@@ -121,14 +128,14 @@ class Group:
 
     def all_gather(self, numbers: Sequence[int]) -> list[list[int]]:
         """Every rank's integers, the ranks in order; all have as many."""
-        own = torch.tensor(numbers, dtype=torch.int64)
+        own = _integers(numbers)
         rows = [torch.empty_like(own) for _ in range(self.size)]
         dist.all_gather(rows, own, group=self._control)
         return [row.tolist() for row in rows]
 
     def collect(self, data: bytes) -> list[bytearray]:
         """Of every rank, on rank 0 (empty on the others); each calls it at the same point."""
-        lengths = torch.zeros(self.size, dtype=torch.int64)
+        lengths = _integers([0] * self.size)
         lengths[self.rank] = len(data)
         dist.all_reduce(lengths, group=self._control)
         if not self.leads:
@@ -141,7 +148,7 @@ class Group:
 
     def another(self) -> dist.ProcessGroup:
         """A process group of the same ranks for another thread; every rank calls it."""
-        return dist.new_group(backend="gloo", timeout=self._timeout)
+        return gloo_group(self._timeout)
 
     # ------------------------------------------------------------------ rank 0
 
@@ -172,7 +179,7 @@ class Group:
         """Say what comes next."""
         assert self._in_section  # else nobody listens
         self._ordered_s = time.monotonic()
-        self.broadcast(torch.tensor([op, first, second, len(data)]))
+        self.broadcast(_integers([op, first, second, len(data)]))
         if data:
             self.broadcast(torch.frombuffer(bytearray(data), dtype=torch.uint8))
 
@@ -192,10 +199,10 @@ class Group:
             RuntimeError: another error of rank 0.
         """
         while True:
-            header = torch.zeros(4, dtype=torch.int64)
+            header = _integers([0] * 4)
             self.broadcast(header)
             op, first, second, length = header.tolist()
-            data = torch.empty(length, dtype=torch.uint8)
+            data = torch.empty(length, dtype=torch.uint8, device="cpu")
             self.broadcast(data)
             order = Order(Op(op), (first, second), data.numpy().tobytes())
             if order.op == Op.END:
@@ -213,9 +220,7 @@ class Group:
     def _all_know(self) -> None:
         """Wait for the others, but not long: who ends first cuts the connections of those who have
         not read everything."""
-        reached = dist.all_reduce(
-            torch.zeros(1, dtype=torch.float32), group=self._control, async_op=True
-        )
+        reached = dist.all_reduce(_integers([0]), group=self._control, async_op=True)
         reached.wait(timedelta(seconds=KNOWN_S))
 
     # ------------------------------------------------------------------ tensors

@@ -121,7 +121,7 @@ class InnerState:
                 number = isinstance(value, int | float)
                 if number:
                     kind = torch.float64 if isinstance(value, float) else torch.int64
-                    value = torch.tensor(value, dtype=kind)
+                    value = torch.tensor(value, dtype=kind, device="cpu")
                 dtype = _NAMES.get(value.dtype) if isinstance(value, Tensor) else None
                 if dtype is None:
                     what = type(value).__name__
@@ -181,7 +181,15 @@ class InnerState:
             if entry.number:
                 state[entry.key] = tensor.item()
             else:
-                state[entry.key] = tensor.to(parameter.device) if on_device else tensor
+                state[entry.key] = _laid_out_as(parameter, tensor) if on_device else tensor
+
+
+def _laid_out_as(parameter: Tensor, tensor: Tensor) -> Tensor:
+    """On the parameter's device and with its strides, such as channels_last: fused optimizers pair
+    elements by their place in memory."""
+    if tensor.shape != parameter.shape or tensor.stride() == parameter.stride():
+        return tensor.to(parameter.device)
+    return torch.empty_like(parameter, dtype=tensor.dtype).copy_(tensor)
 
 
 def raw_bytes(tensor: Tensor) -> memoryview:
@@ -190,11 +198,15 @@ def raw_bytes(tensor: Tensor) -> memoryview:
     return memoryview(flat.view(torch.uint8).numpy()) if flat.numel() else memoryview(b"")
 
 
+def _empty(entry: Entry) -> Tensor:
+    return torch.empty(entry.shape, dtype=_DTYPES[entry.dtype], device="cpu")
+
+
 def finite_tensor(entry: Entry, data: bytearray) -> Tensor:
     """On the CPU, sharing the bytes. Raises TransferError where a value is not finite."""
     dtype = _DTYPES[entry.dtype]
     if not data:
-        return torch.empty(entry.shape, dtype=dtype)
+        return _empty(entry)
     tensor = torch.frombuffer(data, dtype=dtype).reshape(entry.shape)
     if tensor.is_floating_point() and not bool(tensor.isfinite().all()):
         raise TransferError(f"{entry.parameter}, {entry.key} is not finite")
@@ -245,7 +257,7 @@ class GroupInnerState(InnerState):
             kept = torch.zeros_like(parameter.detach(), dtype=_DTYPES[entry.dtype])
             scatter(parameter, whole, self._group, part=local_part(kept))
         else:
-            kept = torch.empty(entry.shape, dtype=_DTYPES[entry.dtype]) if whole is None else whole
+            kept = _empty(entry) if whole is None else whole
             self._group.broadcast(kept)
         self._staged[entry] = kept
 
@@ -298,10 +310,10 @@ class GroupInnerState(InnerState):
         dtype, is_divided = _DTYPES[entry.dtype], self._is_divided(entry)
         if owner == 0 and not is_divided:
             return own
-        whole = torch.empty(entry.shape, dtype=dtype) if self._group.leads else None
+        whole = _empty(entry) if self._group.leads else None
         if is_divided:
             parameter, _ = self._parameters[entry.optimizer, entry.parameter]
-            own = torch.empty(0, dtype=dtype) if own is None else own
+            own = torch.empty(0, dtype=dtype, device="cpu") if own is None else own
             gather(parameter, self._group, into=whole, part=own)
         elif whole is not None:
             self._group.receive(whole, owner)

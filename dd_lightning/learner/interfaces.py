@@ -1,0 +1,102 @@
+"""A gloo group between the nodes of one learner, on the network interface that connects them.
+
+Gloo announces the address of its host name, which on many systems is 127.0.1.1. NCCL does not, so
+a job that runs under plain DDP would fail here. GLOO_SOCKET_IFNAME, where it is set, decides.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import cast
+
+import torch.distributed as dist
+
+from dd_lightning.transport import is_loopback
+
+VARIABLE = "GLOO_SOCKET_IFNAME"
+SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
+Route = tuple[str, str]  # a rank's own address on the way to MASTER_ADDR, and that address
+
+
+def gloo_group(timeout: timedelta | None) -> dist.ProcessGroup:
+    """Make a gloo group of all ranks; every rank calls it.
+
+    Raises:
+        RuntimeError: the ranks cannot connect. The text names the remedy.
+    """
+    routes: list[Route | None] = [None] * dist.get_world_size()
+    dist.all_gather_object(routes, route_to(os.environ.get("MASTER_ADDR", "")))
+    interface = os.environ.get(VARIABLE) or interface_of(own_address(routes, dist.get_rank()))
+    try:
+        with _variable(interface):
+            return cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
+    except RuntimeError as error:
+        raise RuntimeError(
+            "the ranks of this learner cannot connect by gloo, which they need beside NCCL; this "
+            f"one tried {interface or 'the address of its host name'}. Set {VARIABLE} on every "
+            f"node to the interface that connects the nodes (`ip -brief address`). {error}"
+        ) from error
+
+
+def route_to(host: str) -> Route | None:
+    """Ask the kernel's routing table; nothing is sent. None where there is no route."""
+    try:
+        family, *_, target = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(target)
+            return probe.getsockname()[0], str(target[0])
+    except OSError:
+        return None
+
+
+def own_address(routes: Sequence[Route | None], rank: int) -> str:
+    """Return the address at which the other nodes reach this rank; "" on a single node.
+
+    On the first node MASTER_ADDR may be a name for loopback. Its ranks take the address that the
+    other nodes know it by.
+    """
+    route = routes[rank]
+    if route is None or len({one[0] for one in routes if one}) == 1:
+        return ""
+    if not is_loopback(route[0]):
+        return route[0]
+    return next((one[1] for one in routes if one and not is_loopback(one[1])), "")
+
+
+def interface_of(address: str) -> str:
+    """Return the name of the interface that has this address; "" if unknown."""
+    if not address or sys.platform != "linux":
+        return ""
+    import fcntl
+
+    packed = ipaddress.ip_address(address).packed
+    if ":" in address:
+        rows = [line.split() for line in Path("/proc/net/if_inet6").read_text().splitlines()]
+        return next((row[-1] for row in rows if row[0] == packed.hex()), "")
+    with socket.socket() as any_socket:
+        for _, name in socket.if_nameindex():
+            with contextlib.suppress(OSError):  # it has no IPv4 address
+                answer = fcntl.ioctl(any_socket, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+                if answer[20:24] == packed:
+                    return name
+    return ""
+
+
+@contextlib.contextmanager
+def _variable(interface: str) -> Iterator[None]:
+    """Gloo takes its interface from the environment alone."""
+    if not interface or os.environ.get(VARIABLE):
+        yield
+        return
+    os.environ[VARIABLE] = interface
+    try:
+        yield
+    finally:
+        del os.environ[VARIABLE]
