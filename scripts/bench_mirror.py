@@ -20,6 +20,7 @@ import psutil
 import torch
 from bench_merge import SyncerSide
 
+from dd_lightning.files import replacing
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.syncer import Started
 from dd_lightning.syncer.mirror import Mirror
@@ -42,7 +43,8 @@ def measure(side: SyncerSide, mirror: Mirror, run: Path, parameters: int, number
     """Print one copy's figures; returns the share of merges that a run loses to such copies."""
     state = {"values": torch.full((2 * parameters,), float(number))}
     checkpoint = run / "syncer" / f"step-1-{number}.ckpt"
-    torch.save(state | {STATE_KEY: {"core": {"config": {}}}}, checkpoint)
+    with replacing(checkpoint, fsync=True) as file:
+        torch.save(state | {STATE_KEY: {"core": {"config": {}}}}, file)
     del state
 
     def copy() -> tuple[float, float]:

@@ -36,7 +36,8 @@ from dd_lightning.syncer.folder import Started, newest_checkpoint
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 FILES, COPIES, STARTS = "files", "copies", "starts"
-BLOCK_BYTES = 16 << 20  # in memory at a time
+BLOCK_BYTES = 16 << 20  # of an upload or download: in memory at a time
+READ_BYTES = 1 << 20  # of a local file at a time: it stays in the CPU's cache
 MOST_BLOCKS = 5000  # of a file; S3 takes 10,000
 TAPE_PART_BYTES = 2 << 20  # only the last part changes, and is uploaded again
 LEAST_COPIES = 2
@@ -364,8 +365,8 @@ def _spans(file: IO[bytes], name: str) -> Iterator[tuple[tuple[Any, ...], str, i
 
 def _blocks(file: IO[bytes], begin: int, end: int) -> Iterator[bytes]:
     file.seek(begin)
-    for at in range(begin, end, BLOCK_BYTES):
-        yield file.read(min(BLOCK_BYTES, end - at))
+    for at in range(begin, end, READ_BYTES):
+        yield file.read(min(READ_BYTES, end - at))
 
 
 def _digest(blocks: Iterable[bytes]) -> str:
