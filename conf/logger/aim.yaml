@@ -1,3 +1,3 @@
-# The whole run in one Aim run, written by the syncer's process; `make dashboard` shows it. `repo`
-# is a folder on this machine's own disk; `experiment` null: the name of the launched experiment.
+# The whole run in one Aim run, written by the syncer's process; `dd-lightning dashboard` shows it.
+# `repo` is a folder on this machine's own disk; `experiment` null: the launched experiment's name.
 aim: {repo: ., experiment: null}

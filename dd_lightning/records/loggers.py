@@ -26,6 +26,7 @@ from typing import Any, ClassVar
 
 import yaml
 
+from dd_lightning.extras import how_to_install
 from dd_lightning.files import write_atomically
 from dd_lightning.records.points import Context, Point, Points, describe, hparams_of, tags_of
 from dd_lightning.records.tape import EVALUATIONS, Event, read_evaluations
@@ -36,6 +37,10 @@ STATES = "loggers"  # folder in the run's: what each logger needs to go on with 
 EXPERIMENT = "dd_lightning"  # name of the experiment where none is given
 MOST_QUEUED = 10_000  # events; a run at full speed makes some hundred a second
 EVALUATIONS_EVERY_S = 2.0  # how often the evaluator's file is read while the run lasts
+AXES = (  # Aim calls every x axis "steps"
+    "Steps are merged tokens for validation, a learner's own steps for its loss and speed, seconds "
+    "for goodput, bytes and faults, and rounds for merges."
+)
 
 # --- Opening and closing --------------------------------------------------------------------------
 
@@ -55,10 +60,7 @@ def check_loggers(loggers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[st
             allowed = ", ".join(kind.settings) or "no settings"
             raise ValueError(f"logger.{name}.{setting} is unknown; allowed: {allowed}.")
         if importlib.util.find_spec(name) is None:  # each package has the name of its logger
-            raise ValueError(
-                f"logger is {name!r}, whose package is missing; allowed: csv, or install it with "
-                f"`pip install 'dd-lightning[{kind.extra}]'`."
-            )
+            raise ValueError(f"logger is {name!r}: {how_to_install(name)}")
         checked[name] = {**kind.settings, **given}
     return checked
 
@@ -262,8 +264,7 @@ class RunLog:
 # They are made and used by the thread of their `RunLog`, and may raise anything. Each is made with
 # the run's `RunInfo` and the `key` of an earlier start (None for a new run), by which a later start
 # goes on with the same run. Then come the points of each event, notes, and at the end of the run
-# `finish` with its summary and figures. `extra` is what brings the logger's package, `settings` has
-# the defaults of `logger.NAME.*`.
+# `finish` with its summary and figures. `settings` has the defaults of `logger.NAME.*`.
 #
 # They call the vendors' packages directly, since Lightning's loggers cannot do what we need: date a
 # point by the run's clock (TensorBoard), tell learners apart by contexts (Aim), and write several
@@ -277,7 +278,6 @@ class AimWriter:
     1865 and 2869). Aim dates points by the wall clock; `run_seconds` has the run's own time.
     """
 
-    extra: ClassVar = "aim"
     settings: ClassVar = {"repo": ".", "experiment": None}
 
     def __init__(self, info: RunInfo, key: str | None) -> None:
@@ -285,6 +285,7 @@ class AimWriter:
         self.key: str = run.hash
         self._noted: set[tuple[str, int]] = set()  # kind and step of texts
         run.name = f"{info.folder.name} {info.run_id}"
+        run.description = AXES
         for tag in info.tags:
             if tag not in run.tags:
                 run.add_tag(tag)
@@ -353,7 +354,6 @@ class TensorBoardWriter:
     Every process that writes adds a file, and TensorBoard reads all files of a folder as one run.
     """
 
-    extra: ClassVar = "loggers"
     settings: ClassVar = {}
 
     def __init__(self, info: RunInfo, key: str | None) -> None:
@@ -396,11 +396,10 @@ class TensorBoardWriter:
 class WandbWriter:
     """A run of Weights & Biases, offline: nothing is sent, and no account is needed.
 
-    `wandb sync --append RUN/wandb/offline-run-*` uploads it. Every process that writes adds a
-    folder with the same run id.
+    `wandb sync RUN/wandb/offline-run-*` uploads it. Every process that writes adds a folder with
+    the same run id, which resumes the one before.
     """
 
-    extra: ClassVar = "loggers"
     settings: ClassVar = {"project": EXPERIMENT}
 
     def __init__(self, info: RunInfo, key: str | None) -> None:
@@ -412,6 +411,7 @@ class WandbWriter:
         self._run = wandb.init(
             project=info.settings["project"],
             id=self.key,
+            resume="allow" if key else None,
             name=f"{info.folder.name} {info.run_id}",
             dir=str(info.folder),
             config={"config": dict(info.config), "hparams": hparams_of(info.config)},

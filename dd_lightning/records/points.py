@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
+from dd_lightning.records.summary import Lives, times
 from dd_lightning.records.tape import Event, Observer, finite
 
 # What the steps of a curve count
@@ -47,13 +49,16 @@ class Points(Observer):
         self._bytes: dict[tuple[str, int], Event] = {}  # newest stats by learner and generation
         self._training: set[str] = set()
         self._num_faults = 0
+        self._lives = Lives()
+        self._planned: int | None = None  # number of learners
 
     def of(self, event: Event) -> list[Point]:
         """The points that `event` adds."""
         self.now_s = max(self.now_s, event["t_s"])
         self._found = []
+        self._lives.feed(event)
         self.feed(event)
-        is_shown = event["event"] in ("evaluation", "fault")
+        is_shown = event["event"] in ("evaluation", "fault", "run_end")
         return [point for point in self._found if is_shown or self._is_due(point)]
 
     def _is_due(self, point: Point) -> bool:
@@ -70,7 +75,23 @@ class Points(Observer):
             if (number := finite(value)) is not None:
                 self._found.append(Point(name, number, int(step), axis, context))
 
+    def on_run(self, event: Event) -> None:
+        self._planned = event["config"].get("learners")
+
+    def on_run_end(self, event: Event) -> None:
+        self._add_goodput()
+
+    def _add_goodput(self) -> None:
+        """Of the run so far, as the summary defines it."""
+        clock = times(self._lives, self._planned)
+        if clock.allocated > 0 and clock.stepping > 0:
+            self._add(
+                SECOND, self.now_s, SYNCER, goodput=min(1.0, clock.stepping / clock.allocated)
+            )
+
     def on_learner_stats(self, event: Event) -> None:
+        if self.now_s - self._drawn_s.get(("goodput", *SYNCER.items()), -inf) >= LEAST_INTERVAL_S:
+            self._add_goodput()  # only when it is due: it looks at all learners
         learner = event["learner"]
         before = self._progress.get(learner)
         if before is None or before["step"] != event["step"]:  # nothing new while it makes no step

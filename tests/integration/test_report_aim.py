@@ -20,6 +20,7 @@ from dd_lightning.records import check_loggers, close_logs, open_logs, read_tape
 from tests.fleet_tapes import fleet_tape
 from tests.simulated_runs import TINY, simulate
 
+pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 END_S = 60.0  # to write what is queued, on a machine that does much else
 # One run, until it is told to end or killed; says so once everything is with Aim
@@ -34,7 +35,7 @@ settings = {"aim": {"repo": repo, "experiment": "two"}}
 (log,) = open_logs(settings, "run", folder, {}, 0.0)
 for event in [*events[: len(events) // 2], {"event": "nothing", "t_s": 0.0}]:
     log.event(event)  # once the last is taken, those before it are written
-while log._queue and log.failure is None:
+while log._queue and not log.failure:
     time.sleep(0.01)
 print("half", flush=True)
 if input() == "end":

@@ -7,17 +7,20 @@ import re
 import sys
 from html.parser import HTMLParser
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 from xml.etree import ElementTree
 
 import pytest
 
 from dd_lightning.lab.report import LINES, format_seconds, page, report_run, style
-from dd_lightning.lab.report.figures import TITLES, token_parts
+from dd_lightning.lab.report.figures import TITLES, draw_train_loss, token_parts
 from dd_lightning.lab.report.page import answer, question, render_run
 from dd_lightning.lab.report.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 from dd_lightning.lab.report.style import DARK, PALE, PAPER
 from dd_lightning.records import (
+    ACCOUNT,
+    Account,
     RunReader,
     compare_bytes,
     format_bytes,
@@ -294,3 +297,25 @@ def test_warnings_are_counted_and_cut() -> None:
     series.warnings.update({f"w{index}": 1 + index for index in range(60)})
     page = render_run(summarize([]), series)
     assert "w1 (2 times)" in page and "10 more are on the tape" in page
+
+
+def test_the_page_shows_training_loss_agreement_and_data_with_names_as_text(tmp_path: Path) -> None:
+    name = "$SITE_$RANK"  # no formula for matplotlib
+    events = fleet_tape(2, 24, names=["0", name])
+    folder = write_tape(tmp_path, events)
+    account = Account(held_out="the files in val/")
+    account.note("skipped", "not an image", NASTY, count=3)
+    account.write(folder / f"{ACCOUNT}.json")
+    html = report_run(folder).read_text()
+    text = Page(html).text
+    assert NASTY not in html and f"skipped: 3 (not an image): {NASTY}" in text
+    assert "held out: the files in val/" in text and "there were 3 skipped" in text
+    series = Series()
+    for event in events:
+        series.feed(event)
+    merged = [one for one in events if one["event"] == "merge" and len(one["contributors"]) > 1]
+    assert f"{fmean(one['agreement'] for one in merged):.2f}agreement" in text
+    (axes,) = draw_train_loss(series).axes
+    assert [one.get_text() for one in axes.get_legend().texts] == ["learner 0", f"learner {name}"]
+    said = [one for one in events if one["event"] == "learner_stats" and one["learner"] == "0"]
+    assert axes.lines[0].get_ydata()[-1] == said[-1]["loss"]

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from dd_lightning.records import summarize
 from dd_lightning.records.points import Point, Points, describe, hparams_of, tags_of
 from tests.fleet_tapes import fleet_tape
 from tests.tapes import Tape, small_tape
@@ -155,3 +156,9 @@ def test_a_learner_that_makes_no_step_adds_none_to_its_curves() -> None:
     points = points_of(tape.events)
     assert [p.step for p in points if p.name == "train_loss"] == [10, 20]
     assert values(points, "tokens_per_s", learner="0") == [250.0]  # its pause counts
+
+
+@pytest.mark.parametrize("events", [small_tape(), fleet_tape(3, 60)], ids=["small", "fleet"])
+def test_the_curve_of_goodput_ends_at_the_summary_s(events: list[dict]) -> None:
+    curve = values(points_of(events), "goodput", process="syncer")
+    assert len(curve) > 1 and curve[-1] == summarize(events)["goodput"]

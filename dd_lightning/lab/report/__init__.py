@@ -5,6 +5,7 @@ import lazy_loader
 __getattr__, __dir__, __all__ = lazy_loader.attach(
     __name__,
     submod_attrs={
+        "aim_view": ["aim_overview"],
         "measures": ["DEFAULT", "JOB", "StudyPlan", "StudyRun", "check_objective",
             "learner_accuracy", "objective_of"],
         "page": ["format_seconds", "report_run"],

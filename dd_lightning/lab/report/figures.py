@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.lab.report import style
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 TITLES = {  # in the order of the report
     "loss_tokens": "Validation loss of Θ against tokens",
     "loss_time": "Validation loss of Θ against time",
+    "loss_train": "Training loss of each learner",
+    "agreement": "Agreement of the contributions",
     "timeline": "Learners, rounds and versions",
     "bytes_per_second": "Bytes on the wire",
     "contributors": "Contributors of each merge",
@@ -34,13 +38,15 @@ def write_figures(
         figures = {
             "loss_tokens": draw_loss(series, against_tokens=True),
             "loss_time": draw_loss(series, against_tokens=False),
+            "loss_train": draw_train_loss(series),
+            "agreement": draw_agreement(series),
             "timeline": draw_timeline(series),
             "bytes_per_second": draw_bytes(series),
             "contributors": draw_contributors(series, summary["learners"]),
             "tokens_lost": draw_tokens(tokens, summary),
         }
         if series.is_data_parallel:  # has no contributions
-            del figures["contributors"]
+            del figures["contributors"], figures["agreement"]
         return [style.save_figure(one, folder / f"{name}.png") for name, one in figures.items()]
 
 
@@ -65,6 +71,56 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
     place = {"xytext": (-4, 10), "textcoords": "offset points", "ha": "right"}
     axes.annotate(f"{ys[-1]:.3f}", (xs[-1], ys[-1]), **place)
     return figure
+
+
+MOST_POINTS = 1000  # of a curve; more are drawn as means of their neighbours
+
+
+def draw_train_loss(series: Series) -> Figure:
+    """A curve for each learner. It is broken where the learner was lost."""
+    import numpy as np
+
+    figure, (axes,) = new_figure()
+    time_axis(axes)
+    axes.set_ylabel("training loss (mean of 20 steps)")
+    if not series.train_losses:
+        draw_empty(axes, "no training loss on the tape")
+        return figure
+    lanes, lines = series.lanes(), []
+    names = [name for name in lanes if name in series.train_losses] or list(series.train_losses)
+    for name, (colour, marker) in zip(names[:MOST_LANES], cycle(style.LINES)):
+        points = _means(series.train_losses[name], MOST_POINTS)
+        gaps = [(one.began_s, np.nan) for one in lanes.get(name, ()) if one.state == AWAY]
+        look = {"color": colour, "marker": marker, "markersize": 4 if len(points) < 60 else 0}
+        lines += axes.plot(*zip(*sorted([*points, *gaps]), strict=True), linewidth=1.5, **look)
+    labels = [f"learner {name[:14]}" for name in names[:MOST_LANES]]
+    axes.legend(lines, labels, loc="upper right", ncols=1 + len(lines) // 5)
+    return figure
+
+
+def draw_agreement(series: Series) -> Figure:
+    """A dot for each merge of several contributions, and their mean over time."""
+    figure, (axes,) = new_figure()
+    time_axis(axes)
+    axes.set_ylabel("agreement (1: same direction)")
+    if not series.agreements:
+        draw_empty(axes, "no merge had two contributions")
+        return figure
+    points = list(zip(series.agreed_s, series.agreements, strict=True))
+    dots = points[:: -(-len(points) // (2 * MOST_POINTS))]
+    look = {"color": style.GREY, "markersize": 5, "alpha": 0.5, "label": "one merge"}
+    axes.plot(*zip(*dots, strict=True), "o", **look)
+    axes.plot(*zip(*_means(points, 20), strict=True), color=style.BLUE, linewidth=2.5, label="mean")
+    axes.set_ylim(0, 1.05)
+    axes.legend(loc="lower left", ncols=2)
+    return figure
+
+
+def _means(points: Sequence[tuple[float, float]], most: int) -> list[tuple[float, float]]:
+    """At most so many points, each the mean of some that follow each other."""
+    size = -(-len(points) // most)
+    groups = (points[start : start + size] for start in range(0, len(points), size))
+    return [(fmean(x for x, _ in group), fmean(y for _, y in group)) for group in groups]
 
 
 def draw_bytes(series: Series) -> Figure:
@@ -239,6 +295,7 @@ CAUSE_COLOURS = {
     "rollback": style.GREEN,
     "dead": style.RED,
     "unsent": style.BROWN,
+    "unrecorded": style.SKY,
 }
 PART_COLOURS = {
     "merged": style.BLUE,

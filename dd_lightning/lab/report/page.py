@@ -12,6 +12,7 @@ import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import jinja2
@@ -44,7 +45,7 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
         reader.feed(event)
         series.feed(event)
     summary = reader.summary()
-    write_summary(folder, summary)
+    summary = json.loads(write_summary(folder, summary).read_text())  # now with the data's account
     figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
     write_atomically(folder / PAGE, render_run(summary, series, figures))
     return folder / PAGE
@@ -68,8 +69,8 @@ def question(summary: Summary, series: Series) -> str:
 
 
 def answer(summary: Summary, series: Series) -> str:
-    """Two to four sentences: loss, time, what faults cost, bytes."""
-    parts = (_about_loss, _about_time, _about_faults, _about_bytes)
+    """Two to five sentences: loss, time, what faults cost, bytes, data that was not used."""
+    parts = (_about_loss, _about_time, _about_faults, _about_bytes, _about_data)
     return " ".join(f"{text}." for about in parts if (text := about(summary, series)))
 
 
@@ -134,6 +135,16 @@ def _about_bytes(summary: Summary, series: Series) -> str:
     )
 
 
+def _about_data(summary: Summary, series: Series) -> str:
+    account = summary.get("data") or {}
+    counts = {
+        kind.replace("_", " "): sum(one["count"] for one in account.get(kind, {}).values())
+        for kind in ("left_out", "skipped", "cut")
+    }
+    said = ", ".join(f"{count:,} {kind}" for kind, count in counts.items() if count)
+    return f"Of the data's files and samples there were {said} (see Data)" if said else ""
+
+
 def _counted(count: int, what: str) -> str:
     return f"{count} {what}{'' if count == 1 else 's'}"
 
@@ -159,7 +170,7 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
     warnings = [f"{text} ({count} times)" if count > 1 else text for text, count in counted]
     who, note = "the syncer's sockets received and sent", ""
     if series.is_data_parallel:
-        left_out = TITLES["contributors"]
+        left_out = f"{TITLES['agreement']}; {TITLES['contributors']}"
         note = f"Left out, since a data-parallel run has no contributions: {left_out}."
         who = "members sent (up) and received (down), so that each is counted twice"
     compared = (
@@ -167,8 +178,11 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
         f"This run: all bytes that {who}."
     )
     learners = [_learner(name, one) for name, one in summary["per_learner"].items()]
+    work, links = [one[0] for one in learners], [one[1] for one in learners]
     parts = [
-        {"title": "Learners", "rows": learners, "note": "" if learners else "No learner joined."},
+        _list("Data", (summary.get("data") or {}).get("lines", ()), 100),
+        {"title": "Learners", "rows": work, "note": "" if work else "No learner joined."},
+        {"title": "Steps and connections", "rows": links} if links else {},
         _list("Faults and what followed", [one.text for one in series.faults.list()], 200),
         _list("Warnings", warnings, 50),
         {"title": "Bytes compared", "note": compared},
@@ -180,7 +194,7 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
         question=question(summary, series),
         status=summary["status"],
         answer=answer(summary, series),
-        tiles=_tiles(summary),
+        tiles=_tiles(summary, series),
         figures={TITLES[path.stem]: path for path in figures},
         note=note,
         parts=[part for part in parts if part],
@@ -210,11 +224,12 @@ def render_page(figures: Mapping[str, Path], values: Mapping[str, Any], **conten
     return page.render(figures=drawings, values=texts, **content)
 
 
-def _tiles(summary: Mapping[str, Any]) -> dict[str, str]:
+def _tiles(summary: Mapping[str, Any], series: Series) -> dict[str, str]:
     return {
         "goodput": f"{summary['goodput']:.1%}",
         "uptime": f"{summary['uptime']:.1%}",
         "tokens merged": f"{summary['tokens_merged_share']:.1%}",
+        "agreement": _number(fmean(series.agreements) if series.agreements else None, form=".2f"),
         "rounds merged": f"{summary['rounds']:,}",
         "merges per fragment": _number(summary["merges_per_fragment"]["mean"]),
         "contributors per merge": _number(summary["contributors"]["mean"]),
@@ -226,10 +241,10 @@ def _tiles(summary: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def _learner(name: str, one: Mapping[str, Any]) -> dict[str, str]:
-    """A row of the table of learners."""
+def _learner(name: str, one: Mapping[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
+    """Its rows in the two tables of learners; one table would be wider than the page."""
     tokens = one["tokens"] or 1
-    return {
+    work = {
         "learner": name,
         "strategy": one["strategy"],
         "ranks": str(one["ranks"]),
@@ -237,12 +252,15 @@ def _learner(name: str, one: Mapping[str, Any]) -> dict[str, str]:
         "joins": str(one["joins"]),
         "tokens": f"{one['tokens']:,.0f}",
         **{kind: f"{one[f'tokens_{kind}'] / tokens:.1%}" for kind in ("merged", "lost", "pending")},
+        "rounds": f"{one['rounds_share']:.1%}",
+    }
+    return work, {
+        "learner": name,
         "stepping": f"{one['seconds_stepping']:.1f} s",
         "alive": f"{one['seconds_alive']:.1f} s",
         "step p50": _number(one["step_seconds_p50"], 1000, ".3g", " ms"),
         "step p99": _number(one["step_seconds_p99"], 1000, ".3g", " ms"),
         "RTT": _number(one["rtt_ms_p50"], 1, ".0f", " ms"),
-        "rounds": f"{one['rounds_share']:.1%}",
         "up": format_bytes(one["wire_bytes"]["up"]),
         "down": format_bytes(one["wire_bytes"]["down"]),
     }

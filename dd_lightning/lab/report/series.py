@@ -149,6 +149,8 @@ class Series(Observer):
         self.evaluated: list[Evaluated] = []  # by time
         self.merges: list[Merge] = []
         self.agreements: list[float] = []  # of merges with more than one contribution
+        self.agreed_s: list[float] = []  # when these were merged
+        self.train_losses = defaultdict[str, list[tuple[float, float]]](list)  # time, loss
         self.shares = defaultdict[str, float](float)  # of merges' weight, by learner, summed
         self.opened_s: list[float] = []  # of rounds
         self.contributed = defaultdict[str, list[tuple[float, int]]](list)  # time, round
@@ -159,6 +161,7 @@ class Series(Observer):
         # by learner: since when it was in which state; None: nothing is shown
         self._states = defaultdict[str, list[tuple[float, str | None]]](list)
         self._wire: dict[tuple[str, int, int], tuple[float, int, int]] = {}  # time, bytes up, down
+        self._steps: dict[str, int] = {}  # by learner, at its newest training loss
         self._epoch = 0
 
     def feed(self, event: Event) -> None:
@@ -205,6 +208,7 @@ class Series(Observer):
         agreement = finite(event["agreement"])
         if agreement is not None and len(members) > 1:
             self.agreements.append(agreement)
+            self.agreed_s.append(event["t_s"])
 
     def on_all_reduce(self, event: Event) -> None:
         times_s = event["compute_s"], event["reduce_s"]
@@ -262,6 +266,10 @@ class Series(Observer):
         self._wire[learner, self._epoch, event["generation"]] = (event["t_s"], 0, 0)
 
     def on_learner_stats(self, event: Event) -> None:
+        learner, loss = event["learner"], finite(event.get("loss"))
+        if loss is not None and self._steps.get(learner) != event["step"]:
+            self._steps[learner] = event["step"]
+            self.train_losses[learner].append((event["t_s"], loss))
         connection = (event["learner"], self._epoch, event["generation"])
         up, down = event.get("bytes_up") or 0, event.get("bytes_down") or 0
         since_s, up_before, down_before = self._wire.get(connection, (event["t_s"], 0, 0))

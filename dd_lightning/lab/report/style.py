@@ -54,6 +54,7 @@ RC = {
     "xtick.color": INK,
     "ytick.color": INK,
     "lines.linewidth": 2.0,
+    "text.parse_math": False,  # a learner's name may have dollar signs
     "savefig.dpi": 120,
     "figure.constrained_layout.use": True,
     "svg.fonttype": "path",  # letters as shapes: the same on every machine, nothing to escape

@@ -1,0 +1,68 @@
+"""What Aim opens on: the few curves that tell how a run is doing, set through Aim's web API."""
+
+from __future__ import annotations
+
+import json
+import urllib.request
+from typing import Any
+
+OVERVIEW = ("validation_loss", "train_loss", "goodput", "tokens_per_s")
+BOOKMARK = "Overview"
+TIMEOUT_S = 60.0
+
+
+def aim_overview(server: str) -> str:
+    """Bookmark a chart for each of `OVERVIEW`, pin them on every run's page, and return the
+    bookmark's address. A bookmark of that name, and pins that a user has chosen, stay as they are.
+
+    Args:
+        server: the address of `aim up`, as `http://127.0.0.1:43800`.
+
+    Raises:
+        OSError: Aim does not answer, or refuses.
+    """
+    pinned = _call(server, "projects/pinned-sequences/")["sequences"]
+    if all(one["name"] in OVERVIEW for one in pinned):
+        contexts = _call(server, "projects/params/?sequence=metric&exclude_params=true")
+        curves = [
+            {"name": name, "context": context}
+            for name in OVERVIEW
+            for context in sorted(contexts.get("metric", {}).get(name, ()), key=str)
+        ]
+        _call(server, "projects/pinned-sequences/", {"sequences": curves})
+    found = [one["app_id"] for one in _call(server, "dashboards/") if one["name"] == BOOKMARK]
+    if not found:
+        found = [_call(server, "apps/", {"type": "metrics", "state": _explorer()})["id"]]
+        about = "Losses, goodput and the speed of each learner"
+        _call(server, "dashboards/", {"name": BOOKMARK, "description": about, "app_id": found[0]})
+    return f"{server}/metrics/{found[0]}"
+
+
+def _explorer() -> dict[str, Any]:
+    """The state of Aim's metrics explorer: a chart a metric, a colour for each run and learner."""
+    options = [
+        {
+            "label": name,
+            "group": name,
+            "type": "metrics",
+            "key": name,
+            "value": {"option_name": name, "context": None},  # None: every context
+        }
+        for name in OVERVIEW
+    ]
+    return {
+        "select": {"options": options, "query": "", "advancedMode": False, "advancedQuery": ""},
+        "grouping": {"chart": ["name"], "color": ["run.props.name", "context.learner"]},
+        "chart": {"ignoreOutliers": False, "smoothing": {"isApplied": False}},
+    }
+
+
+def _call(server: str, path: str, body: Any = None) -> Any:
+    """GET, or POST where there is a body."""
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(
+        f"{server}/api/{path}", data, {"Content-Type": "application/json"}
+    )
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # it is on this machine
+    with direct.open(request, timeout=TIMEOUT_S) as answer:
+        return json.load(answer)
