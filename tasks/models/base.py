@@ -102,6 +102,11 @@ class PretrainingModule(pl.LightningModule):
         while self._for_training and trainer is not None and trainer.state.fn == TrainerFn.FITTING:
             self._for_training.pop(0)(self.model)
 
+    def configure_shapes(self) -> None:
+        """Build the network on the meta device instead, to count its weights without memory."""
+        with blocks.parameters_on_meta():
+            self.model = self.build(weights=False)
+
     def _build_shards(self) -> nn.Module:
         assert self.device_mesh is not None
         mesh = self.device_mesh["data_parallel"]
@@ -132,7 +137,7 @@ class PretrainingModule(pl.LightningModule):
 
     def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
         trainer = self.trainer
-        every = trainer.log_every_n_steps
+        every = trainer.log_every_n_steps  # type: ignore[attr-defined]
         has_stepped = (batch_index + 1) % trainer.accumulate_grad_batches == 0
         if has_stepped and every and trainer.global_step % every == 0:
             self.log_dict(self._speed.report(trainer.world_size), batch_size=1)

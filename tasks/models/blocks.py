@@ -77,7 +77,7 @@ def parameters_on_meta() -> Iterator[None]:
             return None
         return nn.Parameter(value.to("meta"), value.requires_grad)
 
-    with register_module_parameter_registration_hook(to_meta):
+    with register_module_parameter_registration_hook(to_meta):  # type: ignore[arg-type]
         yield
 
 

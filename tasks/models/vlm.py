@@ -55,7 +55,8 @@ class VLMModule(PretrainingModule):
 
     Args:
         vision: a SigLIP, CLIP, DINOv2 or ViT by hub name or folder, or one of `VISION_PRESETS`.
-        language: a causal language model, as `CausalLMModule` takes it.
+        language: a causal language model, as `CausalLMModule` takes it. The folder of an export is
+            named as both.
         pretrained: start from the weights of those two that are no presets.
         tokenizer, config: of the language model, as in `CausalLMModule`.
         caption_length: tokens of a caption with its end; longer ones are cut.
@@ -81,18 +82,23 @@ class VLMModule(PretrainingModule):
         self.save_hyperparameters()
         self._sources = _sources(vision, language, check_flag("pretrained", pretrained), freeze)
         self._frozen = tuple(freeze)
-        self._text_config, self.tokenizer = hub.language_model(
-            "language", language, "language" in self._sources, tokenizer, config or {}
-        )
-        if getattr(self._text_config, "router_aux_loss_coef", 0.0):
+        self._is_whole = vision == language and vision not in VISION_PRESETS
+        if self._is_whole:
+            self.config, self.processor = _llava(vision, tokenizer, config)
+            self.tokenizer = self.processor.tokenizer
+        else:
+            self._text_config, self.tokenizer = hub.language_model(
+                "language", language, "language" in self._sources, tokenizer, config or {}
+            )
+            vision_config, images = _image_encoder(vision)
+            self.processor = _processor(vision_config, images, self.tokenizer)
+            self.config = _llava_config(vision_config, self._text_config, self.processor)
+        if getattr(self.config.text_config, "router_aux_loss_coef", 0.0):
             raise ValueError(
                 f"language is {language!r}, a mixture of experts, whose balancing loss LLaVA does "
                 "not return; allowed: a dense model."
             )
-        vision_config, images = _image_encoder(vision)
-        self.processor = _processor(vision_config, images, self.tokenizer)
         self._prefix = _image_prefix(self.processor)
-        self.config = _llava_config(vision_config, self._text_config, self.processor, self._prefix)
         self.vocab_size: int = self.config.text_config.vocab_size
         length = int(check_number("caption_length", caption_length, 2))
         check_length(self.config, len(self._prefix) + length, "task.module.caption_length")
@@ -105,21 +111,15 @@ class VLMModule(PretrainingModule):
         return functools.partial(_pixel_values, self.processor.image_processor)
 
     def build(self, weights: bool) -> nn.Module:
-        from transformers import AutoModel, AutoModelForCausalLM, AutoModelForImageTextToText
+        from transformers import AutoModelForImageTextToText as Auto
 
-        network = AutoModelForImageTextToText.from_config(
-            copy.deepcopy(self.config), dtype=torch.get_default_dtype()
-        )
+        config, sources = copy.deepcopy(self.config), self._sources if weights else {}
+        if self._is_whole and sources:
+            network = hub.load_weights(Auto, "vision", sources["vision"], config)
+        else:
+            network = Auto.from_config(config, dtype=torch.get_default_dtype())
+            self._load_parts(network, sources)
         tower, decoder = network.model.vision_tower, network.model.language_model
-        if weights and (name := self._sources.get("vision")):
-            config = copy.deepcopy(self.config.vision_config)
-            options = {"add_pooling_layer": False} if config.model_type == "vit" else {}
-            _copy(hub.load_weights(AutoModel, "vision", name, config, **options), tower)
-        if weights and (name := self._sources.get("language")):
-            config = copy.deepcopy(self._text_config)
-            source = hub.load_weights(AutoModelForCausalLM, "language", name, config)
-            _copy(source.base_model, decoder)
-            _copy(source.get_output_embeddings(), network.lm_head)
         for name, weight in tower.named_parameters():
             weight.requires_grad_("vision" not in self._frozen and not name.startswith(UNUSED))
             if name.startswith("pooler."):
@@ -128,6 +128,20 @@ class VLMModule(PretrainingModule):
             decoder.requires_grad_(False)
             network.lm_head.requires_grad_(False)
         return network
+
+    def _load_parts(self, network: Any, sources: Mapping[str, str]) -> None:
+        from transformers import AutoModel, AutoModelForCausalLM
+
+        if name := sources.get("vision"):
+            config = copy.deepcopy(self.config.vision_config)
+            options = {"add_pooling_layer": False} if config.model_type == "vit" else {}
+            encoder = hub.load_weights(AutoModel, "vision", name, config, **options)
+            _copy(encoder, network.model.vision_tower)
+        if name := sources.get("language"):
+            config = copy.deepcopy(self._text_config)
+            language = hub.load_weights(AutoModelForCausalLM, "language", name, config)
+            _copy(language.base_model, network.model.language_model)
+            _copy(language.get_output_embeddings(), network.lm_head)
 
     def _caption_loss(self, batch: Batch) -> tuple[Tensor, Tensor]:
         captions_BC = batch["input_ids"]
@@ -172,6 +186,7 @@ class VLMModule(PretrainingModule):
 
 def _sources(vision: str, language: str, pretrained: bool, freeze: Sequence[str]) -> dict[str, str]:
     """Where the weights of each pretrained part come from. Raises ValueError."""
+    named: dict[str, tuple[str, Mapping[str, Any]]]
     named = {"vision": (vision, VISION_PRESETS), "language": (language, hub.LANGUAGE_PRESETS)}
     sources = {
         part: name for part, (name, presets) in named.items() if pretrained and name not in presets
@@ -187,6 +202,20 @@ def _sources(vision: str, language: str, pretrained: bool, freeze: Sequence[str]
             f"pretrained, which here are {list(sources)}."
         )
     return sources
+
+
+def _llava(name: str, tokenizer: str | None, fields: Mapping[str, Any] | None) -> tuple[Any, Any]:
+    """The configuration and the processor of an export. Raises ValueError."""
+    from transformers import AutoProcessor
+
+    config = hub.load_config("vision", name, VISION_PRESETS)
+    if config.model_type != "llava" or config.vision_feature_layer != -1 or tokenizer or fields:
+        raise ValueError(
+            f"vision and language are both {name!r}, a {config.model_type} model; allowed as both: "
+            "an export of this task, without another tokenizer or config."
+        )
+    with hub.loading("vision", name, "an export of this task"):
+        return config, AutoProcessor.from_pretrained(hub.located(name), trust_remote_code=False)
 
 
 def _image_encoder(name: str) -> tuple[Any, Any]:
@@ -233,7 +262,7 @@ def _image_prefix(processor: Any) -> list[int]:
     return ids[: ids.index(processor.image_token_id) + ids.count(processor.image_token_id)]
 
 
-def _llava_config(vision: Any, text: Any, processor: Any, prefix: list[int]) -> Any:
+def _llava_config(vision: Any, text: Any, processor: Any) -> Any:
     from transformers import LlavaConfig
 
     text = copy.deepcopy(text)
@@ -245,7 +274,7 @@ def _llava_config(vision: Any, text: Any, processor: Any, prefix: list[int]) -> 
         vision_config=vision,
         text_config=text,
         image_token_index=processor.image_token_id,
-        image_seq_length=prefix.count(processor.image_token_id),
+        image_seq_length=_image_prefix(processor).count(processor.image_token_id),
         vision_feature_layer=-1,
         vision_feature_select_strategy=processor.vision_feature_select_strategy,
     )

@@ -10,6 +10,7 @@ import torch
 from lightning.pytorch.loggers import CSVLogger
 from PIL import Image
 
+from dd_lightning.algorithm import MuonWithAdamW
 from dd_lightning.tasks.models import blocks, hub
 from dd_lightning.tasks.models.retrieval import recalls
 from dd_lightning.tasks.models.settings import check_module
@@ -92,6 +93,22 @@ def test_muon_takes_the_hidden_matrices_and_the_experts_but_no_embedding_or_head
     taken = set(map(id, blocks.hidden_matrices(module.model)))
     left = {name for name, one in module.model.named_parameters() if id(one) not in taken}
     assert {name for name in left if "norm" not in name} == {"model.embed_tokens.weight"}
+
+
+@pytest.mark.parametrize("shape", [(3, 8, 6), (8, 2, 3, 3)])
+def test_muon_steps_stacked_experts_and_kernels_as_their_matrices(shape):
+    def matrices(tensor):
+        return list(tensor.detach()) if len(shape) == 3 else [tensor.detach().flatten(1)]
+
+    torch.manual_seed(0)
+    whole = torch.nn.Parameter(torch.randn(shape))
+    whole.grad = torch.randn(shape)
+    parts = [torch.nn.Parameter(one.clone()) for one in matrices(whole)]
+    for part, gradient in zip(parts, matrices(whole.grad), strict=True):
+        part.grad = gradient.clone()
+    for weights in ([whole], parts):
+        MuonWithAdamW(weights, [torch.nn.Parameter(torch.zeros(1))]).step()
+    torch.testing.assert_close(matrices(whole), [part.detach() for part in parts])
 
 
 def test_warmup_stable_decay():
@@ -283,6 +300,8 @@ def test_transformers_loads_the_vlm_and_its_processor_with_the_same_loss(tmp_pat
     theirs = loaded(**inputs, labels=ids.masked_fill(ids == loaded.config.image_token_id, -100))
     first = {name: rows[:1] for name, rows in batch_for(module).items()}
     assert theirs.loss.item() == pytest.approx(validate(module, first)["val_loss"], rel=1e-5)
+    again = small("vlm", vision=str(tmp_path), language=str(tmp_path), pretrained=True)
+    assert validate(again) == pytest.approx(validate(module))
 
 
 @pytest.mark.parametrize("kind", ["siglip", "clip", "dinov2", "vit"])
