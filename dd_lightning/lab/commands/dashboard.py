@@ -13,6 +13,7 @@ from pathlib import Path
 from dd_lightning.commands import OneLineParser
 from dd_lightning.extras import how_to_install
 from dd_lightning.lab.launch import Child, Interrupt, end_all, scrubbed_environment
+from dd_lightning.lab.report import aim_overview
 
 WATCH_S = 0.2
 END_S = 3.0
@@ -43,12 +44,21 @@ def main(argv: list[str]) -> int:
         print(f"Aim starts, which takes some seconds (Ctrl-C ends it; log: {log})", flush=True)
         while not interrupt.requested and child.wait(WATCH_S) is None:
             if not said and _answers(arguments.host, arguments.port):
-                print(f"http://{arguments.host}:{arguments.port}", flush=True)
+                print(_opening(f"http://{arguments.host}:{arguments.port}"), flush=True)
                 said = True
         end_all([[child]], END_S, END_S)
     if not interrupt.requested:
         print(f"{child.description()}:\n{child.tail()}", file=sys.stderr)
     return 0 if interrupt.requested else 1
+
+
+def _opening(server: str) -> str:
+    """The address of the losses, the goodput and each learner's speed."""
+    try:
+        return aim_overview(server)
+    except OSError as error:
+        print(f"warning: Aim did not take the overview ({error})", file=sys.stderr)
+        return server
 
 
 def _answers(host: str, port: int) -> bool:
