@@ -48,6 +48,7 @@ class Rounds(Observer):
     def __init__(self) -> None:
         self.merges: Counter[int] = Counter()  # by fragment
         self.sizes: Counter[int] = Counter()  # merges, by their number of contributors
+        self.agreements: Counter[float] = Counter()  # merges of several, by agreement to 3 digits
         self._num_fragments = 0
         self._contributed: Counter[str] = Counter()  # merges, by learner
         self._offered: Counter[str] = Counter()
@@ -80,6 +81,8 @@ class Rounds(Observer):
         contributors = set(event["contributors"])
         present = self._open.pop((event["epoch"], event["round"]), set())
         self._count(event["fragment"], contributors, contributors | present)
+        if len(contributors) > 1 and (agreement := finite(event.get("agreement"))) is not None:
+            self.agreements[round(agreement, 3)] += 1
 
     def on_all_reduce(self, event: Event) -> None:
         members = set(event["members"])
@@ -473,6 +476,7 @@ class RunReader(Observer):
             "per_learner": learners,
             "merges_per_fragment": merges,
             "contributors": _spread(self.rounds.sizes),
+            "agreement": _spread(self.rounds.agreements),
             # at most 1, though two clocks may differ by a millisecond
             "goodput": min(1.0, _share(clock.stepping, clock.allocated)),
             "uptime": _share(clock.covered, clock.window),
@@ -545,7 +549,7 @@ def _share(part: float, whole: float) -> float:
     return part / whole if whole > 0 else 0.0
 
 
-def _spread(counts: Counter[int]) -> dict[str, float | None]:
+def _spread(counts: Counter[int] | Counter[float]) -> dict[str, float | None]:
     """`counts`: how often each number occurs."""
     if not counts:
         return {"min": None, "mean": None, "max": None}
