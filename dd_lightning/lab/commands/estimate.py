@@ -117,7 +117,9 @@ def _trainable(values: dict[str, Any]) -> list[TensorInfo]:
     """Of the task's module."""
     from dd_lightning.lab.launch import build_module
 
-    named = build_module(values).named_parameters()
+    module = build_module(values)
+    getattr(module, "configure_shapes", module.configure_model)()  # where layers are made late
+    named = module.named_parameters()
     return [TensorInfo(name, tuple(p.shape)) for name, p in named if p.requires_grad]
 
 
