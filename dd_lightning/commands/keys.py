@@ -18,6 +18,7 @@ from dd_lightning.transport import (
     key_file,
     load_dial_keys,
     new_keys,
+    revoke_keys,
 )
 
 WHERE = f"""\
@@ -26,21 +27,23 @@ where the files go:
       dd-lightning syncer --key {SYNCER_FILE} --allow {ALLOWED_FILE} --listen tcp://0.0.0.0:29400
   learner-ID.key            to the machine of that learner alone:
       DD_KEY=learner-0.key python train.py    (or DecoupledDiLoCoStrategy(..., key="learner-0.key"))
-  operator-NAME.key         to whoever runs `dd-lightning status` or `checkpoint`, with --key
+  operator-NAME.key         to whoever runs `dd-lightning status`, `checkpoint` or `stop` (--key)
 
 Copy them by a way you trust (scp, a secret store): a learner's file holds the syncer's public key,
 which is how it knows the right syncer. On one machine `launcher.keys=true` does all this."""
 
 
 def main(argv: list[str]) -> int:
-    """Make keys."""
+    """Make keys, or revoke some."""
     arguments = _parser().parse_args(argv)
+    if arguments.action == "revoke":
+        return _revoke(arguments)
     if not zmq.has("curve"):
         raise ValueError(
             "this pyzmq was built without CURVE, so it can make no keys; install one from PyPI: "
             "pip install --force-reinstall pyzmq"
         )
-    folder, learners = arguments.dir, _learners(arguments.learners, arguments.learner)
+    folder, learners = arguments.dir, _learners(arguments.learners, arguments.learner) or ["0"]
     if arguments.action == "add":
         files = add_keys(folder, learners)
     else:
@@ -57,15 +60,32 @@ def main(argv: list[str]) -> int:
     return 0
 
 
+def _revoke(arguments: argparse.Namespace) -> int:
+    learners = _learners(arguments.learners, arguments.learner)
+    if not learners:
+        raise ValueError("keys revoke needs the ids of the learners, as in --learners 2,3.")
+    files = revoke_keys(arguments.dir, learners)
+    if arguments.json:
+        said = {"dir": str(arguments.dir), "files": [path.name for path in files]}
+        print(json.dumps(said | {"learners": learners}))
+        return 0
+    print(
+        f"revoked in {', '.join(map(str, files))}: learner {', '.join(learners)}\n"
+        "A syncer that reads this list puts them out within seconds. If it has a copy (--allow), "
+        "replace that.\nTo let one in again, delete its key file and use `dd-lightning keys add`."
+    )
+    return 0
+
+
 def _learners(listed: str | None, named: list[str]) -> list[str]:
-    """Ids of `--learners 0,1,2` and each `--learner ID`; "0" where neither is given."""
+    """Ids of `--learners 0,1,2` and each `--learner ID`."""
     ids = [part.strip() for part in (listed or "").split(",") if part.strip()] + named
     for learner in ids:
         if not 1 <= len(learner) <= 200 or not learner.isprintable():
             raise ValueError(
                 f"--learner is {learner[:50]!r}; allowed: an id of 1 to 200 printable characters."
             )
-    return ids or ["0"]
+    return ids
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -75,10 +95,11 @@ def _parser() -> argparse.ArgumentParser:
         epilog=WHERE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    actions = parser.add_subparsers(dest="action", required=True, metavar="new | add")
+    actions = parser.add_subparsers(dest="action", required=True, metavar="new | add | revoke")
     for name, about in (
         ("new", "keys of a new run: syncer, learners, operator, allow-list"),
         ("add", "keys of more learners of a run, added to its allow-list"),
+        ("revoke", "take learners off the allow-list, which puts them out of a running run"),
     ):
         action = actions.add_parser(
             name,

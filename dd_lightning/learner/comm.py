@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import queue
 import threading
 import time
@@ -46,11 +47,14 @@ from dd_lightning.protocol import (
     Welcome,
     as_cut,
 )
+from dd_lightning.protocol.merge_watch import MergeWatch
 from dd_lightning.transport import (
     WIDEST_BYTES,
     KeptPayloads,
     LearnerChannel,
+    Pace,
     PayloadCodec,
+    ProtocolMismatch,
     ReceivedVersions,
     Rendezvous,
     load_dial_keys,
@@ -67,6 +71,7 @@ TIMES_MEASURED = 3.0  # a handshake may take so many times what the fastest one 
 MOST_S = 2.0  # or, after attempts without an answer (a busy machine), so long
 GENEROUS_EVERY = 30  # attempts without an answer: one is as patient as the first, and looks anew
 MOST_PATIENCE_S = 10.0
+PACE = "DD_PACE"  # "true": `Pace` holds uploads below the link's rate
 
 
 class Channel(Protocol):
@@ -151,6 +156,7 @@ class Comm(ABC):
         self._tensors = tensors
         self._codec: PayloadCodec | None = None
         self._theta = ReceivedVersions()
+        self._watch = MergeWatch(link)
         self._backoff_s = BACKOFF_S[0]
 
     # ------------------------------------------------------------------ the training side
@@ -206,8 +212,9 @@ class Comm(ABC):
         else:
             self._back_off()
         cause = f"{type(error).__name__}: {error}"
-        if isinstance(error, PermissionError):  # the syncer does not let this key in
+        if isinstance(error, PermissionError | ProtocolMismatch):  # trying again will hardly help
             self.link.key_refused(cause, self.now())
+            self._warn_of(str(error))
         else:
             self.link.connection_failed(cause, self.now())
         self._carry_out()
@@ -216,8 +223,10 @@ class Comm(ABC):
         """The channel has a message, or has ended."""
         message = getattr(event, "message", None)
         if message is None:
+            log.info("reconnecting: %s", event.reason)
             self._lose_channel(event.reason)
         else:
+            self._watch.heard(message, self.now())
             self.link.receive(message, event.payload, self.now())
         self._carry_out()
 
@@ -225,6 +234,10 @@ class Comm(ABC):
         """Do what is due: what the link wants, then uploads as far as the channel takes them."""
         self.link.tick(self.now())
         self._carry_out()
+        if alarm := self._watch.check(self.now()):
+            log.warning("%s", alarm.text)
+            if alarm.redial:
+                self._lose_channel("dialled again, since nothing was merged")
         self.staging.go_on()
         self._upload()
 
@@ -243,11 +256,16 @@ class Comm(ABC):
             elif isinstance(action, Deliver):
                 self._hand_over(action.message, action.payload)
             elif isinstance(action, Reconnect):
-                log.info("reconnecting: %s", action.reason)
+                self._warn_of(action.reason)
                 self.close_channel()
                 self._back_off()
             elif isinstance(action, Fail):
                 self.failed = action.reason
+
+    def _warn_of(self, reason: str) -> None:
+        """Why this learner is out of its run for now. One that never was in raises instead."""
+        if self.link.generation and self._watch.is_news(reason, self.now()):
+            log.warning("this learner trains on alone and dials again: %s", reason)
 
     def _hand_over(self, message: Message, payload: Any) -> None:
         if isinstance(message, Welcome):
@@ -519,6 +537,13 @@ class Attempts:
             self._false_alarms = 0
 
 
+def _wants_pace() -> bool:
+    given = os.environ.get(PACE) or "false"
+    if given.lower() not in ("true", "false", "1", "0"):
+        raise ValueError(f"{PACE} is {given!r}; allowed: true | false.")
+    return given.lower() in ("true", "1")
+
+
 class Dialer:
     """Call it for a channel. It tries where the syncer was, else where the rendezvous says it is
     now, and raises OSError where there is none (a TimeoutError where nothing answered).
@@ -543,6 +568,7 @@ class Dialer:
         elements = sum(math.prod(tensor.shape) for tensor in tensors)
         self._most_bytes = max(WIDEST_BYTES * elements, CHUNK_BYTES)
         self._kept = KeptPayloads()
+        self._paces = _wants_pace()
         self._known: Rendezvous | None = None  # of the last channel
         self._was_at: Any = None  # the rendezvous's address then
 
@@ -583,6 +609,7 @@ class Dialer:
             silence_s=self.attempts.patience_s,
             dial_timeout_s=bounds.dial_s,
             connect_timeout_s=bounds.whole_s,
+            pace=Pace() if self._paces else None,
         )
         self.attempts.succeeded(channel, time.monotonic() - began_s)
         return channel

@@ -62,6 +62,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "load_syncer_keys",
             "new_keys",
             "read_allowed",
+            "revoke_keys",
             "secure_dialer",
         ],
         "learner_channel": [

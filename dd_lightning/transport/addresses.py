@@ -54,7 +54,7 @@ class Ports(msgspec.Struct, frozen=True):
     """Where a syncer listens."""
 
     address: str  # as it was told to listen, with the real port; the channel is at the next one
-    host: str  # the name by which other machines know its machine
+    host: str = ""  # the name by which other machines know its machine; "": this one
     pid: int = msgspec.field(default_factory=os.getpid)
 
     def write(self, folder: Path) -> None:
@@ -112,8 +112,22 @@ def locate(where: str) -> Address:
     found = parse_address(ports.address)
     if found.host not in EVERYWHERE:
         return found
-    is_here = ports.host == socket.gethostname()
+    is_here = ports.host in ("", socket.gethostname())
     return Address(EVERYWHERE[found.host] if is_here else ports.host, found.port)
+
+
+def family_of(host: str) -> socket.AddressFamily:
+    """IPv6 for an IPv6 address and for a name that has no other; else IPv4."""
+    try:
+        found = {family for family, *_ in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    except (OSError, UnicodeError):  # whoever uses the host will say so
+        return socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.AF_INET if socket.AF_INET in found else socket.AF_INET6
+
+
+def unmapped(host: str) -> str:
+    """An IPv4 peer of a socket that listens on `[::]`, as IPv4 writes it."""
+    return host.removeprefix("::ffff:") if "." in host else host
 
 
 def is_loopback(host: str) -> bool:
@@ -142,7 +156,7 @@ def free_pair(host: str) -> int:
     Raises:
         ValueError: none was found, or `host` is not one of this machine's.
     """
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    family = family_of(host)
     error: OSError | None = None
     for _ in range(PAIR_TRIES):
         with socket.socket(family) as first, socket.socket(family) as second:

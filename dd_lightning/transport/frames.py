@@ -7,8 +7,8 @@ above `PIECE_BYTES` only the header goes there, and `pieces` says how the rest t
 
 from __future__ import annotations
 
+import math
 import socket
-import struct
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -33,11 +33,9 @@ HELLO = b""  # first frame on each connection: tells the syncer which session it
 MAX_HEADER_BYTES = 4 << 20  # on the wire, where large ones are compressed
 HEARTBEAT_S = 0.5  # ZeroMQ's own, answered by its threads however busy the syncer is
 SILENCE_S = 10.0  # a control connection without any sign for so long is closed (either end)
+KEEPALIVE_S = 4.0  # the syncer pings every connection, so that no NAT takes one for idle
+FORGOTTEN_S = 20.0  # one connection without a byte for so long ends its session
 HANDSHAKE_S = 10.0  # a connection that does not finish its greeting is closed
-MOST_COPIED_BYTES = 16 << 10  # of a message that is sent twice
-COPIED_LATELY = 8  # messages
-_COPY = struct.Struct("<cQ")  # before the header in a copy: its mark, the number of the message
-_COPY_MARK = b"="  # with which no header begins
 Buffer = bytes | bytearray | memoryview
 Send = Callable[[bytes, Sequence[bytes | zmq.Frame]], bool]
 """Frames over the connection of that name; False where it takes none now."""
@@ -126,6 +124,7 @@ class Disconnected:
     session: str
     reason: str
     begun: tuple[Message, ...] = ()  # but for these: what had come of their payloads is kept
+    revoked: bool = False  # its key was taken off the allow-list, so it cannot come back
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,64 +135,9 @@ class Malformed:
     reason: str
 
 
-class SmallMessages:
-    """The messages of one session's control connection, both ways.
-
-    A lost packet holds up its connection for one more round trip at least. So a message may take
-    the data connection too, which is idle while a payload travels in pieces. Whichever comes first
-    counts; each message is handed out once, and in its order.
-    """
-
-    def __init__(self, send: Send) -> None:
-        self._send = send
-        self._sent = 0
-        self._came = 0  # over the control connection
-        self._taken = 0  # over either
-        self._copied = -COPIED_LATELY  # number of the last copy that came
-
-    @property
-    def come_twice(self) -> bool:
-        """Whether the other end has sent a copy lately."""
-        return self._taken - self._copied < COPIED_LATELY
-
-    def send(self, header: bytes, *, twice: bool) -> bool:
-        """False if nothing was sent. A copy for which there is no space is left out."""
-        if not self._send(CONTROL, [header]):
-            return False
-        self._sent += 1
-        if twice and len(header) <= MOST_COPIED_BYTES and not messages.is_compressed(header):
-            self._send(DATA, [messages.seal(_COPY.pack(_COPY_MARK, self._sent) + header)])
-        return True
-
-    def take(self, connection: bytes, frames: list[zmq.Frame]) -> list[zmq.Frame] | None:
-        """The frames of the next message; None where these are not it.
-
-        Raises:
-            ValueError: a copy is malformed.
-        """
-        if connection == CONTROL:
-            number = self._came = self._came + 1
-        else:
-            body = messages.unseal(frames[0].buffer)
-            header = body[_COPY.size :]
-            if not 0 < len(header) <= MOST_COPIED_BYTES or messages.is_compressed(header):
-                raise ValueError(f"a copy of {len(body)} bytes holds no small message")
-            number = self._copied = _COPY.unpack_from(body)[1]
-            frames = [zmq.Frame(header)]
-        if number != self._taken + 1:
-            return None
-        self._taken = number
-        return frames
-
-
 def is_marked(connection: bytes, frames: list[zmq.Frame], mark: bytes) -> bool:
     """Whether this is a frame of the data connection that begins with `mark`, as no header does."""
     return connection == DATA and len(frames) == 1 and frames[0].buffer[:1] == mark
-
-
-def is_small(connection: bytes, frames: list[zmq.Frame]) -> bool:
-    """Whether this is a message of the control connection, or a copy of one."""
-    return connection == CONTROL or is_marked(connection, frames, _COPY_MARK)
 
 
 def split_identity(identity: bytes) -> tuple[bytes, str] | None:
@@ -261,9 +205,14 @@ def check_outgoing(message: Message, header: bytes, payload: Buffer | None) -> N
         )
 
 
-def limit(socket: zmq.Socket, host: str, overhead: int = 0) -> None:
+def limit(socket: zmq.Socket, ipv6: bool, overhead: int = 0) -> None:
     """Options that every socket of the channel has. `overhead`: of encryption, on each frame."""
     socket.setsockopt(zmq.LINGER, 0)
     socket.setsockopt(zmq.MAXMSGSIZE, max(PIECE_BYTES, MAX_HEADER_BYTES) + overhead)
     socket.setsockopt(zmq.HANDSHAKE_IVL, round(1000 * HANDSHAKE_S))
-    socket.setsockopt(zmq.IPV6, int(":" in host))
+    socket.setsockopt(zmq.IPV6, int(ipv6))
+    # the kernel's own watch, also on systems that do not tell when a connection was last heard
+    socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, math.ceil(FORGOTTEN_S))
+    socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, math.ceil(KEEPALIVE_S))
+    socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, round(FORGOTTEN_S / KEEPALIVE_S))

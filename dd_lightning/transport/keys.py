@@ -16,6 +16,7 @@ import logging
 import os
 import stat
 import struct
+import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,6 +29,7 @@ import zmq
 from zmq.utils import z85
 
 from dd_lightning.files import write_atomically
+from dd_lightning.transport.addresses import unmapped
 from dd_lightning.yaml_files import read_yaml
 
 SYNCER, LEARNER, OPERATOR = "syncer", "learner", "operator"
@@ -47,7 +49,8 @@ _DIAL_HEAD = """\
 """
 _ALLOWED_HEAD = """\
 # Public keys of all who may come in, for `dd-lightning syncer --allow`. Nothing here is secret.
-# A running syncer takes up what is added; who is taken out is refused at the next connection.
+# A running syncer follows it within seconds: who is taken out is put out of the run.
+# Only keys whose name begins with "operator " may stop or save the run.
 """
 _USE = {
     LEARNER: "DD_KEY={name} python train.py",
@@ -57,6 +60,7 @@ log = logging.getLogger(__name__)
 ZAP_ENDPOINT = "inproc://zeromq.zap.01"  # where ZeroMQ asks, one per context
 ZAP_DOMAIN = b"dd"
 REFUSALS_KEPT = 256  # whose closed connection has not been seen yet
+REREAD_S = 1.0  # between two looks whether the allow-list has changed
 MAX_BATCH = 64  # answers per poll
 OVERHEAD_BYTES = 33  # of CURVE on each frame: command name, nonce, flags and authenticator
 
@@ -211,6 +215,32 @@ def add_keys(folder: Path, learners: Sequence[str]) -> list[Path]:
     return _write(folder, [(LEARNER, learner) for learner in learners], public, allowed, {})
 
 
+def revoke_keys(folder: Path, learners: Sequence[str]) -> list[Path]:
+    """Takes these learners off every allow-list in `folder`; the lists that were rewritten.
+
+    Raises:
+        ValueError: one of them is on no list there. Nothing is changed then.
+    """
+    read_allowed(folder)  # raises for what is no allow-list
+    lists = {file: _read_yaml(file)["allowed"] for file in _lists_in(folder)}
+    listed = {str(name): key for keys in lists.values() for name, key in keys.items()}
+    prefix = f"{LEARNER} "
+    for learner in learners:
+        if prefix + learner not in listed:
+            known = [name.removeprefix(prefix) for name in listed if name.startswith(prefix)]
+            raise ValueError(
+                f"learner {learner!r} is on no allow-list in {folder}; there are: "
+                f"{', '.join(known) or 'none'}. Give the folder of the run's keys with --dir."
+            )
+    names = {prefix + learner for learner in learners}
+    revoked = {keys[name] for keys in lists.values() for name in names & keys.keys()}
+    changed = [file for file, keys in lists.items() if revoked & {*keys.values()}]
+    for file in changed:
+        left = {name: key for name, key in lists[file].items() if key not in revoked}
+        write_atomically(file, _ALLOWED_HEAD + _dump({"allowed": left}))
+    return changed
+
+
 def key_file(folder: Path, kind: str, name: str) -> Path:
     """Where the key of this learner or operator is in the folder of a run's keys."""
     return folder / (f"{kind}-{quote(name, safe='')}.key")
@@ -299,12 +329,13 @@ class KeyChecker:
     """Answers ZeroMQ's questions about keys. Its `socket` belongs in the poller of the channel.
 
     The allow-list is read again whenever its files have changed: a learner can be added to a run
-    that is going on. A list that has become unreadable lets in who was let in before, and says so.
+    that is going on, or put out. A list that has become unreadable lets in who was let in before,
+    and says so.
     """
 
     def __init__(self, context: zmq.Context, keys: SyncerKeys) -> None:
         self._keys = keys
-        self._stamp = self._changed()
+        self._stamp, self._looked_s = self._changed(), time.monotonic()
         self._allowed = read_allowed(keys.allow)
         self._refused: deque[tuple[str, str]] = deque(maxlen=REFUSALS_KEPT)  # (host, reason)
         self.socket = context.socket(zmq.REP)
@@ -319,11 +350,20 @@ class KeyChecker:
             except zmq.Again:
                 return
             version, number, *rest = asked  # ZeroMQ itself asks: the form is the standard's
-            name = self._who(rest)
+            key = self._who(rest)
             status = (b"400", b"not on the allow-list", b"")
-            if name is not None:
-                status = (b"200", b"OK", name.encode()[:255])
+            if key is not None:
+                status = (b"200", b"OK", key)  # the "User-Id" of every frame of that connection
             self.socket.send_multipart([version, number, *status, b""], zmq.NOBLOCK)
+
+    def refresh(self) -> None:
+        """Takes up changes of the allow-list; may be called at any rate."""
+        if time.monotonic() >= self._looked_s + REREAD_S:
+            self._reread()
+
+    def name_of(self, key: bytes) -> str | None:
+        """Of a public key; None if it is not on the list now."""
+        return self._allowed.get(key)
 
     def refusal(self, host: str) -> str:
         """Why a connection from there that has just closed was not let in; "" if that is not why.
@@ -338,24 +378,24 @@ class KeyChecker:
         """After the listening socket."""
         self.socket.close(linger=0)
 
-    def _who(self, asked: list[bytes]) -> str | None:
-        """The name of who asks; None if not let in. Asked: domain, host, identity, mechanism, key.
+    def _who(self, asked: list[bytes]) -> bytes | None:
+        """The key of who asks; None if not let in. Asked: domain, host, identity, mechanism, key.
 
         Another mechanism than CURVE never gets here: ZeroMQ compares them before it asks.
         """
         _domain, address, _identity, mechanism, *credentials = asked
-        host = address.decode(errors="replace")
+        host = unmapped(address.decode(errors="replace"))
         if mechanism != b"CURVE" or len(credentials) != 1:
             return None
         self._reread()
         key = z85.encode(credentials[0])
-        name = self._allowed.get(key)
-        if name is None:
-            self._refused.append((host, f"its key {key.decode()} is not on the allow-list"))
-        return name
+        if key in self._allowed:
+            return key
+        self._refused.append((host, f"its key {key.decode()} is not on the allow-list"))
+        return None
 
     def _reread(self) -> None:
-        stamp = self._changed()
+        stamp, self._looked_s = self._changed(), time.monotonic()
         if stamp == self._stamp:
             return
         self._stamp = stamp

@@ -76,6 +76,8 @@ class LearnerChannel:
         dial_timeout_s: bound on the TCP connections alone; None: none of their own.
         silence_s: a connected channel on which nothing has come for so long ends, since TCP itself
             would find a path that works again only up to twice the outage later. None: never.
+            So does one with a single connection that is silent for `FORGOTTEN_S`.
+        pace: holds uploads below the link's rate; None leaves that to the kernel.
 
     Raises:
         KeyRefused: the syncer has this learner's key not on its allow-list.
@@ -96,7 +98,9 @@ class LearnerChannel:
         keys: DialKeys | None = None,
         dial_timeout_s: float | None = None,
         silence_s: Callable[[], float] | None = None,
+        pace: Pace | None = None,
     ) -> None:
+        self._ipv6 = rendezvous.ipv6 or ":" in rendezvous.host
         self.address = Address(rendezvous.host, rendezvous.channel_port)
         self.session = secrets.token_bytes(frames.TOKEN_BYTES).hex()
         self._pieces = connections_for(most_bytes)
@@ -114,7 +118,7 @@ class LearnerChannel:
         self._silence_s = silence_s
         self._descriptors: dict[bytes, int] = {}
         self._looked_s = self._watched_s = time.monotonic()
-        self._pace = Pace()
+        self._pace = pace
         self._reported = False
         self._linger_s = 0.0
         self._closed = False
@@ -130,7 +134,7 @@ class LearnerChannel:
 
     def _open(self, role: bytes) -> None:
         socket = self._sockets[role] = self._context.socket(zmq.DEALER)
-        frames.limit(socket, self.address.host, self._overhead)
+        frames.limit(socket, self._ipv6, self._overhead)
         socket.setsockopt(zmq.SNDHWM, DATA_QUEUE if role in self._pieces else CONTROL_QUEUE)
         socket.setsockopt(zmq.RCVHWM, CONTROL_QUEUE if role == CONTROL else DATA_QUEUE)
         socket.setsockopt(zmq.IDENTITY, frames.identity_of(role, self.session))
@@ -191,8 +195,8 @@ class LearnerChannel:
         if event == zmq.Event.HANDSHAKE_FAILED_AUTH and self._keys is not None:
             return KeyRefused(
                 f"{self.address}: the syncer does not let in the key of {self._keys.file} (public "
-                f"key {self._keys.public.decode()}). Add it to the allow-list there: "
-                "`dd-lightning keys add` in the folder of the run's keys."
+                f"key {self._keys.public.decode()}): it was revoked, or never on the allow-list. "
+                "`dd-lightning keys add` in the folder of the run's keys makes one that is."
             )
         return ChannelError(
             f"{self.address}: closed during the greeting: this is no syncer's channel, or not one "
@@ -220,7 +224,9 @@ class LearnerChannel:
     def _go_on(self) -> None:
         """With the payload that is on its way."""
         self._payloads.sender.go_on(self._pieces)
-        if self._ended is None and (self._pace.is_busy or not self._payloads.sender.is_free):
+        if self._pace is None or self._ended is not None:
+            return
+        if self._pace.is_busy or not self._payloads.sender.is_free:
             self._pace.look(time.monotonic(), [self._descriptors[role] for role in self._pieces])
 
     def _wait_s(self, deadline: float) -> float:
@@ -232,7 +238,9 @@ class LearnerChannel:
             wait_s = min(wait_s, LOOK_S)
         if self._payloads.sender.has_pieces:
             return min(wait_s, SEND_S)
-        return min(wait_s, max(SEND_S, self._pace.due_s - now)) if self._pace.is_busy else wait_s
+        if self._pace is not None and self._pace.is_busy:
+            return min(wait_s, max(SEND_S, self._pace.due_s - now))
+        return wait_s
 
     def _collect(self, ready: Container[zmq.Socket]) -> list[Arrival | Disconnected]:
         events: list[Arrival | Disconnected] = []
@@ -256,7 +264,10 @@ class LearnerChannel:
         return events
 
     def _look(self) -> None:
-        """Ends a channel whose path has been silent too long."""
+        """Ends a channel whose path has been silent too long, or one of whose connections has.
+
+        The syncer pings each. A NAT that forgets one connection leaves the others alive.
+        """
         now = time.monotonic()
         since_s = now - self._looked_s
         if self._silence_s is None or since_s < LOOK_S / 2 or self._ended is not None:
@@ -264,14 +275,18 @@ class LearnerChannel:
         self._looked_s = now
         if since_s > STALL_S:
             self._watched_s = now
-        silent_s = now - self._watched_s
-        for fd in self._descriptors.values():
-            info = tcp_info(fd)
-            silent_s = min(silent_s, info.heard_s if info else 0.0)
-            if silent_s < self._silence_s():
-                return
-        self.was_silent = True
-        self._ended = f"nothing has come from {self.address} for {silent_s:.1f} s: a dead path"
+        infos = [tcp_info(fd) for fd in self._descriptors.values()]
+        silences = [min(now - self._watched_s, info.heard_s if info else 0.0) for info in infos]
+        if min(silences) >= self._silence_s():
+            self.was_silent = True
+            self._ended = (
+                f"nothing has come from {self.address} for {min(silences):.1f} s: a dead path"
+            )
+        elif max(silences) >= max(frames.FORGOTTEN_S, self._silence_s()):
+            self._ended = (
+                f"nothing has come over one of the connections to {self.address} for "
+                f"{max(silences):.0f} s: a NAT or firewall may have dropped it"
+            )
 
     def _receive(self, role: bytes, events: list[Arrival | Disconnected]) -> bool:
         """Takes what has come over one connection; False if there may be more."""
@@ -301,7 +316,7 @@ class LearnerChannel:
         if self._ended is not None:
             return False
         if payload is None:
-            is_sent = self._payloads.small.send(header, twice=self._pace.is_busy)
+            is_sent = self._send_over(CONTROL, [header])
         else:
             is_sent = self.can_upload() and self._payloads.sender.send(message, header, payload)
             self._payloads.sender.go_on(self._pieces)

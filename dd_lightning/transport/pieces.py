@@ -13,11 +13,9 @@ sends the same bytes again, it waits to be told which pieces are there, and leav
 from __future__ import annotations
 
 import struct
-import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import numpy as np
@@ -32,11 +30,9 @@ from dd_lightning.transport.frames import (
     Arrival,
     Buffer,
     Send,
-    SmallMessages,
     decode_frames,
     is_cut,
     is_marked,
-    is_small,
 )
 
 BYTES_PER_CONNECTION = 4 << 20  # of a model, for which one more connection of pieces is opened
@@ -47,9 +43,6 @@ SLACK_BYTES = 64 << 20  # of small payloads on the way at once, beside the two l
 KEPT_S = 60.0  # what had arrived of a payload, after its session
 MOST_KEPT = 64  # such payloads
 ANSWER_S = 1.0  # a payload that is sent again waits so long to hear what has arrived of it
-TOUCH_BYTES = 4 << 20  # from this size on, a thread touches a payload's memory before its pieces
-TOUCH_AHEAD = 16  # pieces, beyond those that have come
-MOST_TOUCHED = 3  # payloads of a session that have such a thread at a time
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
 _TAKEN = struct.Struct("<cQ")  # its mark, and how many pieces of the session were taken
 _TAKEN_MARK = b"+"  # with which no header begins
@@ -172,37 +165,6 @@ class ArrivingPayload:
         self.data = memoryview(np.empty(num_bytes, np.uint8))
         self.present = bytearray(-(-num_bytes // PIECE_BYTES))  # by piece: 1 where it is here
         self.wire_bytes = 0  # of its pieces, in this session
-        self._writing = [threading.Lock() for _ in self.present]
-        self._toucher: ThreadPoolExecutor | None = None  # its thread ends with this payload
-        self._touched = 0  # pieces that were handed to that thread
-
-    def prepare(self) -> None:
-        """From now on, let a thread write to the memory of each piece shortly before it comes.
-
-        The first write to a large page can take tens of milliseconds, in a virtual machine or where
-        memory is scattered. If `put` made it, every small message would wait for so long.
-        """
-        if self._toucher is None and self.data.nbytes >= TOUCH_BYTES:
-            self._toucher = ThreadPoolExecutor(1, thread_name_prefix="dd-memory")
-            self._touch_ahead()
-
-    def _touch_ahead(self) -> None:
-        if self._toucher is None:
-            return
-        first = self._touched
-        self._touched = min(len(self.present), self.present.count(1) + TOUCH_AHEAD)
-        try:
-            for number in range(first, self._touched):
-                self._toucher.submit(self.touch, number)
-        except RuntimeError:  # no thread is to be had: `put` writes first
-            self._toucher = None
-
-    def touch(self, number: int) -> None:
-        """Write to each page of a piece, unless it is here already."""
-        with self._writing[number]:
-            if not self.present[number]:
-                # Four writes to a page: numpy lets other threads run only during more than 500.
-                np.asarray(self.data)[number * PIECE_BYTES :][:PIECE_BYTES:1024] = 0
 
     @property
     def is_whole(self) -> bool:
@@ -214,10 +176,8 @@ class ArrivingPayload:
         end = min(offset + PIECE_BYTES, self.data.nbytes)
         if offset % PIECE_BYTES or len(piece) != end - offset:
             raise WrongPieces(f"a piece of {len(piece)} bytes at {offset} of {self.data.nbytes}")
-        with self._writing[number := offset // PIECE_BYTES]:
-            self.data[offset:end] = piece
-            self.present[number] = 1
-        self._touch_ahead()
+        self.data[offset:end] = piece
+        self.present[offset // PIECE_BYTES] = 1
 
     def take_over(self, other: ArrivingPayload) -> None:
         """What `other` has of the same bytes, in a new session."""
@@ -272,7 +232,6 @@ class Payloads:
         self.session, self.most_bytes = session, most_bytes
         self.learner = ""  # at the other end, once it was let in
         self.sender = Sender(send, self._was_cut)
-        self.small = SmallMessages(send)
         self._send, self._kept = send, kept
         self._queue: deque[tuple[Arrival, ArrivingPayload | None]] = deque()
         self._announced = 0  # payloads in pieces whose message has come
@@ -296,11 +255,8 @@ class Payloads:
         """
         if self._pieces >= self._pieces_said + SAID_EVERY:
             self._say_taken()
-        if is_small(connection, frames):
-            new = self.small.take(connection, frames)
-            if new is None:
-                return []
-            return [Arrival(self.session, *decode_frames(decode, CONTROL, new), num_bytes)]
+        if connection == CONTROL:
+            return [Arrival(self.session, *decode_frames(decode, CONTROL, frames), num_bytes)]
         if is_marked(connection, frames, _TAKEN_MARK):
             self.sender.taken(frames[0].buffer)
         elif connection == DATA:
@@ -348,8 +304,6 @@ class Payloads:
             arriving = self._arriving[self._announced] = kept
             present = messages.seal(_NUMBER.pack(self._announced) + arriving.present)
             self._send(PIECES[0], [present])  # if it is lost, all pieces come
-        if len(self._queue) < MOST_TOUCHED:
-            arriving.prepare()
         self._queue.append((here, arriving))
 
     def _take_piece(self, head: Buffer, data: Buffer, num_bytes: int) -> None:

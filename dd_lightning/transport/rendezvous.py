@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 import struct
 import threading
@@ -19,7 +20,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from dd_lightning.protocol import PROTOCOL_VERSION
-from dd_lightning.transport.addresses import Address, parse_address, require_loopback
+from dd_lightning.transport.addresses import (
+    Address,
+    family_of,
+    parse_address,
+    require_loopback,
+    unmapped,
+)
+from dd_lightning.version import __version__
+
+log = logging.getLogger(__name__)
 
 PREFIX = "dd/"
 KEYS = ("protocol", "run_id", "channel_port", "key_fingerprint", "advertise")
@@ -27,7 +37,10 @@ KEYS = ("protocol", "run_id", "channel_port", "key_fingerprint", "advertise")
 # As TCPStore has it: a client says a number first; then it waits for the keys, and asks for each.
 VALIDATE, GET, WAIT, PING, MAGIC = 0, 3, 6, 13, 0x3C85F7CE
 _KEYS = [struct.pack("=Q", len(f"/{PREFIX}{key}")) + f"/{PREFIX}{key}".encode() for key in KEYS]
-_WAIT_FOR_KEYS = struct.pack("=BIBQ", VALIDATE, MAGIC, WAIT, len(KEYS)) + b"".join(_KEYS)
+_WAIT_FOR_KEYS = struct.pack("=BQ", WAIT, len(KEYS)) + b"".join(_KEYS)
+# Any store echoes the four bytes of a ping. Ours are a mark and our protocol, for the syncer's log.
+_MARK, _SAID = b"dd", struct.Struct("<2sH")
+LAST_OF_FIRST_RELEASE = 10  # the protocols of 0.1.0, whose clients do not say theirs
 _GET_KEYS = b"".join(bytes([GET]) + key for key in _KEYS)
 
 # The syncer's side
@@ -36,10 +49,21 @@ LONGEST_S = 10.0  # that a connection stays open; learners ask once and leave
 MOST_UNREAD_BYTES = 1024  # of a connection
 MOST_KEYS, LONGEST_KEY = 16, 256  # of one question
 STOP_S = 5.0
+TELL_EVERY_S = 60.0  # of clients of another protocol, who may try every second
 
 # The learner's side
 MAX_ANSWER_BYTES = 64 << 10  # of one value
 MAX_VALUE_CHARS = 256
+
+
+def _release(protocol: int | None) -> str:
+    """For messages. None: of a client that has not said it."""
+    if protocol is None:
+        return "an earlier protocol (dd-lightning 0.1.0)"
+    if protocol == PROTOCOL_VERSION:
+        return f"protocol {protocol} (dd-lightning {__version__})"
+    release = "dd-lightning 0.1.0" if protocol <= LAST_OF_FIRST_RELEASE else "another release"
+    return f"protocol {protocol} ({release})"
 
 
 def rendezvous_values(
@@ -48,6 +72,12 @@ def rendezvous_values(
     """What a syncer's store holds."""
     values = (str(PROTOCOL_VERSION), run_id, str(channel_port), key_fingerprint, advertise)
     return {PREFIX + key: value for key, value in zip(KEYS, values, strict=True)}
+
+
+@dataclass(slots=True)
+class _Client:
+    host: str
+    protocol: int | None = None
 
 
 class StoreServer:
@@ -61,9 +91,11 @@ class StoreServer:
         address = parse_address(listen)
         host, port = address.host, address.port
         require_loopback(host, insecure)
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        takes_both = host == "::" and socket.has_dualstack_ipv6()
         try:
-            self._listener = socket.create_server((host, port), family=family, backlog=128)
+            self._listener = socket.create_server(
+                (host, port), family=family_of(host), backlog=128, dualstack_ipv6=takes_both
+            )
         except OSError as error:
             raise OSError(
                 f"The syncer cannot listen on {address}: {error.strerror or error}. Stop what uses "
@@ -71,6 +103,7 @@ class StoreServer:
             ) from None
         self.address = str(Address(host, self._listener.getsockname()[1]))
         self._values = {f"/{key}".encode(): value.encode() for key, value in values.items()}
+        self._tell_s = 0.0  # not before
         self._open: set[asyncio.StreamWriter] = set()
         self._loop, self._closing = asyncio.new_event_loop(), asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="store", daemon=True)
@@ -100,30 +133,46 @@ class StoreServer:
 
     async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """One connection; it ends with the first question that a reader would not ask."""
+        client = _Client(unmapped((writer.get_extra_info("peername") or ("unknown",))[0]))
         with contextlib.suppress(ConnectionError, TimeoutError, asyncio.IncompleteReadError):
             async with asyncio.timeout(LONGEST_S):
                 while len(self._open) <= MOST_CONNECTIONS:
-                    answer = await self._answer(reader)
+                    answer = await self._answer(reader, client)
                     if answer is None:
                         return
                     writer.write(answer)
                     await writer.drain()
 
-    async def _answer(self, reader: asyncio.StreamReader) -> bytes | None:
+    async def _answer(self, reader: asyncio.StreamReader, client: _Client) -> bytes | None:
         """To the next question; None closes the connection."""
         (kind,) = await reader.readexactly(1)
         if kind == VALIDATE:
             return b"" if await reader.readexactly(4) == struct.pack("=I", MAGIC) else None
         if kind == PING:
-            return await reader.readexactly(4)
+            echo = await reader.readexactly(_SAID.size)
+            mark, protocol = _SAID.unpack(echo)
+            client.protocol = protocol if mark == _MARK else None
+            return echo
         if kind == WAIT:
             (count,) = struct.unpack("=Q", await reader.readexactly(8))
             keys = [await _key(reader) for _ in range(min(count, MOST_KEYS))]
             return b"\0" if all(key in self._values for key in keys) else None
         if kind == GET:
-            value = self._values.get(await _key(reader))
+            value = self._values.get(key := await _key(reader))
+            if key == f"/{PREFIX}protocol".encode():
+                self._tell_of(client)
             return None if value is None else struct.pack("=Q", len(value)) + value
         return None
+
+    def _tell_of(self, client: _Client) -> None:
+        """One of another protocol will never dial the channel, so only the store can say so."""
+        if client.protocol != PROTOCOL_VERSION and time.monotonic() >= self._tell_s:
+            self._tell_s = time.monotonic() + TELL_EVERY_S
+            log.warning(
+                "a learner or operator at %s cannot join: it speaks %s, this syncer %s. Install "
+                "the same version of dd-lightning at both ends.",
+                client.host, _release(client.protocol), _release(PROTOCOL_VERSION),
+            )  # fmt: skip
 
 
 async def _key(reader: asyncio.StreamReader) -> bytes:
@@ -153,6 +202,7 @@ class Rendezvous:
     host: str
     channel_port: int
     key_fingerprint: str = ""
+    ipv6: bool = False  # `host` is a name, to be dialled by its IPv6 address
 
 
 def lookup(address: str, timeout_s: float) -> Rendezvous:
@@ -172,8 +222,9 @@ def lookup(address: str, timeout_s: float) -> Rendezvous:
         raise RendezvousError(f"{target}: {cause}. Is the syncer running there?") from None
     with remote:
         try:
-            remote.sendall(_WAIT_FOR_KEYS)
-            _receive(remote, 1, deadline)
+            said = _SAID.pack(_MARK, PROTOCOL_VERSION)
+            remote.sendall(struct.pack("=BIB", VALIDATE, MAGIC, PING) + said + _WAIT_FOR_KEYS)
+            _receive(remote, len(said) + 1, deadline)
             remote.sendall(_GET_KEYS)
             values = {key: _answer(remote, deadline) for key in KEYS}
         except TimeoutError:
@@ -189,7 +240,7 @@ def lookup(address: str, timeout_s: float) -> Rendezvous:
             raise RendezvousError(
                 f"{target}: closed the connection: no syncer's store, or it ended."
             ) from None
-    return _checked(target, values)
+    return _checked(target, values, remote.family)
 
 
 def _answer(remote: socket.socket, deadline: float) -> bytes:
@@ -211,16 +262,18 @@ def _receive(remote: socket.socket, length: int, deadline: float) -> bytes:
     return data
 
 
-def _checked(target: Address, raw: dict[str, bytes]) -> Rendezvous:
+def _checked(target: Address, raw: dict[str, bytes], family: socket.AddressFamily) -> Rendezvous:
     values = {}
     for key, value in raw.items():
         text = values[key] = value.decode("ascii", "replace")
         if len(text) > MAX_VALUE_CHARS or not text.isascii() or not text.isprintable():
             raise RendezvousError(f"{target}: {PREFIX}{key} in the store there is nonsense.")
     if values["protocol"] != str(PROTOCOL_VERSION):
+        said = values["protocol"]
         raise ProtocolMismatch(
-            f"{target}: the syncer speaks protocol version {values['protocol']!r}, this learner "
-            f"{PROTOCOL_VERSION}. Install the same version of dd-lightning at both ends."
+            f"{target}: the syncer speaks {_release(int(said)) if said.isdecimal() else repr(said)}"
+            f", this end {_release(PROTOCOL_VERSION)}. Install the same version of dd-lightning at "
+            "both ends."
         )
     port = values["channel_port"]
     if not port.isdecimal() or not 1 <= int(port) <= 65535:
@@ -229,4 +282,7 @@ def _checked(target: Address, raw: dict[str, bytes]) -> Rendezvous:
         )
     if not values["run_id"]:
         raise RendezvousError(f"{target}: {PREFIX}run_id is empty: no syncer has written it.")
-    return Rendezvous(values["advertise"] or target.host, int(port), values["key_fingerprint"])
+    host = values["advertise"] or target.host
+    if host != target.host:  # else the channel is dialled as the store was reached
+        family = family_of(host)
+    return Rendezvous(host, int(port), values["key_fingerprint"], family == socket.AF_INET6)

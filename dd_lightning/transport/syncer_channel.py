@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import math
 import socket
 import time
@@ -19,7 +20,7 @@ import zmq
 
 from dd_lightning.protocol import Corrupt, Message, messages
 from dd_lightning.transport import frames
-from dd_lightning.transport.addresses import Address, require_loopback
+from dd_lightning.transport.addresses import Address, family_of, require_loopback, unmapped
 from dd_lightning.transport.frames import (
     CONTROL,
     DATA,
@@ -35,9 +36,17 @@ from dd_lightning.transport.frames import (
     Monitor,
     Waker,
 )
-from dd_lightning.transport.keys import OVERHEAD_BYTES, KeyChecker, SyncerKeys, secure_listener
+from dd_lightning.transport.keys import (
+    OPERATOR,
+    OVERHEAD_BYTES,
+    KeyChecker,
+    SyncerKeys,
+    secure_listener,
+)
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
 from dd_lightning.transport.tcp import connection_of, prefer_bbr, tcp_info
+
+log = logging.getLogger(__name__)
 
 SWEEP_S = 0.1  # between two looks
 SILENT_S = 30.0  # a connection whose session has said nothing of ours for so long is closed
@@ -73,6 +82,7 @@ class Connection:
     opened_s: float = field(default_factory=time.monotonic)
     taken: int = 0  # bytes of it that have been read, as TCP counts them
     read: bool = False  # since `taken` was last set right
+    settled_s: float = field(default_factory=time.monotonic)  # when that was
     verdict: str = ""  # why we close it
     told: bool = False  # of that
 
@@ -159,7 +169,7 @@ class Connections:
 
 def _peer_of(connection: socket.socket) -> str:
     host, port = connection.getpeername()[:2]
-    return f"{host}:{port}"
+    return f"{unmapped(host)}:{port}"
 
 
 def shut_down(connection: Connection) -> None:
@@ -223,10 +233,12 @@ def _unread(connection: Connection, drained: bool) -> int:
     info = tcp_info(connection.fd)
     if info is None:
         return 0
-    if drained and connection.read:
+    is_trusted = connection.session is not None and connection.session.payloads.most_bytes
+    is_idle = is_trusted and time.monotonic() - connection.settled_s > SILENT_S
+    if drained and (connection.read or is_idle):
         # handshake and heartbeats, which we never see as frames; the rest is a message to come
         connection.taken += min(OWN_BYTES, max(0, info.received - connection.taken))
-        connection.read = False
+        connection.read, connection.settled_s = False, time.monotonic()
     return max(0, info.received - connection.taken)
 
 
@@ -237,6 +249,7 @@ class Session:
     name: str
     payloads: Payloads
     connections: dict[bytes, Connection] = field(default_factory=dict)
+    key: bytes = b""  # public, as its first connection has proven it; b"" in a run without keys
     peer: str = ""  # host it comes from
     up: int = 0
     down: int = 0
@@ -277,7 +290,10 @@ class SyncerChannel:
         self._closed = False
         self._context = zmq.Context()
         self._router = self._context.socket(zmq.ROUTER)
-        frames.limit(self._router, host, self._overhead)
+        frames.limit(self._router, family_of(host) == socket.AF_INET6, self._overhead)
+        # Pings without a timeout: an answer may wait behind an upload. The learners watch for them.
+        self._router.setsockopt(zmq.HEARTBEAT_IVL, round(1000 * frames.KEEPALIVE_S))
+        self._router.setsockopt(zmq.HEARTBEAT_TIMEOUT, 0)
         self._router.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self._router.setsockopt(zmq.SNDHWM, SEND_QUEUE)
         self._router.setsockopt(zmq.RCVHWM, RECEIVE_QUEUE)
@@ -385,6 +401,7 @@ class SyncerChannel:
             return
         self._sweep_due_s = now + SWEEP_S
         self._kept.forget_old()
+        self._end_revoked(events)
         find_costly(self._connections.open, drained)
         for connection in self._connections.open:
             if not connection.verdict:
@@ -393,6 +410,20 @@ class SyncerChannel:
             if connection.identity and not connection.told:
                 events.append(Malformed(connection.peer, connection.verdict))
             connection.told = True
+
+    def _end_revoked(self, events: list[Event]) -> None:
+        """Ends sessions whose key has left the allow-list: at once, whatever they still send."""
+        if self._gate is None:
+            return
+        self._gate.refresh()
+        for name, session in list(self._sessions.items()):
+            if self._gate.name_of(session.key) is None:
+                who = (
+                    f"learner {session.payloads.learner}" if session.payloads.learner else "a peer"
+                )
+                log.warning("%s at %s is put out: its key was revoked", who, session.peer)
+                events.append(Disconnected(name, "its key was revoked", revoked=True))
+                self._end(name)
 
     def _watch(self) -> None:
         """Takes up which connections were opened and closed."""
@@ -410,7 +441,8 @@ class SyncerChannel:
         role, name = named
         session = self._sessions.get(name)
         if session is None or role not in session.connections:
-            session = self._bind(identity, _descriptor(parts))
+            key = str(body[0].get("User-Id")).encode() if self._gate is not None else b""
+            session = self._bind(identity, _descriptor(parts), key)
             if session is None:
                 return []
         size = frames.wire_size(*map(len, body), overhead=self._overhead)
@@ -418,7 +450,7 @@ class SyncerChannel:
         connection = session.connections[role]
         connection.taken, connection.read = connection.taken + size, True
         if frames.is_hello(body):
-            session.peer = session.peer or str(body[0].get("Peer-Address"))
+            session.peer = session.peer or unmapped(str(body[0].get("Peer-Address")))
             return []
         try:
             arrivals = session.payloads.receive(role, body, size, messages.decode_at_syncer)
@@ -448,17 +480,18 @@ class SyncerChannel:
         self._watch()  # first, or a descriptor used again would name the connection before
         return self._connections.bind(identity, fd, is_there)
 
-    def _bind(self, identity: bytes, fd: int) -> Session | None:
-        """Binds a connection to its session; None if the session has ended."""
+    def _bind(self, identity: bytes, fd: int, key: bytes) -> Session | None:
+        """Binds a connection to its session; None if that has ended, or is another key's."""
         connection = self._connection_of(identity, fd)
         role, name = identity[:1], identity[1:].hex()
-        if connection is None or name in self._ended:
+        is_foreign = name in self._sessions and self._sessions[name].key != key
+        if connection is None or name in self._ended or is_foreign:
             if connection is not None:
                 shut_down(connection)
             return None
         if name not in self._sessions:
             payloads = Payloads(name, functools.partial(self._send_over, name), self._kept)
-            self._sessions[name] = Session(name, payloads)
+            self._sessions[name] = Session(name, payloads, key=key)
         session = connection.session = self._sessions[name]
         session.connections[role] = connection
         if connection.closed:
@@ -502,8 +535,7 @@ class SyncerChannel:
         header = messages.encode(message)
         frames.check_outgoing(message, header, payload)
         if payload is None:
-            small = state.payloads.small
-            return CONTROL in state.connections and small.send(header, twice=small.come_twice)
+            return CONTROL in state.connections and self._send_over(session, CONTROL, [header])
         is_sent = state.payloads.sender.send(message, header, payload)
         state.go_on()
         return is_sent
@@ -551,6 +583,16 @@ class SyncerChannel:
     def peer_address(self, session: str) -> str:
         """The host the session's connections come from."""
         return self._known(session).peer
+
+    def key_name(self, session: str) -> str:
+        """The name of its key on the allow-list, as "learner 0"; "" if it has none there."""
+        name = None if self._gate is None else self._gate.name_of(self._known(session).key)
+        return name or ""
+
+    def is_operator(self, session: str) -> bool:
+        """Whether it may stop and save the run: with a key that the allow-list names "operator
+        ...", or in a run without keys."""
+        return self._gate is None or self.key_name(session).partition(" ")[0] == OPERATOR
 
     def wire_bytes(self, session: str) -> tuple[int, int]:
         """(up, down) of a session, ended ones too, framing included."""

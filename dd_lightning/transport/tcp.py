@@ -142,7 +142,8 @@ class Check:
 
 
 class Pace:
-    """Holds connections together at what their path carries.
+    """Holds connections together at what their path carries. Off unless `DD_PACE=true`: it keeps
+    the path's queue short, and costs up to a fifth of a lossy link.
 
     TCP alone sends until a queue stands somewhere on the path, and small messages wait in it for as
     long as the path itself takes. So we keep only as many bytes under way as the path holds at our

@@ -363,15 +363,6 @@ def test_an_upload_that_was_cut_goes_on_where_it_was():
         again.close()
 
 
-def test_beside_an_upload_over_a_long_path_small_messages_come_twice_both_ways():
-    with connected() as (syncer, learner):
-        learner._pace.is_busy = True
-        assert learner.send(goodbye())
-        until(syncer, lambda _: syncer._sessions[learner.session].payloads.small.come_twice)
-        assert syncer.send(learner.session, FinishNow(generation=1, reason=""))
-        until(learner, lambda _: learner._payloads.small.come_twice)
-
-
 def test_an_upload_to_a_busy_syncer_waits_at_the_learner(monkeypatch):
     monkeypatch.setattr(pieces, "WINDOW", 20)
     data = memoryview(bytes(64 << 20))

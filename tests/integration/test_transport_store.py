@@ -76,7 +76,7 @@ def test_it_listens_on_its_address_only(store):
     [
         ("dd/channel_port", "", RendezvousError, "not a port"),
         ("dd/channel_port", "70000", RendezvousError, "not a port"),
-        ("dd/protocol", "77", ProtocolMismatch, "version '77'.*Install the same version"),
+        ("dd/protocol", "77", ProtocolMismatch, "protocol 77.*Install the same version"),
         ("dd/run_id", "", RendezvousError, "run_id is empty"),
         ("dd/run_id", "a\nb", RendezvousError, "nonsense"),
         ("dd/run_id", "\u00e9", RendezvousError, "nonsense|empty"),

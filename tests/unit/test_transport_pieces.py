@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import os
 import random
-import threading
-from unittest.mock import Mock
 
 import pytest
 import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dd_lightning.protocol import Progress, messages
+from dd_lightning.protocol import messages
 from dd_lightning.transport import frames, pieces
 from dd_lightning.transport.frames import CONTROL, DATA, PIECES
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
@@ -103,45 +101,6 @@ def test_few_pieces_wait_at_an_end_that_is_busy_however_large_the_payload(monkey
     assert max(waiting) == pieces.WINDOW and bytes(ends.came[0].payload) == payload
 
 
-def report(step):
-    return messages.encode(Progress(generation=1, step=step, odometer=step))
-
-
-@given(st.lists(st.booleans(), max_size=12), st.integers(0, 2**32))
-def test_small_messages_come_once_and_in_order_whichever_copy_is_first(twice, seed):
-    order, ends = random.Random(seed), Ends()
-    for step, is_copied in enumerate(twice):
-        assert ends.sender.small.send(report(step), twice=is_copied)
-    while ends.go_on(order.randrange(100)):
-        pass
-    assert [one.message.step for one in ends.came] == list(range(len(twice)))
-
-
-def test_copies_pass_a_control_connection_that_is_held_up_and_are_answered_in_kind():
-    ends = Ends()
-    ends.send(bytes(3 * SIZE))  # whose pieces do not come
-    for step in range(2):
-        ends.sender.small.send(report(step), twice=True)
-    assert not ends.receiver.small.come_twice
-    while ends.connections[DATA]:
-        ends.arrive(DATA)
-    assert [one.message.step for one in ends.came] == [0, 1]
-    assert ends.receiver.small.come_twice
-    for step in range(frames.COPIED_LATELY):
-        ends.sender.small.send(report(step), twice=False)
-    while ends.connections[CONTROL]:
-        ends.arrive(CONTROL)
-    assert not ends.receiver.small.come_twice
-
-
-@pytest.mark.parametrize("header", [b"", b"x" + bytes(9), bytes(frames.MOST_COPIED_BYTES + 1)])
-def test_a_copy_of_what_is_no_small_message_is_refused(header):
-    ends = Ends()
-    ends.connections[DATA].append([messages.seal(frames._COPY.pack(b"=", 1) + header)])
-    with pytest.raises(ValueError, match="no small message"):
-        ends.arrive(DATA)
-
-
 @pytest.mark.parametrize("arrived", [0, 1, 7])
 def test_what_had_arrived_before_a_cut_is_not_sent_again(arrived):
     kept, payload = KeptPayloads(), os.urandom(10 * SIZE + 1)
@@ -166,65 +125,6 @@ def test_what_had_arrived_before_a_cut_is_not_sent_again(arrived):
     third.send(payload)
     third.arrive(DATA)
     assert third.answers == []
-
-
-def test_a_thread_touches_memory_a_few_pieces_ahead_and_ends_with_the_payload(monkeypatch):
-    monkeypatch.setattr(pieces, "TOUCH_BYTES", SIZE)
-    monkeypatch.setattr(pieces, "TOUCH_AHEAD", 3)
-    before = set(threading.enumerate())
-    ends, payload = Ends(), b"\xff" * (9 * SIZE + 1)
-    ends.send(payload)
-    ends.sender.sender.go_on(PIECES[:3])
-    ends.arrive(PIECES[1])  # it overtakes its message
-    arriving = ends.receiver._arriving[1]
-    arriving.data[:] = payload
-    for connection, touched in [(DATA, [0, 2, 3]), (PIECES[0], [2, 3, 4])]:
-        ends.arrive(connection)
-        arriving._toucher.submit(lambda: None).result()
-        assert [number for number in range(10) if not arriving.data[number * SIZE]] == touched
-    (thread,) = set(threading.enumerate()) - before
-    del arriving
-    while ends.go_on():
-        pass
-    assert [bytes(one.payload) for one in ends.came] == [payload]
-    thread.join(timeout=10)
-    assert not thread.is_alive()
-
-
-def test_many_messages_without_their_pieces_start_only_a_few_threads(monkeypatch):
-    monkeypatch.setattr(pieces.ArrivingPayload, "prepare", prepare := Mock())
-    ends = Ends()
-    for _ in range(10):
-        ends.send(os.urandom(2 * SIZE))
-        ends.arrive(DATA)
-    assert prepare.call_count == pieces.MOST_TOUCHED
-
-
-def test_a_piece_that_comes_while_its_memory_is_touched_stays_whole():
-    arriving = pieces.ArrivingPayload(SIZE)
-    putting = threading.Thread(target=arriving.put, args=[0, b"\xff" * SIZE])
-
-    class Overtaken(bytearray):
-        def __getitem__(self, number):
-            was = super().__getitem__(number)
-            putting.start()
-            putting.join(timeout=0.1)  # in vain, as it has to wait
-            return was
-
-    arriving.present = Overtaken(1)
-    arriving.touch(0)
-    putting.join()
-    assert bytes(arriving.data) == b"\xff" * SIZE
-
-
-def test_a_payload_arrives_also_where_no_thread_can_be_started(monkeypatch):
-    monkeypatch.setattr(pieces, "TOUCH_BYTES", SIZE)
-    monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError))
-    ends = Ends()
-    ends.send(payload := os.urandom(3 * SIZE))
-    while ends.go_on():
-        pass
-    assert [bytes(one.payload) for one in ends.came] == [payload]
 
 
 def test_what_nobody_sends_again_is_forgotten():
