@@ -41,6 +41,9 @@ def test_the_groups_are_those_promised():
 def test_every_choice_composes_and_passes_the_checks(choice):
     more = ["mode=simulate"] if choice.startswith("algorithm=data_parallel") else []
     more += [f"task.script={__file__}"] if choice == "task=script" else []
+    if "train" in resolved(choice, *more)["task"].get("data", {}):  # the user's own files
+        more.append("task.data.train=mine")
+    more += ["task.module.tokenizer=bytes"] if "ladder" in choice else []  # needs no download
     settings = check_settings(resolved(choice, *more))
     if choice != "task=script":  # which says by itself what is wrong with it
         check_task(settings.values, settings.syncer.num_data_slots)

@@ -389,6 +389,7 @@ class DataParallelRun(pl.Callback):
         """With the initial values of the first learner, which are version 0 of our algorithms."""
         pl.seed_everything(self._values["seed"], workers=True)
         module = build_module(self._values)
+        module.configure_model()  # where layers are made late
         if not module.automatic_optimization:
             raise ValueError(
                 "the module has automatic_optimization=False; allowed under "

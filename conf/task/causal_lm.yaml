@@ -1,0 +1,34 @@
+# A language model of transformers, dense or with experts, on your text: docs/pretraining.md.
+name: causal_lm  # in reports
+
+module:
+  _target_: dd_lightning.tasks.models.CausalLMModule
+  model: tiny                    # hub name, folder, tiny, tiny_moe, ladder_35m, _180m, _1300m
+  pretrained: false              # true: start from the model's weights
+  tokenizer: null                # hub name, folder or bytes; null: the model's
+  config: {}                     # fields that differ: +task.module.config.num_hidden_layers=4
+  lora: null                     # fields of peft's LoraConfig, as {r: 16}: train only adapters
+  z_loss: 0.0                    # weight of the squared log of the softmax's normalizer
+  compile: false                 # torch.compile, block by block
+  activation_checkpointing: false  # recompute each block in the backward pass
+  peak_tflops: null              # of a device, for the MFU; null: by Lightning's table
+  optimizer:
+    kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
+    lr: 6e-4                     # of AdamW, at its peak
+    muon_lr: ${.lr}              # of Muon, whose steps are then as long as AdamW's
+    schedule: cosine             # or wsd (warmup, stable, decay), constant
+    warmup_steps: 100
+    total_steps: 0               # 0: the Trainer's max_steps
+    weight_decay: 0.1
+
+data:
+  _target_: dd_lightning.tasks.streaming.TextStreamDataModule
+  train: ""                      # file, folder, glob, brace list or URL; or a mixture {PATH: weight}
+  validation: null               # null: the validation files beside train, else a held-out part
+  text_field: text               # column of parquet, key of jsonl
+  sequence_length: 1024          # tokens
+  batch_size: 8                  # sequences a step and rank
+  num_workers: 0                 # loader processes of each rank
+  validation_samples: 512        # null: all
+  max_skipped: 0.1               # share of bad samples above which the run fails
+  seed: ${seed}

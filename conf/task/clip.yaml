@@ -1,0 +1,33 @@
+# CLIP or SigLIP, a model of open_clip, on your images with captions: docs/pretraining.md.
+name: clip  # in reports
+
+module:
+  _target_: dd_lightning.tasks.models.CLIPModule
+  model: ViT-B-32                # of open_clip.list_models(), tiny, hf-hub:NAME, an export's folder
+  pretrained: false              # a tag of open_clip or a file; true for hf-hub: and folders
+  loss: clip                     # or siglip
+  config: {}                     # fields that differ: +task.module.config.vision_cfg.image_size=160
+  compile: false                 # torch.compile, block by block
+  activation_checkpointing: false  # recompute each block in the backward pass
+  peak_tflops: null              # of a device, for the MFU; null: by Lightning's table
+  optimizer:
+    kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
+    lr: 5e-4                     # of AdamW, at its peak
+    muon_lr: ${.lr}              # of Muon, whose steps are then as long as AdamW's
+    schedule: cosine             # or wsd (warmup, stable, decay), constant
+    warmup_steps: 100
+    total_steps: 0               # 0: the Trainer's max_steps
+    weight_decay: 0.2
+    beta2: 0.98
+    eps: 1e-6
+
+data:
+  _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
+  train: ""                      # webdataset shards, or a CSV or TSV of path and caption
+  validation: null               # null: the validation files beside train, else a held-out part
+  zero_shot: null                # a folder of classes, for zero-shot accuracy
+  batch_size: 64                 # pairs a step and rank
+  num_workers: 0                 # loader processes of each rank
+  validation_samples: 512        # null: all
+  max_skipped: 0.1               # share of bad samples above which the run fails
+  seed: ${seed}

@@ -1,0 +1,36 @@
+# Image tokens into a language model (LLaVA), on your captions and plain text: docs/pretraining.md.
+name: vlm  # in reports
+
+module:
+  _target_: dd_lightning.tasks.models.VLMModule
+  vision: tiny                   # SigLIP, CLIP, DINOv2 or ViT by hub name or folder; tiny, siglip_b16
+  language: tiny                 # as causal_lm's model
+  pretrained: false              # true: start from the weights of those that are no presets
+  freeze: []                     # pretrained parts that are not trained: vision, language
+  tokenizer: null                # hub name, folder or bytes; null: the language model's
+  config: {}                     # fields of the language model that differ
+  caption_length: 64             # tokens; longer captions are cut, and counted
+  compile: false                 # torch.compile, block by block
+  activation_checkpointing: false  # recompute each block in the backward pass
+  peak_tflops: null              # of a device, for the MFU; null: by Lightning's table
+  optimizer:
+    kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
+    lr: 6e-4                     # of AdamW, at its peak
+    muon_lr: ${.lr}              # of Muon, whose steps are then as long as AdamW's
+    schedule: cosine             # or wsd (warmup, stable, decay), constant
+    warmup_steps: 100
+    total_steps: 0               # 0: the Trainer's max_steps
+    weight_decay: 0.1
+
+data:
+  _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
+  train: ""                      # webdataset shards, or a CSV or TSV of path and caption
+  validation: null               # null: the validation files beside train, else a held-out part
+  text: null                     # plain text that is mixed in, as causal_lm's train
+  text_batch_size: 0             # its sequences in each step and rank
+  text_length: 128               # their tokens
+  batch_size: 16                 # images a step and rank
+  num_workers: 0                 # loader processes of each rank
+  validation_samples: 512        # null: all
+  max_skipped: 0.1               # share of bad samples above which the run fails
+  seed: ${seed}

@@ -1,0 +1,109 @@
+"""Each pretraining task, as `conf/task` has it and made small, from files to a trained model: two
+learners and a syncer in virtual time. Nothing is downloaded."""
+
+from __future__ import annotations
+
+import json
+import math
+
+import pytest
+from hydra import compose, initialize_config_module
+from omegaconf import OmegaConf
+from PIL import Image
+
+from dd_lightning.lab.commands.estimate import _trainable
+from dd_lightning.lab.launch import check_settings, load_trained
+from tests.simulated_runs import QUICK, Silent, prepare
+from tests.small_models import COLOURS
+from tests.streamed_data import encoded, put, tar_of, write_texts
+
+pytestmark = [pytest.mark.integration, pytest.mark.virtual]
+SHORT = (
+    *QUICK,
+    "trainer.max_steps=12",
+    "checkpoint.every_s=100",
+    "task.data.batch_size=4",
+    "task.data.validation_samples=8",
+    "+task.data.shuffle_buffer=16",
+    "task.module.optimizer.warmup_steps=0",
+    "task.module.optimizer.lr=2e-3",
+)
+TASKS = {
+    "causal_lm": ("task.data.train=texts.parquet", "task.data.sequence_length=16"),
+    "clip": (
+        "task.data.train=pairs.tar",
+        "task.data.zero_shot=photos",
+        "task.module.model=tiny",
+    ),
+    "vlm": (
+        "task.data.train=pairs.tar",
+        "task.data.text=texts.parquet",
+        "task.data.text_batch_size=1",
+        "task.data.text_length=16",
+        "task.module.caption_length=8",
+    ),
+    "classifier": (
+        "task.data.train=photos",
+        "task.module.model=squeezenet1_1",
+        "task.module.image_size=32",
+        "task.module.optimizer.lr=3e-4",
+    ),
+}
+METRICS = {
+    "causal_lm": "perplexity",
+    "clip": "zero_shot_accuracy",
+    "vlm": "perplexity",
+    "classifier": "accuracy",
+}
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    folder, pairs = tmp_path_factory.mktemp("files"), []
+    write_texts(folder / "texts.parquet", [f"colour {n} is {COLOURS[n % 8]}" for n in range(400)])
+    for number in range(160):
+        colour = COLOURS[number % 4]
+        image = encoded(Image.new("RGB", (12 + number, 12), colour))
+        pairs.append((f"{number:09d}", {"jpg": image, "txt": colour.encode()}))
+        put(folder / "photos" / colour / f"{number}.jpg", image)
+    put(folder / "pairs.tar", tar_of(pairs))
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def among_the_files(files, monkeypatch):
+    monkeypatch.chdir(files)
+
+
+def values_of(*overrides):
+    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
+        return OmegaConf.to_container(compose("config", list(overrides)), resolve=True)
+
+
+def play(folder, task, *overrides):
+    settings = check_settings(values_of(f"task={task}", *SHORT, *TASKS[task], *overrides))
+    outcome = prepare(settings, folder, Silent()).execute()
+    assert outcome.status == "finished" and not outcome.problems, outcome.problems
+    summary = json.loads((folder / "summary.json").read_text())
+    assert summary["loss"]["validation"] < summary["loss"]["initial"]
+    return summary
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_two_learners_train_the_task_and_its_global_weights_load_again(task, tmp_path):
+    summary = play(tmp_path, task)
+    assert METRICS[task] in summary["metrics"] and summary["data"]["read"]
+    again = load_trained(tmp_path).validate()
+    assert again["val_loss"] == pytest.approx(summary["loss"]["validation"])
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*no effect under algorithm=data_parallel")
+@pytest.mark.parametrize("task", TASKS)
+def test_the_data_parallel_baseline_trains_the_task(task, tmp_path):
+    play(tmp_path, task, "algorithm=data_parallel")
+
+
+def test_an_estimate_counts_a_large_model_without_building_it():
+    values = values_of("experiment=ladder_1300m", "task.module.tokenizer=bytes")
+    assert 1.2e9 < sum(math.prod(one.shape) for one in _trainable(values)) < 1.3e9
