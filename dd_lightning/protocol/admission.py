@@ -22,6 +22,7 @@ from dd_lightning.version import __version__
 
 MOST_IDS = 64  # learner ids whose refusals are counted apart
 OTHERS = "(others)"  # all further ids together
+REVOKED = "its key was revoked"  # cause of a generation's end
 MOST_SHARING = 64  # learners beyond the data slots
 MOST_EPOCHS = 1 << 40
 FIXED = (*OF_LEARNERS, "fragments", "fragmentation", "average_tensors", "buffers")  # of `algorithm`
@@ -515,7 +516,7 @@ class Admission:
                 run.finished_learners.add(member.learner)
             run.write_row("leave", **fields)
         else:
-            if cause not in ("re-attached", "taken over"):
+            if cause not in ("re-attached", "taken over", REVOKED):
                 run.lost_at[member.learner] = now
             run.write_row("dead", **fields)
         if self._hands_in_initial(member.learner):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dd_lightning.protocol.actions import Action, Merge, MergeResult, SendFragment, SetInitial
-from dd_lightning.protocol.admission import Admission
+from dd_lightning.protocol.admission import REVOKED, Admission
 from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
@@ -184,11 +184,14 @@ class SyncerCore:
         self.settle(now)
         return in_full
 
-    def disconnected(self, session: str, now: float, begun: Sequence[Message] = ()) -> None:
+    def disconnected(
+        self, session: str, now: float, begun: Sequence[Message] = (), revoked: bool = False
+    ) -> None:
         """The connection is gone: its generation ends at once, nothing is booked.
 
         Args:
             begun: messages of whose payloads a part has come and is kept.
+            revoked: its key was, so that it is not expected back.
         """
         bound = self.run.sessions.pop(session, None)
         if bound is None:
@@ -198,7 +201,7 @@ class SyncerCore:
             for message in begun:
                 if isinstance(message, ContributionHeader):
                     self.rounds.expect_back(member, message, now)
-            self._lose(member, "connection closed", now)
+            self._lose(member, REVOKED if revoked else "connection closed", now)
             self.settle(now)
 
     def initialized(self, fragment: int, now: float) -> None:

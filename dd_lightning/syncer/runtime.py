@@ -114,4 +114,4 @@ def _old_port(folder: Path, name: str) -> int:
         old = Ports.read(folder)
     except FileNotFoundError:
         return 0
-    return parse_address(old.address).port if old.host == name else 0
+    return parse_address(old.address).port if old.host in ("", name) else 0

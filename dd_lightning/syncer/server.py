@@ -270,16 +270,18 @@ class SyncerServer:
         if isinstance(event, Arrival):
             self._receive(event, now)
         elif isinstance(event, Disconnected):
-            self._session_ended(event.session, now, event.begun)
+            self._session_ended(event.session, now, event.begun, event.revoked)
         else:
             self._odd.saw(event.peer, event.reason, now)
         self._carry_out(now)
 
-    def _session_ended(self, session: str, now: float, begun: Sequence[Message] = ()) -> None:
+    def _session_ended(
+        self, session: str, now: float, begun: Sequence[Message] = (), revoked: bool = False
+    ) -> None:
         self._attached.discard(session)
         self._outgoing.forget(session)
         self._operators.forget(session)
-        self._core.disconnected(session, now, begun)
+        self._core.disconnected(session, now, begun, revoked)
 
     def _join(self, session: str, join: Join, now: float) -> None:
         """A process that joins over a new session has given up its last one, which on a dead path

@@ -85,6 +85,15 @@ class Operators:
             self._answer(session, query.number, self._status)
         elif query.what == "last_cut":
             self._answer(session, query.number, {"number": self._last_cut()})
+        elif query.what in ("stop", "checkpoint") and not self._channel.is_operator(session):
+            self.refused += 1
+            name = self._channel.key_name(session)
+            log.warning("%s with the key of %s is refused: it is no operator's", query.what, name)
+            error = (
+                f"the key of {name} may not ask for a {query.what}; allowed: an operator's key "
+                "(--key operator-NAME.key)"
+            )
+            self._answer(session, query.number, error=error)
         elif query.what == "stop":
             self._answer(session, query.number, {"stopping": True})
             self._request_stop("an operator's stop")

@@ -116,6 +116,14 @@ def test_a_run_whose_learners_are_all_lost_is_unwell() -> None:
     assert problems(driven) == ["no learner is connected"]
 
 
+def test_a_learner_whose_key_is_revoked_is_not_expected_back() -> None:
+    driven = scripted(2).started("0", "1")
+    driven.core.disconnected("0", driven.now, revoked=True)
+    driven.join("2")
+    assert driven.events("dead")[0]["cause"] == "its key was revoked"
+    assert driven.member("2").data_slot == 0 and not driven.core.run.expects_rejoin(driven.now)
+
+
 def test_a_learner_that_nobody_planned_joins_and_shares_data() -> None:
     driven = scripted(2).started("0", "1")
     driven.receive("0", msg.Progress(generation=1, step=1, odometer=10, data_position=50))

@@ -19,6 +19,12 @@ class Line:
         self.sent.append((session, message))
         return True
 
+    def is_operator(self, session) -> bool:
+        return not session.startswith("learner")
+
+    def key_name(self, session) -> str:
+        return session
+
     def close_session(self, session) -> None:
         self.closed.append(session)
 
@@ -124,3 +130,13 @@ def test_who_left_is_not_answered(desk):
     desk.operators.forget("a")
     desk.operators.cut_ended("c1", {})
     assert desk.line.sent == []
+
+
+@pytest.mark.parametrize("what", ["stop", "checkpoint"])
+def test_a_learners_key_may_look_but_neither_stop_nor_save(what) -> None:
+    desk = Desk()
+    desk.operators.asked("learner-0", Query(number=1, what=what), 0.0)
+    desk.operators.asked("learner-0", Query(number=2, what="status"), 0.0)
+    refusal, status = (answer for _, answer in desk.line.sent)
+    assert "allowed: an operator's key" in refusal.error and not status.error
+    assert desk.stops == desk.cuts == []
