@@ -22,5 +22,5 @@ hydra:
   sweeper:
     params:
       network.links.lan-lan.rtt_ms: 0,100,200
-      algorithm.apply: overwrite,mix,rebase
+      algorithm.apply: overwrite,mix,rebase,auto
       seed: 1,2,3

@@ -1,6 +1,6 @@
 # @package _global_
 # dd-lightning launch experiment=compare_moe
-# The same of a mixture of experts: 4 MLPs a block, of which a token passes 2.
+# What a small GPT with 4 experts a block, 2 for each token, loses by learning apart.
 defaults:
   - _self_
   - override /study: compare

@@ -84,7 +84,13 @@ _find, __dir__, __all__ = lazy_loader.attach(
             "products",
         ],
         "inner": ["MuonWithAdamW", "muon"],
-        "outer": ["DEFAULT_OUTER", "build_outer_optimizer", "check_outer", "step_in_pieces"],
+        "outer": [
+            "DEFAULT_OUTER",
+            "build_outer_optimizer",
+            "check_outer",
+            "measure_step",
+            "step_in_pieces",
+        ],
     },
 )
 

@@ -89,6 +89,41 @@ def step_in_pieces(
     return step
 
 
+def measure_step(
+    optimizer: torch.optim.Optimizer,
+    parameters: Mapping[str, nn.Parameter],
+    gradients: Mapping[str, Source],
+) -> tuple[float, float] | None:
+    """Describe the step that SGD with Nesterov momentum is about to take.
+
+    Only the first piece of the largest tensor is read, so the cost does not grow with the model.
+
+    Returns:
+        The cosine between the outer gradient and the momentum so far, and the length of the step
+        in lengths of that gradient. None for another optimizer, or without momentum or gradient.
+    """
+    import torch
+
+    from dd_lightning.algorithm.sums import PIECE
+
+    if not gradients or not isinstance(optimizer, torch.optim.SGD):
+        return None
+    name = max(sorted(gradients), key=lambda one: parameters[one].numel())
+    group = optimizer.param_groups[0]
+    momentum = optimizer.state.get(parameters[name], {}).get("momentum_buffer")
+    if momentum is None or not group["nesterov"] or not momentum.numel():
+        return None
+    momentum = momentum.reshape(-1)[:PIECE]
+    gradient = torch.empty_like(momentum)
+    gradients[name].put(0, gradient)
+    length, before = float(gradient.norm()), float(momentum.norm())
+    if not length * before > 0:
+        return None
+    lr, mu = group["lr"], group["momentum"]
+    step = lr * float(torch.add(gradient * (1 + mu), momentum, alpha=mu * mu).norm())
+    return float(gradient @ momentum) / (length * before), step / length
+
+
 def check_outer(settings: Mapping[str, Any]) -> None:
     """Raise the ValueError of `build_outer_optimizer`, before there are any parameters."""
     if "_target_" in settings:

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from dd_lightning.algorithm import DEFAULT_AVERAGE_PATTERN, WEIGHTS
+from dd_lightning.protocol import automatic
 from dd_lightning.protocol.read_settings import read_struct
 
 AUTO = "auto"  # a preset, and a value of each setting that it leaves open
@@ -23,8 +24,13 @@ PAPER = "paper"
 # everyone contributes before a merge, so there is nobody left to grant a grace window to
 _SYNCHRONOUS = {"quorum": "all", "grace_rule": "none", "merge": "average", "wait": "overlap"}
 PRESETS: dict[str, dict[str, Any]] = {
-    # as `short_run` or `paper`, whichever suits the number of steps: what commands choose
-    AUTO: {"fragments": AUTO, "sync_every": AUTO, "apply": AUTO, "outer": {"momentum": AUTO}},
+    # follows the run's length and its learners (`automatic.py`): what commands choose
+    AUTO: {
+        "fragments": AUTO,
+        "sync_every": AUTO,
+        "apply": AUTO,
+        "outer": {"lr": AUTO, "momentum": AUTO},
+    },
     # the published settings, for long runs: the values of `AlgorithmConfig`
     PAPER: {},
     # few merges per fragment: a gain lr / (1 - mu) far above 1 has no time to pay off
@@ -49,9 +55,6 @@ MOST_COUNT = 2**63 - 1  # of steps and tokens: what a message can carry
 STAY_UNTIL_STOPPED_S = 7 * 86400.0  # timeouts.stay where a launcher ends the syncer
 LATE_SHARE = 0.2  # of H: a merge that comes back after more steps than that comes late
 MERGES_BELOW_WHICH_MOMENTUM_HURTS = 30
-SHORT_RUN_STEPS = 720  # 30 merges of each fragment, at H = 24
-MOMENTUM_NAME = "outer.momentum"
-MOMENTUM = ((300, 0.9), (0, 0.3))  # least merges of a fragment, outer momentum
 
 
 def _fail(name: str, value: object, allowed: str, fix: str = "") -> None:
@@ -77,7 +80,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     grace_cap: float | None = None  # in median steps; None: max(2, H/6)
     weights: str = "tokens"  # of contributions in a merge: tokens | uniform
     merge: str | dict[str, Any] = "rda"  # rda | average | {_target_: ...}
-    apply: str = "overwrite"  # auto: rebase where more than H/5 steps would be lost
+    apply: str = "overwrite"  # auto: mix where more than H/5 steps would be lost
     mix_alpha: float = DEFAULT_MIX_ALPHA  # share of local kept, under `apply: mix`
     wait: str = "never"
     average_tensors: str = DEFAULT_AVERAGE_PATTERN
@@ -155,7 +158,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
                 f"algorithm.fragments={self.fragments} is above 4·sync_every="
                 f"{4 * self.sync_every}: more than four rounds would open in every step"
             )
-        if self.apply != "mix" and self.mix_alpha not in (0.0, DEFAULT_MIX_ALPHA):
+        if self.apply not in ("mix", AUTO) and self.mix_alpha not in (0.0, DEFAULT_MIX_ALPHA):
             said.append(
                 f"algorithm.mix_alpha={self.mix_alpha} has no effect under apply={self.apply}"
             )
@@ -288,14 +291,14 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     def for_steps(self, steps: int | None) -> SyncerConfig:
         """With the settings that are still open, for learners of so many steps (None: unknown)."""
-        every = None if "sync_every" in self.undecided else self.algorithm.sync_every
-        return self._decided(_automatic(steps, every))
+        algorithm = msgspec.structs.asdict(self.algorithm)
+        return self._decided(automatic.decide(algorithm, self.undecided, steps, self.learners))
 
     def as_before(self, config: Mapping[str, Any]) -> SyncerConfig:
         """With what an earlier start of the run has chosen; `config`: its `to_dict`. Raises
         ValueError where learners that go on would do otherwise than this says."""
         before = msgspec.to_builtins(AlgorithmConfig()) | config["algorithm"]  # with newer settings
-        found = self._decided(before | {MOMENTUM_NAME: before["outer"].get("momentum")})
+        found = self._decided({name: automatic.value_of(before, name) for name in self.undecided})
         for name in OF_LEARNERS:
             now = getattr(found.algorithm, name)
             if now != before[name]:
@@ -304,11 +307,8 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return found
 
     def _decided(self, values: Mapping[str, Any]) -> SyncerConfig:
-        chosen = {name: values[name] for name in self.undecided}
-        if MOMENTUM_NAME in chosen:
-            chosen["outer"] = {**self.algorithm.outer, "momentum": chosen.pop(MOMENTUM_NAME)}
-        algorithm = msgspec.structs.replace(self.algorithm, **chosen)
-        return msgspec.structs.replace(self, algorithm=algorithm, undecided=())
+        chosen = automatic.with_values(msgspec.structs.asdict(self.algorithm), values)
+        return msgspec.structs.replace(self, algorithm=AlgorithmConfig(**chosen), undecided=())
 
     def chosen(self, steps: int | None) -> str:
         """What preset `auto` came to, and why: a sentence; "" for other presets."""
@@ -319,6 +319,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         if steps is not None:
             merges = steps / algorithm.sync_every
             reason = f"{steps} steps, or about {merges:.0f} merges of each part of the model"
+        reason += f", and learners={self.learners or 'unknown'}"
         return (
             f"settings chosen for {reason}: algorithm.fragments={algorithm.fragments}, "
             f"algorithm.sync_every={algorithm.sync_every}, algorithm.outer={algorithm.outer}"
@@ -360,7 +361,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         if self.max_steps and merges < MERGES_BELOW_WHICH_MOMENTUM_HURTS and is_high:
             said.append(
                 f"each fragment will see about {merges:.0f} merges, too few for outer momentum "
-                f"{momentum} to pay off: algorithm=short_run (lr 0.7, momentum 0.3) suits it"
+                f"{momentum} to pay off: algorithm=auto or algorithm=short_run suits it"
             )
         return said
 
@@ -388,30 +389,15 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         if "_target_" not in outer:
             outer = {**AlgorithmConfig().outer, **changed.get("outer", {}), **outer}
         algorithm["outer"] = outer
-        safe = _automatic(None)
         for name in ("fragments", "sync_every"):
             if isinstance(given := algorithm.get(name), str) and given != AUTO:
                 _fail(f"algorithm.{name}", given, "an integer, or auto")
-        if undecided := [name for name in safe if algorithm.get(name) == AUTO]:
-            values["undecided"] = undecided
-            algorithm |= {name: safe[name] for name in undecided}
-        if outer.get("momentum") == AUTO:
-            values["undecided"] = [*undecided, MOMENTUM_NAME]
-            outer["momentum"] = safe[MOMENTUM_NAME]
+        if names := [one for one in automatic.NAMES if automatic.value_of(algorithm, one) == AUTO]:
+            values["undecided"] = names
+            placeholders = automatic.decide(algorithm, automatic.NAMES, None, None)
+            algorithm = automatic.with_values(algorithm, {one: placeholders[one] for one in names})
         config = read_struct(cls, values | {"algorithm": algorithm})
         return config if config.max_steps is None else config.for_steps(config.max_steps)
-
-
-def _automatic(steps: int | None, sync_every: int | None = None) -> dict[str, Any]:
-    """What `auto` stands for where each learner does so many steps.
-
-    In small models, outer momentum above 0.3 slows a run down, or lets it diverge, where a fragment
-    sees few merges. With 167 merges 0.8 gained 0.7 % under AdamW, and lost 2 to 12 % under Muon.
-    """
-    size = 12 if steps is None or steps < SHORT_RUN_STEPS else 24
-    merges = (steps or 0) / (sync_every or size)
-    momentum = next(value for least, value in MOMENTUM if merges >= least)
-    return {"fragments": size, "sync_every": size, MOMENTUM_NAME: momentum}
 
 
 def _mapping(name: str, value: Any, example: str) -> dict[str, Any]:

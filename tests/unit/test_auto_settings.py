@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 from dd_lightning.protocol import SyncerConfig, SyncerCore, Welcome
@@ -11,17 +13,50 @@ pytestmark = pytest.mark.unit
 AUTO = {"preset": "auto"}
 
 
+def chosen(steps, learners=4, **outer):
+    given = {"max_steps": steps, "learners": learners, "algorithm": AUTO | {"outer": outer}}
+    return SyncerConfig.load(given).for_steps(steps).algorithm
+
+
+def gain(algorithm):
+    return algorithm.outer["lr"] / (1 - algorithm.outer["momentum"])
+
+
 @pytest.mark.parametrize(
-    ("steps", "size", "momentum"),
-    [(None, 12, 0.3), (300, 12, 0.3), (719, 12, 0.3), (720, 24, 0.3), (2000, 24, 0.3)]
-    + [(100_000, 24, 0.9)],
+    ("steps", "size", "lr", "momentum"),
+    [
+        (None, 12, 0.602, 0.529),
+        (500, 12, 0.663, 0.448),
+        (2000, 24, 0.545, 0.598),
+        (7500, 24, 0.337, 0.793),
+        (1_000_000, 24, 0.182, 0.899),
+    ],
 )
-def test_auto_follows_the_number_of_steps(steps, size, momentum):
-    algorithm = (
-        SyncerConfig.load({"max_steps": steps, "algorithm": AUTO}).for_steps(steps).algorithm
-    )
+def test_auto_follows_the_number_of_steps(steps, size, lr, momentum):
+    algorithm = chosen(steps)
     assert (algorithm.fragments, algorithm.sync_every) == (size, size)
-    assert algorithm.outer == {"lr": 0.7, "momentum": momentum}
+    assert algorithm.outer == {"lr": lr, "momentum": momentum}
+
+
+@pytest.mark.parametrize("learners", [1, 2, 8, 10_000, None])
+def test_the_outer_step_has_no_cliff_and_a_bounded_gain(learners):
+    found = [chosen(int(720 * 1.1**power), learners) for power in range(80)]
+    for shorter, longer in itertools.pairwise(found):
+        assert 0 <= longer.outer["momentum"] - shorter.outer["momentum"] < 0.03
+        assert gain(longer) == pytest.approx(gain(shorter), rel=0.04)
+    assert all(0.99 < gain(one) < (1.01 if learners == 1 else 2.7) for one in found)
+
+
+def test_one_of_lr_and_momentum_follows_the_other():
+    assert chosen(7500, momentum=0).outer == {"lr": 1.0, "momentum": 0}
+    assert chosen(7500, momentum=0.9).outer == {"lr": 0.181, "momentum": 0.9}
+    assert gain(chosen(7500, lr=0.7)) == pytest.approx(gain(chosen(7500)), rel=0.01)
+    assert chosen(7500, lr=0.1).outer["momentum"] == chosen(7500).outer["momentum"]
+
+
+def test_paper_keeps_its_values():
+    config = SyncerConfig.load({"max_steps": 7500, "algorithm": {"preset": "paper"}})
+    assert config.algorithm.outer == {"lr": 0.7, "momentum": 0.9}
 
 
 def test_auto_keeps_what_is_given_and_decides_the_rest_later():
@@ -30,7 +65,7 @@ def test_auto_keeps_what_is_given_and_decides_the_rest_later():
     assert before.undecided == ("fragments", "outer.momentum")
     config = SyncerConfig.load(before.to_dict()).for_steps(2000)  # 400 merges of each fragment
     assert config.algorithm.sync_every == 5 and config.algorithm.fragments == 24
-    assert config.algorithm.outer == {"lr": 0.5, "momentum": 0.9} and not config.undecided
+    assert config.algorithm.outer == {"lr": 0.5, "momentum": 0.64} and not config.undecided
     assert config.for_steps(10) == config
     assert before.as_before(config.to_dict()) == config
     assert "for 2000 steps, or about 400 merges" in config.chosen(2000)
@@ -42,7 +77,7 @@ def test_the_first_learner_says_how_many_steps_there_are():
     core.join("0", max_steps=5000)
     (welcome,) = core.sent("0", Welcome)
     said = SyncerConfig.load(welcome.config)
-    assert said.algorithm.sync_every == 24 and said.algorithm.outer["momentum"] == 0.3
+    assert said.algorithm.sync_every == 24 and said.algorithm.outer["momentum"] == 0.749
     core.join("1", max_steps=10)
     (welcome,) = core.sent("1", Welcome)
     assert SyncerConfig.load(welcome.config) == said  # the run's, whatever comes later

@@ -1,0 +1,79 @@
+"""What `auto` stands for in the settings of the algorithm. docs/algorithm.md explains the rule."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+LR, MOMENTUM = "outer.lr", "outer.momentum"
+NAMES = ("fragments", "sync_every", LR, MOMENTUM)  # settings below `algorithm` that may be `auto`
+SHORT_RUN_STEPS = 720  # 30 merges of each fragment, at H = 24
+MOST_MOMENTUM = 0.9  # the papers'
+HALF_MOMENTUM_MERGES = 42
+ASSUMED_MERGES = 60  # of each fragment, where the run's length is unknown
+ASSUMED_LEARNERS = 2
+LR_OF_OWN_OPTIMIZER = 0.7  # the rule is about SGD's gain, and says nothing of other optimizers
+
+
+def momentum_for(merges: float) -> float:
+    """Outer momentum where each fragment is merged so often: its memory stays a small part of
+    the run."""
+    return MOST_MOMENTUM * merges / (merges + HALF_MOMENTUM_MERGES)
+
+
+def gain_for(momentum: float, learners: int) -> float:
+    """lr / (1 - momentum): how far the global weights move when the learners move by 1.
+
+    The gain multiplies the inner learning rate. So it is 1 for one learner, and grows only as
+    learners and momentum average noise out.
+    """
+    return 1 + 2 * (1 - 1 / math.sqrt(learners)) * momentum**2
+
+
+def decide(
+    algorithm: Mapping[str, Any], names: Collection[str], steps: int | None, learners: int | None
+) -> dict[str, Any]:
+    """Return values for the settings in `names`, which suit the other settings of `algorithm`.
+
+    Args:
+        steps: of each learner; None: unknown.
+        learners: planned; None: unknown.
+    """
+    size = 12 if steps is None or steps < SHORT_RUN_STEPS else 24
+    sync_every = size if "sync_every" in names else algorithm["sync_every"]
+    learners = learners or ASSUMED_LEARNERS
+    outer = algorithm["outer"]
+    momentum = momentum_for(ASSUMED_MERGES if steps is None else steps / sync_every)
+    if MOMENTUM not in names and _is_number(outer.get("momentum")):
+        momentum = outer["momentum"]
+    elif LR not in names and _is_number(outer.get("lr")):  # it must not raise the gain
+        momentum = min(momentum, max(0.0, 1 - outer["lr"] / gain_for(momentum, learners)))
+    lr = gain_for(momentum, learners) * (1 - momentum)
+    found = {
+        "fragments": size,
+        "sync_every": size,
+        LR: LR_OF_OWN_OPTIMIZER if "_target_" in outer else float(f"{lr:.3g}"),
+        MOMENTUM: round(momentum, 3),
+    }
+    return {name: found[name] for name in names}
+
+
+def value_of(algorithm: Mapping[str, Any], name: str) -> Any:
+    """Return the setting with one of `NAMES`; None where it is missing."""
+    inner = name.removeprefix("outer.")
+    return (algorithm if inner == name else algorithm["outer"]).get(inner)
+
+
+def with_values(algorithm: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `algorithm` with these values of `NAMES`."""
+    found = {**algorithm, "outer": dict(algorithm["outer"])}
+    for name, value in values.items():
+        inner = name.removeprefix("outer.")
+        (found if inner == name else found["outer"])[inner] = value
+    return found
+
+
+def _is_number(value: Any) -> bool:
+    """Whether the rule can use it. `check_outer` refuses the rest, in the user's own words."""
+    return isinstance(value, int | float) and 0 <= value < 1e6
