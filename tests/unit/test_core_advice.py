@@ -17,7 +17,7 @@ def test_a_late_apply_is_named_with_the_h_that_would_do():
     specs = [Spec(steps=160, latency=2.0) for _ in range(2)]
     fleet = Fleet(specs, algorithm={"fragments": 4, "sync_every": 8}).run()
     (text,) = said(fleet, "after the snapshot")
-    assert "sync_every=8" in text and "algorithm.apply=rebase" in text
+    assert "sync_every=8" in text and "algorithm.apply=auto" in text
 
 
 def test_nothing_is_said_where_the_link_is_fast():

@@ -111,7 +111,7 @@ def test_a_slow_link_binds_and_the_advice_says_what_would_help():
     found = estimate_run(25_000_000, config(max_in_flight=2), network(), 1.0)
     assert found.binding == "link"
     assert any("codec=int4" in sentence for sentence in found.advice)
-    assert any("apply=rebase" in sentence for sentence in found.advice)
+    assert any("apply=auto" in sentence for sentence in found.advice)
 
 
 def test_large_fragments_in_float32_have_one_round_at_a_time_unless_more_are_allowed():
