@@ -165,3 +165,4 @@ class MergeResult:
     staleness: tuple[tuple[str, int], ...] = ()  # learner to merges between its base and this one
     norms: tuple[tuple[str, float], ...] = ()  # learner to ‖v‖
     cosine: float | None = None  # mean over pairs of contributions; None without a pair
+    outer_step: tuple[float, float] | None = None  # of `measure_step`: cosine, length
