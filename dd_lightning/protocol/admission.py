@@ -102,11 +102,7 @@ class Admission:
         if not message.generation:
             return None
         if message.run_id and message.run_id != run.run_id:
-            return (
-                f"it belongs to run {message.run_id}, this is run {run.run_id}. To go on with its "
-                "run, start the syncer with --resume: on that run's folder, with --mirror URL, or "
-                "with --from-learners"
-            )
+            return self._other_run(message)
         theirs = message.config.get("algorithm")
         if not isinstance(theirs, dict):
             return None
@@ -119,6 +115,13 @@ class Admission:
                 )
         return None
 
+    def _other_run(self, message: Join) -> str:
+        return (
+            f"it belongs to run {message.run_id}, this is run {self.run.run_id}. To go on with its "
+            "run, start the syncer with --resume: on that run's folder, with --mirror URL, or with "
+            "--from-learners"
+        )
+
     def _objection(self, message: Join, holder: Member | None, same_process: bool) -> str | None:
         run = self.run
         if message.protocol != PROTOCOL_VERSION:
@@ -127,7 +130,7 @@ class Admission:
                 "run one version of dd_lightning everywhere"
             )
         if message.run_id and message.run_id != run.run_id:
-            return f"it belongs to run {message.run_id}, this is run {run.run_id}"
+            return self._other_run(message)
         if objection := self._wrong_part(message):
             return objection
         if self._is_superseded(message):
