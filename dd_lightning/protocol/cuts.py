@@ -155,7 +155,10 @@ def _fragment_to_plain(state: FragmentState) -> dict[str, Any]:
 
 
 def _copied(found: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    return None if found is None else dict(found)
+    """Tensors of several dtypes get memory of their own: `torch.save` refuses such views of one."""
+    if found is None or len({tensor.dtype for tensor in found.values()}) < 2:
+        return None if found is None else dict(found)
+    return {name: tensor.clone() for name, tensor in found.items()}
 
 
 class CutLink(LinkPlugin):
