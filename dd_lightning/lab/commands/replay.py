@@ -61,8 +61,9 @@ def main(argv: list[str] | None = None) -> int:
 def _earlier_release(tape: Path) -> str | None:
     """A release other than this one that wrote the tape, or a part of it."""
     for event in read_tape(tape):
-        release = event.get("versions", {}).get("dd-lightning", __version__)
-        if release not in (__version__, "source"):
+        packages = event.get("versions")  # in some rows, those of the fragments
+        release = packages.get("dd-lightning") if isinstance(packages, dict) else None
+        if release not in (None, __version__, "source"):
             return release
     return None
 
