@@ -36,9 +36,9 @@ test test-all: lint
 	$(PYTEST) -m "$(ONLY) not ($(TOGETHER))" || failed=1; \
 	exit $$failed
 
-# On a machine with an accelerator; elsewhere its tests are skipped, in words.
+# What `make test` runs on emulated GPUs, on those of this machine; without any it is skipped.
 test-gpu: $(STAMP)
-	$(BIN)/python -m pytest -rs tests/gpu
+	TEST_GPUS=real $(BIN)/python -m pytest -rs tests/gpu
 
 docs: $(STAMP)
 	$(BIN)/python scripts/build_docs.py
