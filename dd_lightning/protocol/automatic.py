@@ -45,9 +45,9 @@ def decide(
     learners = learners or ASSUMED_LEARNERS
     outer = algorithm["outer"]
     momentum = momentum_for(ASSUMED_MERGES if steps is None else steps / sync_every)
-    if MOMENTUM not in names and _is_number(outer.get("momentum")):
+    if MOMENTUM not in names and _is_below(outer.get("momentum"), 1):
         momentum = outer["momentum"]
-    elif LR not in names and _is_number(outer.get("lr")):  # it must not raise the gain
+    elif LR not in names and _is_below(outer.get("lr"), 1e6):  # it must not raise the gain
         momentum = min(momentum, max(0.0, 1 - outer["lr"] / gain_for(momentum, learners)))
     lr = gain_for(momentum, learners) * (1 - momentum)
     found = {
@@ -74,6 +74,6 @@ def with_values(algorithm: Mapping[str, Any], values: Mapping[str, Any]) -> dict
     return found
 
 
-def _is_number(value: Any) -> bool:
+def _is_below(value: Any, bound: float) -> bool:
     """Whether the rule can use it. `check_outer` refuses the rest, in the user's own words."""
-    return isinstance(value, int | float) and 0 <= value < 1e6
+    return isinstance(value, int | float) and 0 <= value < bound
