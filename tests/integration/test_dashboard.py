@@ -5,6 +5,7 @@ The second is slow: `aim up` imports for some ten seconds before it serves.
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
 import subprocess
@@ -15,6 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from dd_lightning.lab.report import aim_overview
 from dd_lightning.records import check_loggers, close_logs, open_logs
 from tests.fleet_tapes import fleet_tape
 
@@ -31,6 +33,7 @@ def test_without_a_repository_it_says_how_to_get_one(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) -> None:
+    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     settings = check_loggers({"aim": {"repo": str(tmp_path)}})
     (log,) = open_logs(settings, "run", tmp_path, {}, 0.0)
     for event in fleet_tape(2, 10):
@@ -44,9 +47,19 @@ def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) 
     dashboard = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         said = [dashboard.stdout.readline() for _ in range(2)]
-        assert said[1] == f"http://127.0.0.1:{port}\n"
-        with urllib.request.urlopen(f"{said[1].strip()}/api/projects/activity") as answer:
-            assert b'"num_runs":1' in answer.read()
+        server, _, view = said[1].strip().partition("/metrics/")
+        assert server == f"http://127.0.0.1:{port}"
+
+        def get(path):
+            with urllib.request.urlopen(f"{server}/api/{path}") as answer:
+                return json.load(answer)
+
+        assert get("projects/activity")["num_runs"] == 1
+        shown = [one["label"] for one in get(f"apps/{view}")["state"]["select"]["options"]]
+        assert shown == ["validation_loss", "train_loss", "goodput", "tokens_per_s"]
+        pinned = [one["name"] for one in get("projects/pinned-sequences")["sequences"]]
+        assert pinned[-5:] == ["train_loss", "train_loss", "goodput", *["tokens_per_s"] * 2]
+        assert aim_overview(server) == said[1].strip() and len(get("dashboards")) == 1
         family = psutil.Process(dashboard.pid).children(recursive=True)
         assert len(family) >= 2  # aim up, and its server
         dashboard.send_signal(signal.SIGINT)
