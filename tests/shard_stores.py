@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import itertools
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import fsspec
 import torch
@@ -57,18 +59,38 @@ def take(datamodule: TextDataModule, count: int) -> torch.Tensor:
 
 
 class Handler(SimpleHTTPRequestHandler):
-    """Counts what is asked for; breaks off the first answers of a file as often as it is told."""
+    """Counts what is asked for, sends ranges, and fails as it is told. As a proxy it answers for
+    any host from the same folder."""
 
     def do_GET(self) -> None:
         name = Path(self.path).name
         self.server.asked.append(name)
-        if self.server.breaks.get(name, 0) > 0:
-            self.server.breaks[name] -= 1
-            with self.send_head() as file:
-                self.wfile.write(file.read(13))
-            self.close_connection = True
+        if (file := self.send_head()) is None:
             return
-        super().do_GET()
+        with file, suppress(ConnectionError):  # a reader may have had enough
+            most = self.server.most_bytes
+            if self.server.breaks.get(name, 0) > 0:
+                self.server.breaks[name] -= 1
+                most = 13
+            self.wfile.write(file.read(most))
+
+    def send_head(self):
+        self.server.headers.append(self.headers)
+        if self.server.refusals:
+            self.send_response(self.server.refusals.pop(0))
+            self.send_header("Retry-After", "7")
+            self.send_header("Content-Length", "0")
+            return self.end_headers()
+        self.path = urlsplit(self.path).path
+        file = Path(self.translate_path(self.path))
+        if not (self.server.ranges and self.headers["Range"] and file.is_file()):
+            return super().send_head()
+        start, content = int(self.headers["Range"][6:-1]), file.read_bytes()
+        self.send_response(206 if start < len(content) else 416)
+        self.send_header("Content-Range", f"bytes {start}-{len(content) - 1}/{len(content)}")
+        self.send_header("Content-Length", str(len(content[start:])))
+        self.end_headers()
+        return io.BytesIO(content[start:])
 
     def log_message(self, *_: object) -> None:
         """Nothing on the terminal."""
@@ -76,10 +98,13 @@ class Handler(SimpleHTTPRequestHandler):
 
 @contextmanager
 def served(folder: Path) -> Iterator[ThreadingHTTPServer]:
-    """A server of `folder`: `url`, `asked` (file names), `breaks` (answers to break off)."""
+    """A server of `folder`: `url`, `asked` (file names), `headers` (of the requests); and its
+    faults: `breaks` (answers to break off, by file), `most_bytes` (after which every answer breaks
+    off), `refusals` (statuses of the next answers), `ranges` (whether it knows them)."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=str(folder)))
     server.url = f"http://127.0.0.1:{server.server_port}"
-    server.asked, server.breaks = [], {}
+    server.asked, server.headers, server.breaks, server.refusals = [], [], {}, []
+    server.most_bytes, server.ranges = -1, False
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     try:

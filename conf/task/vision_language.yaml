@@ -1,6 +1,6 @@
 # OpenMoji's drawings and their English names (pip install 'dd-lightning[vision,data]'), split by
 # base emoji: a picture and its name find each other among those held out. Pictures of your own:
-# task.data.source=webdataset task.data.path=URLS (png or jpg, and txt).
+# task.data.source=webdataset task.data.path=URLS (tars, or a table of paths and captions).
 # A step of 32 pairs takes one core about 40 ms (caption 55, both 65): 700 steps of a learner half a
 # minute. Then recall at 1 is 2.5 % of 476 names, by chance 0.2 %; only 3343 pairs are learnt from.
 name: vision_language  # in reports

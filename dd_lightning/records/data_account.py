@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.files import write_atomically
+
 log = logging.getLogger(__name__)
 ACCOUNT = "data_account"  # how the names of the files begin
 KINDS = ("left_out", "skipped", "cut", "repaired")
@@ -106,9 +108,7 @@ class Account:
     def write(self, path: Path) -> None:
         """Replace the file at `path`; a reader sees the old one or the new one."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        partial = path.with_name(f".{path.name}.{os.getpid()}")
-        partial.write_text(json.dumps(self.to_dict(), indent=1) + "\n", encoding="utf-8")
-        partial.replace(path)
+        write_atomically(path, json.dumps(self.to_dict(), indent=1) + "\n")
 
     @classmethod
     def load(cls, path: Path) -> Account:

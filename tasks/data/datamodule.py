@@ -14,10 +14,12 @@ import lightning.pytorch as pl
 import numpy as np
 from torch.utils.data import DataLoader
 
+from dd_lightning.records import Account
 from dd_lightning.tasks.group_losses import GroupedCollate
 
 from .groups import Groups, first_groups, read_groups
 from .loading import HALVES, check_loading, splits_of
+from .own import REVISION
 from .ready import ReadyShards
 from .shards import Manifest, Shard, read_manifest
 from .split import ALPHA, NATURAL, deal_samples, own_samples
@@ -102,6 +104,7 @@ class ShardDataModule(pl.LightningDataModule):
         self.validation_half = validation_half
         self.samples_consumed = 0
         self._stream: ShardStream | None = None
+        self._is_prepared = False
 
     def reader(self) -> Callable[[Path], Sequence[Any]]:
         """A picklable function: the samples of one shard, in stored order."""
@@ -136,9 +139,32 @@ class ShardDataModule(pl.LightningDataModule):
         Raises:
             ValueError: the source cannot be had, or the split leaves a data slot without samples.
         """
-        self.data.prepare()
+        if self._is_prepared:  # Lightning calls it before every validation
+            return
+        self.folder = self.data.prepare()
         if self.split.name != "iid":
             deal_samples(self.split, self.groups(), self.num_data_slots, num_ranks=1)
+        self._is_prepared = True
+
+    def account(self) -> Account:
+        """What the prepared data is made of, and what was left out, skipped or cut for it."""
+        manifest, own = self.manifest(), getattr(self.data, "own", lambda: None)()
+        account = Account() if own is None else own.listed
+        if own is None:
+            shards = manifest.train + manifest.validation
+            size = sum(shard.bytes for shard in shards)
+            name = f"prepared shards of {manifest.info.get('source', self.folder.name)}"
+            entry = {"role": "train", "path": name, "files": len(shards), "bytes": size}
+            account.sources.append({**entry, "weight": 1.0})
+        if "account" in manifest.info:
+            account.add(Account.from_dict(manifest.info["account"]))
+        else:
+            train, held_out = (
+                sum(shard.samples for shard in side)
+                for side in (manifest.train, manifest.validation)
+            )
+            account.held_out = f"{held_out:,} of {train + held_out:,} samples"
+        return account
 
     def manifest(self) -> Manifest:
         """Manifest of the prepared folder."""
@@ -267,7 +293,7 @@ class ShardDataModule(pl.LightningDataModule):
         """What a position belongs to: with any of these changed it points into another stream."""
         plan = self._plan()
         return {
-            "data": self.folder.name,
+            "data": self.folder.name.removesuffix(REVISION),
             "seed": plan.seed,
             "data_slot": plan.data_slot,
             "num_data_slots": plan.num_data_slots,

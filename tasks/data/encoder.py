@@ -29,7 +29,7 @@ class DocumentEncoder:
             backend = type(backend).from_str(backend.to_str())
             backend.no_truncation()
             backend.no_padding()
-        self._backend = backend
+        self.backend = backend
         ends = [getattr(tokenizer, name, None) for name in ("eos_token_id", "sep_token_id")]
         ends += [backend.token_to_id(token) for token in END_TOKENS if self._is_fast]
         if (end := next((one for one in ends if one is not None), None)) is None:
@@ -42,9 +42,9 @@ class DocumentEncoder:
 
     def __call__(self, texts: list[str]) -> list[list[int]]:
         if self._is_fast:
-            rows = [encoding.ids for encoding in self._backend.encode_batch_fast(texts)]
+            rows = [encoding.ids for encoding in self.backend.encode_batch_fast(texts)]
         else:
-            rows = self._backend(texts, verbose=False)["input_ids"]
+            rows = self.backend(texts, verbose=False)["input_ids"]
         for ids in rows:
             if ids[-1:] != [self.end]:
                 ids.append(self.end)
@@ -53,7 +53,7 @@ class DocumentEncoder:
 
 def _load(name: str) -> Any:
     try:
-        if os.path.isfile(name):
+        if os.path.isfile(name) or name.endswith(".json"):
             from tokenizers import Tokenizer
 
             return Tokenizer.from_file(name)

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, BinaryIO, TypeVar
+from typing import IO, Any, TypeVar
 
 import fsspec
 from fsspec.callbacks import Callback
@@ -182,20 +182,6 @@ def fingerprint(url: str) -> str:
     """
     found = file_info(url)
     return " ".join(f"{key}={found[key]}" for key in FINGERPRINT if found.get(key) is not None)
-
-
-@contextmanager
-def opened(url: str) -> Iterator[BinaryIO]:
-    """A fetched copy, in a temporary folder while the context lasts.
-
-    Raises:
-        ValueError: as `fetch`.
-    """
-    with tempfile.TemporaryDirectory() as folder:
-        target = Path(folder) / "fetched"
-        fetch(url, target)
-        with target.open("rb") as file:
-            yield file
 
 
 @contextmanager

@@ -7,6 +7,7 @@ sets.
 from __future__ import annotations
 
 import glob
+import itertools
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -15,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import unquote
 
-from braceexpand import UnbalancedBracesError, braceexpand
+from braceexpand import braceexpand
 from fsspec.utils import glob_translate
 
 from dd_lightning.records import Account
@@ -130,7 +131,7 @@ def by_role(files: Sequence[File], account: Account) -> Roles:
 
 
 def role_of(file: File, in_words: bool) -> str | None:
-    """ "train", "validation", "test" or None, by a folder's whole name or by the file's.
+    """One of "train", "validation", "test", or None: by a folder's whole name or by the file's.
 
     Args:
         in_words: one word of the file's name is enough.
@@ -173,12 +174,12 @@ def _patterns(paths: str | Sequence[str], setting: str) -> Iterator[str]:
             continue
         for part in re.split(r"::(?![^\[]*\])", path):  # not in [::1]
             try:
-                for count, name in enumerate(braceexpand(part, escape=False)):
-                    if count == MAX_NAMES:
-                        raise ValueError(f"{setting} names more than {MAX_NAMES:,} files: {part}")
-                    yield name
-            except UnbalancedBracesError:
+                names = list(itertools.islice(braceexpand(part, escape=False), MAX_NAMES + 1))
+            except ValueError:
                 raise ValueError(f"{setting} is {part!r}, whose braces do not match") from None
+            if len(names) > MAX_NAMES:
+                raise ValueError(f"{setting} names more than {MAX_NAMES:,} files: {part}")
+            yield from names
 
 
 def _files_of(pattern: str, setting: str) -> Iterator[File]:

@@ -100,16 +100,23 @@ def is_tar(file: File) -> bool:
 
 
 def class_of(file: File) -> str | None:
-    """The folder of an image file's class: the first one, after `train/`, `val/` or the like."""
+    """The folder of an image file's class: the first one, after `train/`, `val/` or the like. A
+    `train/` that holds the images itself is a class, as in CIFAR-100."""
     folders = file.name.split("/")[:-1]
-    if len(folders) > 1 and role_of_folder(folders[0]):
+    if _split_of(file) is not None:
         return folders[1]
-    return folders[0] if folders and not role_of_folder(folders[0]) else None
+    return folders[0] if folders and role_of_folder(folders[0]) in (None, "train") else None
+
+
+def _split_of(file: File) -> str | None:
+    first, *others = file.name.split("/")
+    return role_of_folder(first) if len(others) > 1 else None
 
 
 def folder_classes(files: Sequence[File]) -> tuple[str, ...]:
     """The classes of image files, sorted as torchvision's ImageFolder numbers them."""
-    return tuple(sorted({name for file in files if (name := class_of(file)) is not None}))
+    names = {class_of(file) for file in files if file.has_suffix(*IMAGE_SUFFIXES)}
+    return tuple(sorted(name for name in names if name is not None))
 
 
 @dataclass(frozen=True)
@@ -121,11 +128,13 @@ class ImageFormats:
             captions, not classes.
         image_column: of a table; None: the first of `IMAGE_COLUMNS` that it has.
         caption_column: of a table, or a key of the `json` in a tar, instead of its `txt`.
+        decodes: records load with their `image`.
     """
 
     classes: tuple[str, ...] | None = None
     image_column: str | None = None
     caption_column: str | None = None
+    decodes: bool = False
 
     def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
         """The tars, else the tables, else the image files. Raises ValueError without any."""
@@ -146,9 +155,9 @@ class ImageFormats:
             keep(files, images + [f for f in files if f.has_suffix(".txt")], "no image", account)
             return images
         images = keep(files, images, "no image", account)
-        if any(role_of_folder(file.name.partition("/")[0]) == "train" for file in images):
-            below = [file for file in images if role_of_folder(file.name.partition("/")[0])]
-            images = keep(images, below, "beside train/", account)
+        if any(_split_of(file) == "train" for file in images):
+            below = [file for file in images if _split_of(file) is not None]
+            images = keep(images, below, "in no class of train/ or val/", account)
         if not (found := [file for file in images if class_of(file) is not None]):
             raise ValueError(
                 f"{setting} has images, as {images[0].name}, but not in a folder for each class"
@@ -162,8 +171,11 @@ class ImageFormats:
             with open_file(file.url) as stream:
                 yield Chunks(1, lambda chunk, part: read(file, stream, part))
         else:
-            record = Record(file.name, 0, 1.0, partial(self._from_file, file))
+            record = self._record(file.name, 0, 1.0, partial(self._from_file, file))
             yield Chunks(1, lambda chunk, part: iter([record] * part.owns()(0)))
+
+    def _record(self, name: str, size: int, done: float, load: Callable[[], Example]) -> Record:
+        return Record(name, size, done, partial(decoded, load) if self.decodes else load)
 
     @cached_property
     def _labels(self) -> dict[str | None, int]:
@@ -186,7 +198,7 @@ class ImageFormats:
             if owns(number):
                 size, done = sum(map(len, fields.values())), stream.tell() / (file.size or np.inf)
                 load = partial(self._from_fields, image, fields)
-                yield Record(f"{key} in {file.name}", size, done, load)
+                yield self._record(f"{key} in {file.name}", size, done, load)
 
     def _from_fields(self, image: bytes | None, fields: Fields) -> Example:
         if image is None:
@@ -228,7 +240,7 @@ class ImageFormats:
                 if row and owns(number):
                     load = partial(_from_row, folder, row, image, caption, len(columns))
                     done = stream.tell() / (file.size or np.inf)
-                    yield Record(f"{path} ({file.name} row {line})", 0, done, load)
+                    yield self._record(f"{path} ({file.name} row {line})", 0, done, load)
         finally:
             if not stream.closed:
                 text.detach()  # the stream is its opener's to close

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from dd_lightning.records import Account
 
@@ -96,6 +96,18 @@ class Chunks:
 
 
 Opener = Callable[[File], AbstractContextManager[Chunks]]
+
+
+class Formats(Protocol):
+    """The readers of one kind of data: `TextFormats` or `ImageFormats`."""
+
+    def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
+        """Those that hold the data; the others are noted as left out."""
+        ...
+
+    def __call__(self, file: File) -> AbstractContextManager[Chunks]:
+        """Open one of them."""
+        ...
 
 
 @contextmanager

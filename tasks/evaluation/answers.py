@@ -11,7 +11,12 @@ import numpy as np
 import torch
 from torch import nn
 
-from dd_lightning.tasks.text.tokenizer import BytePairTokenizer, ByteTokenizer
+from dd_lightning.tasks.text.tokenizer import (
+    BytePairTokenizer,
+    ByteTokenizer,
+    HubTokenizer,
+    load_tokenizer,
+)
 
 from .held_out import MAX_BYTES, Reader, bits_per_byte, passages
 from .probe import FineTuning, frozen_features, frozen_probe, majority
@@ -92,13 +97,14 @@ def reader_of(module: nn.Module, task: Mapping[str, Any]) -> Reader:
             "a language model, whose module has features(ids [B, S]) -> [B, S, D] as GPTModule "
             "has. Leave these questions out: its own validation is always reported."
         )
-    tokenizer: ByteTokenizer | BytePairTokenizer = ByteTokenizer()
+    tokenizer: ByteTokenizer | BytePairTokenizer | HubTokenizer = ByteTokenizer()
     if task["data"].get("tokenizer", "bytes") != "bytes":
         from hydra.utils import instantiate
 
         datamodule = instantiate(dict(task["data"]), _convert_="all")
         datamodule.prepare_data()
-        tokenizer = BytePairTokenizer.load(datamodule.folder)
+        data = datamodule.data
+        tokenizer = load_tokenizer(data.tokenizer, data.vocabulary, datamodule.folder)
     return Reader(tokenizer, task["data"]["sequence_length"])
 
 

@@ -15,7 +15,7 @@ from torch import nn
 from dd_lightning.tasks.data import read_manifest
 from dd_lightning.tasks.text import TextData
 from dd_lightning.tasks.text.datamodule import read_sequences
-from dd_lightning.tasks.text.tokenizer import BytePairTokenizer, ByteTokenizer
+from dd_lightning.tasks.text.tokenizer import BytePairTokenizer, ByteTokenizer, HubTokenizer
 
 PASSAGE_BYTES = 1024  # read apart from each other, by every model the same
 MAX_BYTES = {"docs": 2_500_000, "sotu": 11_000_000}  # of the sources, before holding out
@@ -26,7 +26,7 @@ BATCH = 32
 class Reader:
     """How a model reads text: its tokenizer, and the longest window in tokens."""
 
-    tokenizer: ByteTokenizer | BytePairTokenizer
+    tokenizer: ByteTokenizer | BytePairTokenizer | HubTokenizer
     length: int
 
 

@@ -24,11 +24,11 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
-from dd_lightning.tasks.data.records import MAX_SKIPPED, Inspector
+from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
 
 from .feeds import Feed, Mixture, first_sample
 from .prepare import check_settings, whole_number
-from .sources import Formats, Source, Sources, find_sources
+from .sources import Source, Sources, find_sources
 from .stream import RecordStream
 
 log = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import xxhash
@@ -24,7 +24,7 @@ from dd_lightning.tasks.data.files import (
     with_sizes,
 )
 from dd_lightning.tasks.data.images import ImageFormats, folder_classes
-from dd_lightning.tasks.data.records import Part, decode_text
+from dd_lightning.tasks.data.records import Formats, Part, decode_text
 from dd_lightning.tasks.data.web import shown
 
 from .prepare import Component, read_mixture
@@ -33,14 +33,6 @@ from .prepare import Component, read_mixture
 HELD_OUT = Fraction(1, 20)
 HELD_OUT_BYTES = 2**27
 HELD_OUT_IMAGES = 10_000  # of single files
-
-
-class Formats(Protocol):
-    """`TextFormats` or `ImageFormats`."""
-
-    def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]: ...
-
-    def __call__(self, file: File) -> Any: ...
 
 
 @dataclass(frozen=True)
@@ -180,7 +172,7 @@ def class_names(train: Any, classes: Any = None, role: str = "train") -> tuple[s
         for component in read_mixture(train, f"task.data.{role}"):
             roles = by_role(_listed(component, role, ImageFormats(()), Account()), Account())
             files += roles.train if role == "train" else roles.validation or roles.train
-        names = folder_classes([file for file in files if file.has_suffix(*IMAGE_SUFFIXES)])
+        names = folder_classes(files)
         if names and classes not in (None, len(names)):
             raise ValueError(
                 f"task.data.classes is {classes}, but task.data.{role} has {len(names)} "

@@ -14,7 +14,7 @@ from torch import Tensor
 from dd_lightning.tasks.data import ReadyShards, ShardDataModule, read_shard
 
 from .prepare import TextData
-from .tokenizer import BytePairTokenizer, ByteTokenizer, token_bytes
+from .tokenizer import ByteTokenizer, dtype_of, token_bytes
 
 
 def read_sequences(path: Path, sequence_length: int, dtype: np.dtype = ByteTokenizer.dtype) -> Any:
@@ -50,10 +50,10 @@ class TextDataModule(ShardDataModule):
         return self.data.ready()
 
     def reader(self) -> Callable[[Path], Sequence[Any]]:
-        kind = ByteTokenizer if self.data.tokenizer == "bytes" else BytePairTokenizer
-        return partial(read_sequences, sequence_length=self.data.sequence_length, dtype=kind.dtype)
+        dtype = dtype_of(self.data.tokenizer, self.data.vocabulary)
+        return partial(read_sequences, sequence_length=self.data.sequence_length, dtype=dtype)
 
     def collate(self) -> Callable[[list[Any]], Any]:
-        if self.data.tokenizer == "bytes":
+        if self.data.tokenizer in ("bytes", "none"):
             return to_batch
-        return partial(to_batch, token_bytes=token_bytes(self.folder))
+        return partial(to_batch, token_bytes=token_bytes(self.folder, self.data.vocabulary))

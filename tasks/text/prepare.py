@@ -11,6 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
+from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Groups,
     Manifest,
@@ -22,20 +25,23 @@ from dd_lightning.tasks.data import (
     warn_without_effect,
     write_manifest,
 )
+from dd_lightning.tasks.data.own import REVISION, OwnFiles
 
-from .corpus import (
-    SOURCES,
-    Document,
-    by_digest,
-    folder_documents,
-    folder_origin,
-    is_validation,
-    unique,
-)
+from .corpus import IDS, SOURCES, Document, by_digest, is_validation, unique
 from .docstrings import GROUPS, docs_documents, docs_origin
+from .own import FORMATS, own_documents, split_own
 from .sequences import Sequences
 from .sotu import ERAS, sotu_documents, sotu_origin
-from .tokenizer import BYTES, FILE, BytePairTokenizer, ByteTokenizer, check_vocabulary
+from .tokenizer import (
+    BYTES,
+    FILE,
+    AnyTokenizer,
+    BytePairTokenizer,
+    ByteTokenizer,
+    HubTokenizer,
+    NoTokenizer,
+    check_vocabulary,
+)
 from .tokenizer import versions as tokenizer_versions
 
 FORMAT = 2  # raise when the same settings would give other shards
@@ -49,12 +55,13 @@ class TextData:
     """Which text, how much of it, cut how.
 
     Args:
-        source: "docs", "sotu", "folder" (`path`), or "shards": prepared before, at `path`, a folder
-            or URL.
+        source: "docs", "sotu", "folder" (`path`: files, a folder, a glob or a URL), or "shards":
+            prepared before, at `path`, a folder or URL.
         sequence_length: target tokens of a sample; it has one more, the first input.
         max_bytes: text to use; of `sotu` and `folder` a fixed random part of the documents.
         num_shards: training shards, at least data slots x ranks; more where one would be large.
-        tokenizer: "bytes", or "bpe": byte pairs, learned from the training text.
+        tokenizer: "bytes"; "bpe": byte pairs, learned from the training text; "none", for token
+            files; or one of Hugging Face: a name on its hub, a folder or a tokenizer.json.
         vocabulary: tokens; 256 of "bytes".
         cache_dir: where prepared folders are kept; relative to the current directory.
     """
@@ -69,6 +76,8 @@ class TextData:
     cache_dir: str = field(default_factory=lambda: os.environ.get("DD_DATA", "data"))
 
     def __post_init__(self) -> None:
+        if isinstance(self.max_bytes, float) and self.max_bytes.is_integer():  # typed as 1e9
+            object.__setattr__(self, "max_bytes", int(self.max_bytes))
         least = {"sequence_length": 1, "max_bytes": 1, "num_shards": 1}
         check_settings(self, SOURCES, ("folder", "shards"), least)
         check_vocabulary(self.tokenizer, self.vocabulary)
@@ -84,18 +93,22 @@ class TextData:
         """The shards of `source=shards`."""
         return ReadyShards(self.path, self.cache_dir, "text") if self.source == "shards" else None
 
+    def own(self) -> OwnFiles | None:
+        """The files of `source=folder`, listed anew."""
+        return OwnFiles(self.path, FORMATS) if self.source == "folder" else None
+
     def origin(self) -> Origin:
         """The source as it is on this machine now."""
-        if self.source == "folder":
-            return folder_origin(Path(self.path))
+        if (own := self.own()) is not None:
+            versions = {"sha256": own.digest(self.cache_dir, with_names=True)}
+            return Origin("folder", "the user's own", "", versions)
         return docs_origin() if self.source == "docs" else sotu_origin()
 
     def documents(self) -> Iterable[Document]:
         """The texts used, each once."""
-        if self.source == "folder":
-            found = folder_documents(Path(self.path))
-        else:
-            found = docs_documents() if self.source == "docs" else sotu_documents()
+        if (own := self.own()) is not None:
+            return own_documents(own, own.train, self.max_bytes, Account())
+        found = docs_documents() if self.source == "docs" else sotu_documents()
         return unique(found, self.max_bytes)
 
     def group_names(self, documents: Sequence[Document]) -> tuple[str, ...]:
@@ -117,7 +130,8 @@ class TextData:
         else:
             key["versions"] |= tokenizer_versions(self.tokenizer)
         digest = hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
-        return Path(self.cache_dir).absolute() / f"text-{self.source}-{digest[:16]}"
+        revision = REVISION if self.source == "folder" or self.tokenizer != "bytes" else ""
+        return Path(self.cache_dir).absolute() / f"text-{self.source}-{digest[:16]}{revision}"
 
     def prepare(self) -> Path:
         """Make the shards where they do not exist yet; safe from many processes at once."""
@@ -128,15 +142,21 @@ class TextData:
 
 
 def _build(data: TextData, folder: Path) -> None:
-    documents = by_digest(data.documents())
-    percent = VALIDATION_PERCENT[data.source]
-    held_out = [d for d in documents if is_validation(d, percent)]
-    train = [d for d in documents if not is_validation(d, percent)]
+    percent, account = VALIDATION_PERCENT[data.source], Account()
+    if (own := data.own()) is not None:
+        least = VALIDATION_SHARDS * (data.sequence_length + 1)
+        train, held_out = split_own(own, data.max_bytes, percent, least, account)
+        documents = train + held_out
+    else:
+        documents = by_digest(data.documents())
+        held_out = [d for d in documents if is_validation(d, percent)]
+        train = [d for d in documents if not is_validation(d, percent)]
     if not held_out or not train:
         raise ValueError(
             f"{len(documents)} documents of source {data.source} are too few to hold out "
             f"{percent}% of them for validation: add or split files, or raise max_bytes"
         )
+    _check_ids(data, documents)
     names = data.group_names(documents)
     sequences = Sequences(data.sequence_length, _tokenizer(data, train, folder), names)
     written = {
@@ -153,23 +173,39 @@ def _build(data: TextData, folder: Path) -> None:
         "max_bytes": data.max_bytes,
         "documents": {"train": len(train), "validation": len(held_out)},
         "groups": list(names),
+        **({} if own is None else {"account": account.to_dict()}),
     }
     shards = {split: one.shards for split, one in written.items()}
     files = groups.write(folder) if names else {}
-    if data.tokenizer != "bytes":
+    if (folder / FILE).exists():
         files[FILE] = hashlib.sha256((folder / FILE).read_bytes()).hexdigest()
     write_manifest(folder, Manifest(**shards, info=info, files=files))
 
 
-def _tokenizer(
-    data: TextData, train: Sequence[Document], folder: Path
-) -> ByteTokenizer | BytePairTokenizer:
-    """The data's tokenizer; what it learned is kept in `folder`."""
+def _tokenizer(data: TextData, train: Sequence[Document], folder: Path) -> AnyTokenizer:
+    """The data's tokenizer; its file is kept in `folder`."""
     if data.tokenizer == "bytes":
         return ByteTokenizer()
-    learned = BytePairTokenizer.learn((document.text for document in train), data.vocabulary)
-    learned.save(folder)
-    return learned
+    if data.tokenizer == "none":
+        return NoTokenizer(data.vocabulary)
+    found: BytePairTokenizer | HubTokenizer
+    if data.tokenizer == "bpe":
+        found = BytePairTokenizer.learn((document.text for document in train), data.vocabulary)
+    else:
+        found = HubTokenizer(data.tokenizer, data.vocabulary)
+    found.save(folder)
+    return found
+
+
+def _check_ids(data: TextData, documents: Sequence[Document]) -> None:
+    """Refuse token files that the model has too small a vocabulary for."""
+    highest = [int(np.frombuffer(one.text, IDS).max()) for one in documents if one.is_ids]
+    if highest and (max(highest) >= data.vocabulary or data.tokenizer == "bpe"):
+        raise ValueError(
+            f"{data.path} holds token ids up to {max(highest)}, and task.data.vocabulary is "
+            f"{data.vocabulary}: set task.data.tokenizer=none (or the name of the one that made "
+            f"them) and task.data.vocabulary={max(highest) + 1} or more"
+        )
 
 
 def read_data(settings: Mapping[str, Any]) -> TextData:

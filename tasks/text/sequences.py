@@ -9,9 +9,10 @@ from pathlib import Path
 import numpy as np
 
 from dd_lightning.tasks.data import Shard, in_shard_order, number_groups, write_shards
+from dd_lightning.tasks.data.progress import ProgressLog
 
-from .corpus import SEPARATOR, Document
-from .tokenizer import BytePairTokenizer, ByteTokenizer
+from .corpus import IDS, Document
+from .tokenizer import AnyTokenizer
 
 ORDER_SEED = 1
 SEQUENCES_PER_RECORD = 16  # a tar spends 1 kB on each record, whatever its size
@@ -35,7 +36,7 @@ class Sequences:
     """
 
     length: int
-    tokenizer: ByteTokenizer | BytePairTokenizer
+    tokenizer: AnyTokenizer
     group_names: tuple[str, ...]
 
     def write(
@@ -70,8 +71,13 @@ class Sequences:
     def joined(self, documents: Sequence[Document]) -> tuple[np.ndarray, np.ndarray]:
         """All documents' tokens in a row with a separator after each but the last, and the group of
         each token."""
-        end = self.tokenizer.encode(SEPARATOR)
-        parts = [np.append(self.tokenizer.encode(d.text), end) for d in documents]
+        parts, progress = [], ProgressLog("tokenizing", "documents", len(documents))
+        for document in documents:
+            if document.is_ids:  # has its separators already
+                parts.append(np.frombuffer(document.text, IDS).astype(self.tokenizer.dtype))
+            else:
+                parts.append(self.tokenizer.encode_document(document.text))
+            progress.advance()
         numbers = np.zeros(len(documents), dtype=np.int16)
         if self.group_names:
             numbers = number_groups([d.group for d in documents], self.group_names)

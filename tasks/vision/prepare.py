@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Groups,
     Manifest,
@@ -27,20 +28,17 @@ from dd_lightning.tasks.data import (
     write_manifest,
     write_shards,
 )
+from dd_lightning.tasks.data.images import ImageFormats, folder_classes
+from dd_lightning.tasks.data.own import REVISION, OwnFiles
 
 from . import digits, openmoji
 from .extra import require
-from .own import (
-    folder_origin,
-    folder_pictures,
-    image_folder,
-    webdataset_origin,
-    webdataset_pictures,
-)
+from .own import own_origin, own_pictures, split_own
 from .pictures import Picture, is_validation, unique
 
 SOURCES = ("digits", "openmoji", "folder", "webdataset", "shards")
-NEED_PATH = ("folder", "webdataset", "shards")
+OWN = ("folder", "webdataset")
+NEED_PATH = (*OWN, "shards")
 FORMAT = 2  # raise when the same settings would give other shards
 VALIDATION_PERCENT = 15
 VALIDATION_SHARDS = 2
@@ -83,31 +81,30 @@ class VisionData:
         """The shards of `source=shards`."""
         return ReadyShards(self.path, self.cache_dir, "vision") if self.source == "shards" else None
 
+    def own(self) -> OwnFiles | None:
+        """The files of `source=folder` or `webdataset`, listed anew."""
+        return OwnFiles(self.path, ImageFormats(())) if self.source in OWN else None
+
     def origin(self) -> Origin:
         """The source as it is on this machine now."""
-        if self.source == "folder":
-            return folder_origin(Path(self.path))
-        if self.source == "webdataset":
-            return webdataset_origin(self.path)
+        if (own := self.own()) is not None:
+            return own_origin(self.source, own, ImageFormats(()), self.cache_dir)
         return digits.digits_origin() if self.source == "digits" else openmoji.openmoji_origin()
 
     def class_names(self) -> tuple[str, ...]:
         """In the order of their numbers; numbers where the source has no names."""
-        if self.source == "folder":
-            return tuple(image_folder(Path(self.path)).classes)
-        if self.source == "webdataset":
-            return tuple(map(str, range(self.classes)))
+        if (own := self.own()) is not None:
+            return folder_classes(own.train) or tuple(map(str, range(self.classes)))
         return digits.CLASSES if self.source == "digits" else openmoji.CLASSES
 
     def pictures(self) -> Iterable[Picture]:
         """All of the source's, scaled."""
-        if self.source == "folder":
-            return folder_pictures(Path(self.path), self.size)
+        if (own := self.own()) is not None:
+            formats, files = ImageFormats(self.class_names()), own.train + own.validation
+            return (one for _, one, _ in own_pictures(own, files, formats, self.size, Account()))
         if self.source == "digits":
             return digits.digits_pictures(self.size)
-        if self.source == "openmoji":
-            return openmoji.openmoji_pictures(self.size)
-        return webdataset_pictures(self.path, self.size)
+        return openmoji.openmoji_pictures(self.size)
 
     def folder(self) -> Path:
         """Where this data set is, or will be: the name holds a hash of all that determines it."""
@@ -116,7 +113,8 @@ class VisionData:
         key = {"format": FORMAT, **asdict(self), "versions": self.origin().versions}
         del key["cache_dir"], key["path"]  # its content counts, not its place
         digest = hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
-        return Path(self.cache_dir).absolute() / f"vision-{self.source}-{digest[:16]}"
+        revision = REVISION if self.source in OWN else ""
+        return Path(self.cache_dir).absolute() / f"vision-{self.source}-{digest[:16]}{revision}"
 
     def prepare(self) -> Path:
         """Make the shards where they do not exist yet; safe from many processes at once.
@@ -159,14 +157,15 @@ def check_classes(data: VisionData, names: Sequence[str]) -> None:
 def _build(data: VisionData, folder: Path) -> None:
     names = data.class_names()
     check_classes(data, names)
-    pictures = unique(data.pictures())
-    if wrong := sorted({one.label for one in pictures} - set(range(data.classes))):
-        raise ValueError(
-            f"task.data.classes is {data.classes}, but there are pictures of class {wrong[-1]}: "
-            f"set task.data.classes={wrong[-1] + 1} or more"
-        )
-    held_out = [one for one in pictures if is_validation(one, VALIDATION_PERCENT)]
-    train = [one for one in pictures if not is_validation(one, VALIDATION_PERCENT)]
+    account = Account()
+    if (own := data.own()) is not None:
+        sides = split_own(own, ImageFormats(names), data.size, VALIDATION_PERCENT, account)
+        train, held_out = ([one for one, _ in side] for side in sides)
+        pictures = train + held_out
+    else:
+        pictures = unique(data.pictures())
+        held_out = [one for one in pictures if is_validation(one, VALIDATION_PERCENT)]
+        train = [one for one in pictures if not is_validation(one, VALIDATION_PERCENT)]
     if len(train) < data.num_shards or len(held_out) < VALIDATION_SHARDS:
         raise ValueError(
             f"{len(pictures)} different pictures are too few: {VALIDATION_PERCENT}% of them are "
@@ -192,6 +191,7 @@ def _build(data: VisionData, folder: Path) -> None:
         "groups": list(names),
         "encoded_by": {"pillow": PIL.__version__},
         "pictures": {"train": len(train), "validation": len(held_out)},
+        **({} if own is None else {"account": account.to_dict()}),
     }
     write_manifest(folder, Manifest(**shards, info=info, files=groups.write(folder)))
 

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from dd_lightning.records import Account
 from dd_lightning.tasks.data import read_shard
 from dd_lightning.tasks.vision import VisionDataModule
 from dd_lightning.tasks.vision.datamodule import normalised, to_pixels
@@ -74,6 +75,14 @@ class VisionLanguageDataModule(VisionDataModule):
     def tokenizer(self) -> Tokenizer:
         """That of the prepared data."""
         return Tokenizer(self.manifest().info["words"])
+
+    def account(self) -> Account:
+        account, most = super().account(), self.data.text_length
+        counts = self.manifest().info.get("names_by_length", {})
+        if long := {int(length): count for length, count in counts.items() if int(length) > most}:
+            reason = f"caption of more than task.data.text_length={most} tokens"
+            account.note("cut", reason, f"the longest has {max(long)}", sum(long.values()))
+        return account
 
     def reader(self) -> Callable[[Path], Sequence[Any]]:
         words = self.tokenizer().words

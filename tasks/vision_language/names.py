@@ -41,7 +41,10 @@ class Tokenizer:
         for piece in PIECE.findall(name.encode().replace(b"\0", b" ")):
             known = self._ids.get(piece)
             ids += list(piece) if known is None else [known]
-        return [*ids[: length - 1], END]
+        end = length - 1
+        while 0 < end < len(ids) and 0x80 <= ids[end] < 0xC0:  # not within a character
+            end -= 1
+        return [*ids[:end], END]
 
     def decode(self, ids: Iterable[int]) -> str:
         """The text before the first `END`; bytes that are no UTF-8 become U+FFFD."""

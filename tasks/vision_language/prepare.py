@@ -5,12 +5,15 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import sys
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Manifest,
     Origin,
@@ -23,13 +26,15 @@ from dd_lightning.tasks.data import (
     write_manifest,
     write_shards,
 )
+from dd_lightning.tasks.data.images import ImageFormats
+from dd_lightning.tasks.data.own import REVISION, OwnFiles
 from dd_lightning.tasks.vision.extra import require
-from dd_lightning.tasks.vision.own import webdataset_origin
+from dd_lightning.tasks.vision.own import own_origin, own_pictures, split_own
 from dd_lightning.tasks.vision.pictures import is_validation
 from dd_lightning.tasks.vision.prepare import check_padding
 
 from .names import BYTES, Tokenizer
-from .sources import NamedPicture, openmoji_named, openmoji_origin, webdataset_named
+from .sources import NamedPicture, openmoji_named, openmoji_origin
 
 SOURCES = ("openmoji", "webdataset", "shards")
 FORMAT = 1  # raise when the same settings would give other shards
@@ -42,8 +47,8 @@ class VisionLanguageData:
     """Which pictures, how large, and how their names become ids.
 
     Args:
-        source: "openmoji", "webdataset" (tars of png or jpg, and txt), whose URL pattern is
-            `path`, or "shards": prepared before, at `path`, a folder or URL.
+        source: "openmoji", "webdataset" (tars of png or jpg, and txt; or a table of paths and
+            captions), which `path` names, or "shards": prepared before, at `path`, a folder or URL.
         size: pixels of a side.
         vocabulary: ids: 256 bytes, the others are the training names' most frequent words.
         text_length: ids of a name at most, its end included; longer names are cut off.
@@ -72,13 +77,22 @@ class VisionLanguageData:
             return None
         return ReadyShards(self.path, self.cache_dir, "vision_language")
 
+    def own(self) -> OwnFiles | None:
+        """The files of `source=webdataset`, listed anew."""
+        return OwnFiles(self.path, ImageFormats()) if self.source == "webdataset" else None
+
     def origin(self) -> Origin:
         """The source as it is on this machine now."""
-        return webdataset_origin(self.path) if self.path else openmoji_origin()
+        if (own := self.own()) is None:
+            return openmoji_origin()
+        return own_origin(self.source, own, ImageFormats(), self.cache_dir)
 
     def pictures(self) -> Iterable[NamedPicture]:
         """All of the source's, scaled."""
-        return webdataset_named(self.path, self.size) if self.path else openmoji_named(self.size)
+        if (own := self.own()) is None:
+            return openmoji_named(self.size)
+        found = own_pictures(own, own.train + own.validation, ImageFormats(), self.size, Account())
+        return (NamedPicture(one, caption) for _, one, caption in found)
 
     def folder(self) -> Path:
         """Where this data set is, or will be: the name holds a hash of all that determines it."""
@@ -88,7 +102,8 @@ class VisionLanguageData:
         del key["cache_dir"], key["path"]  # its content counts, not its place
         del key["text_length"]  # of the ids, which are made at reading
         digest = hashlib.sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()
-        return Path(self.cache_dir).absolute() / f"vision-language-{self.source}-{digest[:16]}"
+        name = f"vision-language-{self.source}-{digest[:16]}"
+        return Path(self.cache_dir).absolute() / (name + REVISION if self.path else name)
 
     def prepare(self) -> Path:
         """Make the shards where they do not exist yet; safe from many processes at once.
@@ -126,9 +141,15 @@ def read_data(settings: Mapping[str, Any]) -> VisionLanguageData:
 
 
 def _build(data: VisionLanguageData, folder: Path) -> None:
-    pictures = unique(data.pictures())
-    held_out = [one for one in pictures if is_validation(one.picture, VALIDATION_PERCENT)]
-    train = [one for one in pictures if not is_validation(one.picture, VALIDATION_PERCENT)]
+    account = Account()
+    if (own := data.own()) is not None:
+        sides = split_own(own, ImageFormats(), data.size, VALIDATION_PERCENT, account)
+        train, held_out = ([NamedPicture(*sample) for sample in side] for side in sides)
+        pictures = train + held_out
+    else:
+        pictures = unique(data.pictures())
+        held_out = [one for one in pictures if is_validation(one.picture, VALIDATION_PERCENT)]
+        train = [one for one in pictures if not is_validation(one.picture, VALIDATION_PERCENT)]
     if len(train) < data.num_shards or len(held_out) < VALIDATION_SHARDS:
         raise ValueError(
             f"{len(pictures)} different pictures are too few: {VALIDATION_PERCENT}% of them are "
@@ -141,13 +162,17 @@ def _build(data: VisionLanguageData, folder: Path) -> None:
     }
     import PIL
 
+    tokenizer = Tokenizer.learn((one.name for one in train), data.vocabulary)
+    lengths = Counter(len(tokenizer.encode(one.name, sys.maxsize)) for one in pictures)
     info = {
         "task": "vision_language",
         **asdict(data.origin()),
         "size": data.size,
-        "words": list(Tokenizer.learn((one.name for one in train), data.vocabulary).words),
+        "words": list(tokenizer.words),
+        "names_by_length": {str(length): lengths[length] for length in sorted(lengths)},
         "encoded_by": {"pillow": PIL.__version__},
         "pictures": {"train": len(train), "validation": len(held_out)},
+        **({} if own is None else {"account": account.to_dict()}),
     }
     write_manifest(folder, Manifest(**shards, info=info))
 

@@ -1,19 +1,16 @@
-"""Pictures with a name each: OpenMoji's drawings, or the user's webdataset."""
+"""Pictures with a name each: OpenMoji's drawings."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib.metadata import version
-from typing import Any
 
 from dd_lightning.tasks.data import Origin
 from dd_lightning.tasks.vision import openmoji
 from dd_lightning.tasks.vision.extra import require
-from dd_lightning.tasks.vision.own import IMAGE_FIELDS, webdataset_records
-from dd_lightning.tasks.vision.pictures import Picture, decode, picture
+from dd_lightning.tasks.vision.pictures import Picture, picture
 
-TEXT_FIELD = "txt"
 FACING_RIGHT = "\u27a1"  # after a joiner: the same drawing, mirrored
 
 
@@ -66,25 +63,3 @@ def english_names() -> dict[str, str]:
 def base(emoji: str) -> bytes:
     """The same for all skin tones, genders and directions of one thing."""
     return openmoji.kin(emoji.replace("\u200d" + FACING_RIGHT, ""))
-
-
-def webdataset_named(path: str, size: int) -> Iterator[NamedPicture]:
-    """Every record of the tars: an image field, and its text in `txt`.
-
-    Raises:
-        ValueError: a tar cannot be opened, or a record lacks a field.
-    """
-    for record, url in webdataset_records(path):
-        fields = [name for name in IMAGE_FIELDS if name in record]
-        name = _text_of(record)
-        if not fields or not name:
-            held = sorted(key for key in record if not key.startswith("__"))
-            raise ValueError(
-                f"record {record['__key__']} of {url} holds {held}; allowed with "
-                f"source=webdataset: an image in one of {IMAGE_FIELDS} and a text in {TEXT_FIELD}"
-            )
-        yield NamedPicture(picture(decode(record[fields[0]]), 0, size), name)
-
-
-def _text_of(record: dict[str, Any]) -> str:
-    return " ".join(bytes(record.get(TEXT_FIELD, b"")).decode(errors="replace").split())

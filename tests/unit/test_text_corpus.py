@@ -145,11 +145,11 @@ def test_the_cache_folder_comes_from_the_environment_unless_given(monkeypatch, t
         ({"source": "books", "path": ""}, "task.data.source is 'books', allowed are"),
         ({"source": "docs"}, "a path belongs to source=folder"),
         ({"path": ""}, "source=folder and source=shards, which need one"),
-        ({"path": "nowhere"}, "'nowhere', which is not a folder"),
+        ({"path": "nowhere"}, "'nowhere', where there is no file"),
         ({"sequence_length": 0}, "task.data.sequence_length is 0"),
         ({"num_shards": "many"}, "task.data.num_shards is 'many'"),
         ({"num_shards": 5000}, r"train: \d+ sequences of 16 tokens do not fill 5000 shards"),
-        ({"max_bytes": 400}, "1 documents of source folder are too few"),
+        ({"max_bytes": 400}, "validation: 1 sequences of 16 tokens do not fill 2 shards"),
     ],
 )
 def test_wrong_settings_are_refused(tmp_path, changes, message):
@@ -160,7 +160,7 @@ def test_wrong_settings_are_refused(tmp_path, changes, message):
 
 def test_a_folder_without_text_is_refused(tmp_path):
     (tmp_path / "texts").mkdir()
-    with pytest.raises(ValueError, match=r"no \.txt or \.md file below"):
+    with pytest.raises(ValueError, match="where there is no file"):
         prepare(config(tmp_path))
 
 

@@ -15,6 +15,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
+from tokenizers import Tokenizer
 
 from dd_lightning.tasks.data import read_manifest
 from dd_lightning.tasks.text import GPTModule, TextData, TextDataModule
@@ -79,8 +80,19 @@ def test_what_is_held_out_teaches_nothing(settings):
     data = TextData(**settings)
     train = [d.text for d in by_digest(data.documents()) if not is_validation(d, 5)]
     alone = BytePairTokenizer.learn(train, VOCABULARY).model.to_str()
-    stored = json.loads((data.prepare() / FILE).read_text(encoding="utf-8"))
-    assert stored == json.loads(alone)
+    assert BytePairTokenizer.load(data.prepare()).model.to_str() == alone
+
+
+def test_the_file_gives_other_libraries_the_same_tokens_and_the_text_back(tmp_path):
+    ours, text = learned(), "Привет 你好 “the learner” naïve\tcafé 12\n"
+    ours.save(tmp_path)
+    theirs = Tokenizer.from_file(str(tmp_path / FILE))
+    assert theirs.encode(text).ids == ours.encode(text.encode()).tolist()
+    assert theirs.decode(theirs.encode(text).ids) == text
+    lengths = token_bytes(tmp_path)
+    (tmp_path / FILE).write_text(ours.model.to_str(), encoding="utf-8")  # as version 0.1 wrote it
+    assert BytePairTokenizer.load(tmp_path).model.to_str() == ours.model.to_str()
+    assert (token_bytes(tmp_path) == lengths).all()
 
 
 def test_two_builds_are_byte_identical(settings, tmp_path):
@@ -161,7 +173,7 @@ def test_bits_per_byte_are_those_of_the_text(settings):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"tokenizer": "words"}, "task.data.tokenizer is 'words', allowed are"),
+        ({"tokenizer": "no.json"}, "task.data.tokenizer is 'no.json', which cannot be loaded"),
         ({"vocabulary": 256}, r"vocabulary is 256 with task.data.tokenizer=bpe, allowed are 257"),
         ({"vocabulary": 2**16 + 1}, "allowed are 257..65536"),
         ({"tokenizer": "bytes"}, r"vocabulary is 300 with task.data.tokenizer=bytes"),

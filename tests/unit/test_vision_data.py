@@ -152,21 +152,9 @@ def test_a_webdataset_becomes_shards_too(data, tmp_path, field):
     assert read_manifest(folder).info["classes"] == ["0", "1", "2"]
 
 
-@pytest.mark.parametrize(
-    ("spoil", "message"),
-    [
-        ({"cls": 7}, r"pictures of class 7: set task.data.classes=8"),
-        ({"cls": "cat"}, r"record 000000 of .*x-0.tar holds .*number of its class in cls"),
-        ({"png": None, "txt": "no picture"}, r"holds \['cls', 'txt'\]; allowed"),
-    ],
-)
-def test_records_that_do_not_fit_are_refused(data, tmp_path, spoil, message):
-    given = list(records())
-    given[0] = {k: v for k, v in {**given[0], **spoil}.items() if v is not None}
-    if spoil.get("cls") == "cat":
-        given[0]["cls"] = b"cat"
-    urls = write_tars(tmp_path, given)
-    with pytest.raises(ValueError, match=message):
+def test_a_class_beyond_the_models_is_refused(data, tmp_path):
+    urls = write_tars(tmp_path, [{**one, "cls": 7} for one in records()])
+    with pytest.raises(ValueError, match=r"pictures of class 7: set task.data.classes=8"):
         data(source="webdataset", path=urls, classes=3).prepare()
 
 
@@ -176,12 +164,12 @@ def test_records_that_do_not_fit_are_refused(data, tmp_path, spoil, message):
         ({"source": "cats"}, "task.data.source is 'cats', allowed are"),
         ({"source": "digits"}, "a path belongs to source=folder and source=webdataset"),
         ({"path": ""}, "which need one"),
-        ({"path": "nowhere"}, "task.data.path is 'nowhere'; allowed"),
+        ({"path": "nowhere"}, "task.data.path names 'nowhere', where there is no file"),
         ({"classes": 3}, r"source folder has 4 \(bottom, .*: set task.data.classes=4"),
         ({"classes": 1}, "task.data.classes is 1, allowed are integers >= 2"),
         ({"size": 3}, "task.data.size is 3"),
         ({"num_shards": 999}, "too few: 15% of them are held out"),
-        ({"source": "webdataset", "path": "/no/x.tar"}, "/no/x.tar cannot be opened"),
+        ({"source": "webdataset", "path": "/no/x.tar"}, "'/no/x.tar', where there is no file"),
     ],
 )
 def test_wrong_settings_are_refused(data, changes, message):

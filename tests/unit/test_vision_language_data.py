@@ -125,18 +125,12 @@ def test_other_settings_are_another_data_set(tmp_path, urls, changed):
         ({"vocabulary": 255}, "task.data.vocabulary is 255, allowed are integers >= 256"),
         ({"text_length": 1}, "task.data.text_length is 1"),
         ({"num_shards": 999}, "too few: 15% of them are held out"),
-        ({"path": "/no/x.tar"}, "/no/x.tar cannot be opened"),
+        ({"path": "/no/x.tar"}, "'/no/x.tar', where there is no file"),
     ],
 )
 def test_wrong_settings_are_refused(tmp_path, urls, changes, message):
     with pytest.raises(ValueError, match=message):
         data(tmp_path, urls, **changes).prepare()
-
-
-def test_a_record_without_a_text_is_refused(tmp_path, urls, monkeypatch):
-    monkeypatch.setattr(sources, "TEXT_FIELD", "caption")
-    with pytest.raises(ValueError, match=r"record 000000 of .*an image in .* and a text in"):
-        data(tmp_path, urls).prepare()
 
 
 def test_without_the_names_it_says_how_to_get_them(tmp_path, monkeypatch):

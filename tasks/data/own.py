@@ -1,0 +1,106 @@
+"""A user's own files as the source of prepared shards: listed, hashed once, read by the same
+readers as a stream, and accounted for."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from dd_lightning.files import write_atomically
+from dd_lightning.records import Account
+
+from .fetch import PIPE, SETTING, fingerprint, local_path
+from .files import File, by_role, describe, list_files, with_sizes
+from .progress import ProgressLog
+from .records import Formats, Inspector, read_all
+from .web import shown
+
+# Ends the name of a prepared folder where an earlier version made other files of the same source.
+# Clean input gives the same samples as then, so a position in a checkpoint holds without it.
+REVISION = "-r2"
+SETTLED_S = 2.0  # a file written since then may be written again without a later time
+
+
+class OwnFiles:
+    """The files below `task.data.path` that `formats` reads.
+
+    Attributes:
+        validation: those that their names set apart for it.
+        listed: what they are, and what is left out.
+
+    Raises:
+        ValueError: the path is wrong, or there is nothing to train on.
+    """
+
+    def __init__(self, path: str, formats: Formats) -> None:
+        self.path, self.listed = shown(path), Account()
+        files = formats.select(list_files(path, SETTING, self.listed), SETTING, self.listed)
+        roles = by_role(files, self.listed)
+        self.train, self.validation = with_sizes(roles.train), with_sizes(roles.validation)
+        if not self.train:
+            raise ValueError(f"{SETTING} is {self.path}, which has no files to train on")
+        for role, found in (("train", self.train), ("validation", self.validation)):
+            if found:
+                self.listed.sources.append(describe(role, self.path, found))
+
+    def read(
+        self, files: Sequence[File], formats: Formats, account: Account
+    ) -> Iterator[tuple[File, str, Any]]:
+        """See `read_all`."""
+        return read_all(files, formats, Inspector(self.path, len(files), account))
+
+    def digest(self, cache_dir: str, with_names: bool) -> str:
+        """Hash of the contents of files on this machine; of others, of their URLs and what their
+        store tells of them; of a `pipe:` its command is all that is known.
+
+        It is remembered in `cache_dir` for as long as no file's size or time changes.
+        """
+        files = [*self.train, *self.validation]
+        if with_names := with_names or bool(self.validation):
+            files.sort(key=lambda file: file.name.split("/"))
+        paths = [None if file.url.startswith(PIPE) else local_path(file.url) for file in files]
+        stamps = [_stamp(path) for path in paths]
+        memo = None
+        if all(stamp is not None and stamp[0] < time.time() - SETTLED_S for stamp in stamps):
+            key = json.dumps([with_names, [(file.url, file.name) for file in files], stamps])
+            memo = Path(cache_dir, f".source-{hashlib.sha256(key.encode()).hexdigest()[:32]}")
+            if memo.is_file():
+                return memo.read_text()
+        digest, progress = (
+            hashlib.sha256(),
+            ProgressLog(f"hashing {self.path}", "files", len(files)),
+        )
+        for file, path in zip(files, paths, strict=True):
+            if with_names:
+                digest.update(os.fsencode(file.name) + b"\0")
+            digest.update(_content(file, path))
+            progress.advance()
+        if memo is not None:
+            with contextlib.suppress(OSError):  # a cache that is read-only costs time, no more
+                memo.parent.mkdir(parents=True, exist_ok=True)
+                write_atomically(memo, digest.hexdigest())
+        return digest.hexdigest()
+
+
+def _stamp(path: Path | None) -> tuple[float, int, int] | None:
+    """Time of the last change, which no program can set back; size; inode."""
+    if path is None or not path.exists():
+        return None
+    found = path.stat()
+    return found.st_ctime, found.st_size, found.st_ino
+
+
+def _content(file: File, path: Path | None) -> bytes:
+    if path is None:
+        return (file.url + ("" if file.url.startswith(PIPE) else fingerprint(file.url))).encode()
+    try:
+        with path.open("rb") as content:
+            return hashlib.file_digest(content, "sha256").digest()
+    except (FileNotFoundError, PermissionError):  # reading will skip and name it
+        return b""

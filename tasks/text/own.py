@@ -1,0 +1,118 @@
+"""The user's own text as documents: at most `max_bytes` of it, and a part for validation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from dd_lightning.records import Account
+from dd_lightning.tasks.data.files import File, role_of_folder
+from dd_lightning.tasks.data.own import OwnFiles
+from dd_lightning.tasks.data.texts import CHUNK_BYTES, TextFormats
+
+from .corpus import IDS, SEPARATOR, TOP, Document, by_digest, is_validation
+
+FORMATS = TextFormats(passage_bytes=CHUNK_BYTES)  # a file of plain text is one document
+
+
+def own_documents(
+    own: OwnFiles, files: Sequence[File], max_bytes: int, account: Account
+) -> list[Document]:
+    """Each text once. Of more than `max_bytes`, the documents with the lowest hashes: a fixed
+    random part, and never much more than that in memory."""
+    kept: dict[bytes, Document] = {}
+    held = total = count = 0
+    seen: set[bytes] = set()
+    firsts: list[tuple[str, bytes]] = []  # to name one that is not used
+    for order, document in _read(own, files, account):
+        if document.digest in seen:
+            account.note("skipped", "duplicate", document.name)
+            continue
+        seen.add(document.digest)
+        kept[order] = document
+        firsts += [(document.name, document.digest)] if count < 1000 else []
+        size = len(document.text)
+        held, total, count = held + size, total + size, count + 1
+        if held > 2 * max_bytes:
+            kept, held = _lowest(kept, max_bytes), max_bytes
+            seen = {one.digest for one in kept.values()}
+    used = list(_lowest(kept, max_bytes).values())
+    if total > max_bytes and used:
+        reason = (
+            f"beyond task.data.max_bytes: {max_bytes / 1e6:.3g} of {total / 1e6:.3g} MB are used; "
+            "raise it, or stream all of it with task=causal_lm"
+        )
+        whole = {one.digest for one in used}
+        name = next((name for name, digest in firsts if digest not in whole), used[-1].name)
+        account.note("cut", reason, name, count - len(used) + 1)
+    return used
+
+
+def split_own(
+    own: OwnFiles, max_bytes: int, percent: int, least_bytes: int, account: Account
+) -> tuple[list[Document], list[Document]]:
+    """Training and validation documents: the user's own, else `percent` of the documents, else,
+    where these are few or one is most of the text, the end of each.
+
+    Args:
+        least_bytes: that validation needs.
+    """
+    documents = by_digest(own_documents(own, own.train, max_bytes, account))
+    if own.validation:
+        held_out = by_digest(own_documents(own, own.validation, max_bytes, account))
+        taken = {document.digest for document in held_out}
+        for document in documents:
+            if document.digest in taken:
+                account.note("skipped", "also in the validation set", document.name)
+        account.held_out = "the files that are named for validation"
+        return [one for one in documents if one.digest not in taken], held_out
+    held_out = [one for one in documents if is_validation(one, percent)]
+    if least_bytes <= _size(held_out) <= _size(documents) // 2:
+        account.held_out = f"{len(held_out):,} of {len(documents):,} documents"
+        return [one for one in documents if not is_validation(one, percent)], held_out
+    account.held_out = f"the last {percent}% of each document"
+    halves = [_cut(one, len(one.text) * (100 - percent) // 100) for one in documents]
+    return [head for head, _ in halves if head.text], [end for _, end in halves if end.text]
+
+
+def _read(
+    own: OwnFiles, files: Sequence[File], account: Account
+) -> Iterator[tuple[bytes, Document]]:
+    """Documents, each after the hash of its text as it is stored. A group is a file's folder."""
+    for file, name, text in own.read(files, FORMATS, account):
+        group = next((one for one in file.name.split("/")[:-1] if not role_of_folder(one)), TOP)
+        if isinstance(text.content, np.ndarray):
+            account.read["tokens"] += len(text.content)
+            document = Document(name, text.content.astype(IDS).tobytes(), group, is_ids=True)
+            yield document.digest, document
+        else:
+            account.read["documents"] += 1
+            stored = Document(name, text.content.encode(), group)
+            yield stored.digest, replace(stored, text=stored.text.replace(SEPARATOR, b"").strip())
+
+
+def _lowest(documents: dict[bytes, Document], max_bytes: int) -> dict[bytes, Document]:
+    """The first in the order of their keys; the last one is cut to fit."""
+    found, left = {}, max_bytes
+    for key in sorted(documents):
+        if (head := _cut(documents[key], left)[0]).text:
+            found[key] = head
+        if (left := left - len(documents[key].text)) <= 0:
+            break
+    return found
+
+
+def _cut(document: Document, size: int) -> tuple[Document, Document]:
+    """Its first `size` bytes, less a token or a character that they end in; and the rest."""
+    text = document.text
+    if document.is_ids:
+        size -= size % IDS.itemsize
+    while not document.is_ids and 0 < size < len(text) and text[size] & 0xC0 == 0x80:
+        size -= 1
+    return replace(document, text=text[:size]), replace(document, text=text[size:])
+
+
+def _size(documents: Sequence[Document]) -> int:
+    return sum(len(document.text) for document in documents)
