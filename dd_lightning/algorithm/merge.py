@@ -406,6 +406,7 @@ class Directions:
 def merge_buffers(
     contributions: Sequence[Mapping[str, Tensor]],
     weights: Sequence[float],
+    pairs: Sequence[tuple[str, str]] | None = None,
 ) -> dict[str, Tensor]:
     """Return the merged value of every buffer that a contribution of positive weight holds.
 
@@ -416,6 +417,7 @@ def merge_buffers(
         contributions: buffer values by name (a learner sends only those that have changed),
             ascending in (learner id, generation).
         weights: one for each, as for parameters.
+        pairs: names of (mean, variance), in place of those of batch norms.
 
     Returns:
         Values by name, float32 (float64 where an input is); a buffer that one learner sent is an
@@ -430,8 +432,10 @@ def merge_buffers(
     for name in sorted({name for contribution in contributions for name in contribution}):
         senders = [(values[name], weight) for values, weight in sources if name in values]
         merged[name] = weighted_average(*zip(*senders, strict=True))
-    for mean_name in [name for name in merged if name.split(".")[-1] == "running_mean"]:
-        var_name = mean_name.removesuffix("running_mean") + "running_var"
+    if pairs is None:
+        running = [name for name in merged if name.split(".")[-1] == "running_mean"]
+        pairs = [(name, name.removesuffix("mean") + "var") for name in running]
+    for mean_name, var_name in pairs:
         both = [(c, weight) for c, weight in sources if mean_name in c and var_name in c]
         if both:
             means = [values[mean_name] for values, _ in both]
