@@ -6,8 +6,16 @@ import fcntl
 import os
 
 import pytest
+import torch
 
-from dd_lightning.lab.launch import check_settings, check_task, deal_gpus, sweep, validation_trainer
+from dd_lightning.lab.launch import (
+    check_settings,
+    check_task,
+    deal_gpus,
+    sweep,
+    train,
+    validation_trainer,
+)
 from dd_lightning.lab.launch.disks import is_on_network_disk
 from dd_lightning.lab.launch.settings import data_share
 from tests.unit.test_launch_settings import resolved
@@ -79,3 +87,21 @@ def test_aim_s_repository_is_not_put_on_a_cluster_s_disk_by_default():
         assert check_settings(resolved("launcher=slurm", "logger=aim")).loggers == {}
     given = resolved("launcher=slurm", "logger=aim", "logger.aim.repo=/scratch/aim")
     assert list(check_settings(given).loggers) == ["aim"]
+
+
+def test_a_seed_fixes_the_first_weights_whichever_learner_has_them(tmp_path, monkeypatch):
+    class Built(Exception):
+        pass
+
+    def build(values):
+        raise Built(torch.rand(1).item())
+
+    def drawn(learner, seed):
+        with pytest.raises(Built) as built:
+            train(values | {"seed": seed}, learner, tmp_path, "tcp://127.0.0.1:1")
+        return built.value.args
+
+    values = resolved()
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # seeding sets variables
+    monkeypatch.setattr("dd_lightning.lab.launch.learner.build_module", build)
+    assert drawn("0", 1) == drawn("1", 1) == drawn("berlin", 1) != drawn("0", 2)

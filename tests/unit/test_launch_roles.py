@@ -8,7 +8,8 @@ import zipfile
 
 import pytest
 
-from dd_lightning.lab.launch import ProcessStarter, check_settings
+from dd_lightning.lab.launch import Child, ProcessStarter, check_settings
+from dd_lightning.lab.launch.logs import DataProgress
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -54,3 +55,24 @@ def test_a_cut_is_restored_until_there_is_a_checkpoint_after_it(commands, tmp_pa
     zipfile.ZipFile(later, "w").close()
     os.utime(later, (time.time() + 10.0,) * 2)
     assert "--cut" not in starter.start_syncer(resume=True)
+
+
+def test_mirror_and_metrics_are_handed_to_the_syncer(commands):
+    starter = commands("launcher.mirror=/copies/a", "launcher.metrics=127.0.0.1:9400")
+    assert {"--mirror=/copies/a", "--metrics=127.0.0.1:9400"} <= set(starter.start_syncer())
+
+
+def test_data_is_not_made_a_second_time_beside_the_launcher_s_own_preparation(
+    commands, tmp_path, monkeypatch
+):
+    starter, log, said = commands(), tmp_path / "prepare.log", []
+
+    def shell(text, **options):
+        return Child("prepare", ["/bin/sh", "-c", text], log, os.environ, **options)
+
+    progress = DataProgress(log, said.append)
+    early = shell("sleep 0.3; echo 'x INFO data: made'")
+    second = "cat; echo 'x INFO data: found'"
+    monkeypatch.setattr(starter, "_start", lambda *_, **options: shell(second, **options))
+    starter._make_data(progress, early)
+    assert said == ["data: made", "data: found"]

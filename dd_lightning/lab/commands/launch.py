@@ -29,6 +29,7 @@ from omegaconf.errors import (
 )
 
 from dd_lightning.algorithm import wants_traceback
+from dd_lightning.extras import missing_extra
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.lab.launch import (
     CONFIG,
@@ -118,6 +119,12 @@ def _job(config: DictConfig) -> Any:
         if HydraConfig.get().mode != RunMode.RUN:
             raise  # to the sweeper; here Hydra's line says which job it was
         raise _PastHydra from error
+    except Exception as error:
+        if (said := missing_extra(error)) is None:
+            raise
+        if HydraConfig.get().mode != RunMode.RUN:
+            raise ValueError(said) from error
+        raise _PastHydra from ValueError(said)
 
 
 class _PastHydra(BaseException):

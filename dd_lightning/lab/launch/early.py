@@ -20,6 +20,7 @@ from typing import Any
 
 import yaml
 
+from dd_lightning.extras import missing_extra
 from dd_lightning.lab.launch.settings import learner_values
 
 OWN_TASKS = "dd_lightning.tasks."
@@ -42,8 +43,10 @@ def main(config: Path) -> int:
             if is_local:  # on a cluster its files may be where only that learner sees them
                 check(learner_values(values, str(learner))["task"], makes_data=False)
         check(values["task"], makes_data=True)
-    except ValueError as error:
-        print(json.dumps({"refused": str(error)}), flush=True)
+    except Exception as error:
+        if (said := str(error) if isinstance(error, ValueError) else missing_extra(error)) is None:
+            raise
+        print(json.dumps({"refused": said}), flush=True)
         return 2
     return 0
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Mapping
-from functools import reduce
 from pathlib import Path
 from typing import Any
 
@@ -68,4 +67,5 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
 
 
 def _get(values: Mapping[str, Any], name: str) -> Any:
-    return reduce(lambda found, key: (found or {}).get(key), name.split("."), values)
+    group, key = name.split(".")
+    return (values.get(group) or {}).get(key)

@@ -102,8 +102,9 @@ def train(
     experiment = read_struct(Experiment, values)
     num_slots = experiment.num_data_slots
     slot = wanted_slot(learner, folder, num_slots)
-    # learners differ in dropout and augmentation; all get the same initial model from the syncer
-    pl.seed_everything(experiment.seed + number_of(learner), workers=True)
+    # The same initial weights whichever learner joins first. After the common start the strategy
+    # gives each learner random streams of its own.
+    pl.seed_everything(experiment.seed, workers=True)
     module = build_module(values)
 
     def share(slot: int) -> tuple[int, int]:
@@ -192,7 +193,7 @@ SLOT_FILE = "data_slot"  # in the learner's folder, so that a restart finds the 
 
 
 def number_of(learner: str) -> int:
-    """A number for the learner's random states: its id where that is one."""
+    """A number that stands for the learner: its id where that is one."""
     return int(learner) if learner.isdecimal() else zlib.crc32(learner.encode())
 
 

@@ -21,6 +21,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import get_class, instantiate
 from lightning.pytorch.accelerators import CUDAAccelerator
 
+from dd_lightning.extras import missing_extra
 from dd_lightning.lab.launch.settings import Experiment, data_files, data_share, learner_values
 from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, REFUSED
 from dd_lightning.protocol import read_struct
@@ -136,8 +137,10 @@ def main() -> int:
         if AFTER_STDIN in sys.argv:
             sys.stdin.read()
         prepare_task(values, data, Path(sys.argv[1]).parent)
-    except ValueError as error:
-        print(json.dumps({REFUSED: str(error)}), flush=True)
+    except Exception as error:
+        if (said := str(error) if isinstance(error, ValueError) else missing_extra(error)) is None:
+            raise
+        print(json.dumps({REFUSED: said}), flush=True)
         return 2
     return 0
 
