@@ -4,15 +4,18 @@ num_nodes: 2
 resources:
   accelerators: H100:8
   use_spot: true
-  job_recovery: {strategy: EAGER_NEXT_REGION, max_restarts_on_errors: 100}
+  job_recovery: {strategy: EAGER_NEXT_REGION, max_restarts_on_errors: 20}
 envs: {DD_SYNCER: null, DD_LEARNER: null, DD_RETURNS: "true"}
 secrets: {LEARNER_KEY: null}
 workdir: .
 file_mounts:
   /checkpoints: {name: my-dd-learners, store: s3, mode: MOUNT_CACHED}
-setup: pip install dd-lightning
+  ~/wheels: ./wheels  # from `pip wheel`, see README.md
+setup: |  # the machine's own Python may be older than 3.11
+  pip install uv && uv venv --python 3.12 ~/venv && source ~/venv/bin/activate
+  uv pip install ~/wheels/dd_lightning-*.whl  # and what your project needs
 run: |
-  umask 077
+  source ~/venv/bin/activate; umask 077
   export DD_KEY=~/learner.key; echo "$LEARNER_KEY" > $DD_KEY
   torchrun --nnodes $SKYPILOT_NUM_NODES --node-rank $SKYPILOT_NODE_RANK \
     --nproc-per-node $SKYPILOT_NUM_GPUS_PER_NODE \

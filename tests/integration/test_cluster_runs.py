@@ -17,9 +17,11 @@ from typing import Any, Self
 import psutil
 import pytest
 
+from dd_lightning.lab.launch import RunProcesses, check_settings
 from dd_lightning.records import read_tape
 from tests.pages import ROOT
-from tests.slurm_cluster import SlurmCluster
+from tests.slurm_cluster import PREEMPTING, SlurmCluster
+from tests.unit.test_launch_settings import resolved
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 WAIT_S, RUN_S = 240.0, 600.0
@@ -41,7 +43,7 @@ class Launched:
     def __init__(self, folder: Path, environment: Mapping[str, str], *options: str) -> None:
         self.folder = folder
         self._log = folder.with_suffix(".log")
-        words = ("launch", "experiment=smoke", f"hydra.run.dir={folder}", *options)
+        words = ("launch", "experiment=smoke", f"hydra.run.dir='{folder}'", *options)
         with open(self._log, "ab") as out:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "dd_lightning.cli", *words],
@@ -173,6 +175,7 @@ def test_ray_places_a_learner_anew_when_its_node_dies(tmp_path, monkeypatch) -> 
     from ray.cluster_utils import Cluster
 
     monkeypatch.setenv("RAY_raylet_start_wait_time_s", "120")
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
     try:
         nodes = [cluster.add_node(num_cpus=0, resources={"gpu_node": 1}) for _ in range(3)]
@@ -218,3 +221,73 @@ def test_a_sweep_is_queued_and_found_again_after_the_launcher_was_killed(tmp_pat
     report = [sys.executable, "-m", "dd_lightning.cli", "report", str(sweep)]
     subprocess.run(report, check=True, timeout=WAIT_S)
     assert (sweep / "study.html").exists()
+
+
+@pytest.mark.slow
+def test_syncer_and_learner_are_preempted_with_a_grace_time(tmp_path) -> None:
+    options = [f"launcher.{part}.partition=lent" for part in ("syncer", "learner")]
+    options += ["launcher.syncer.nodelist=n1", "launcher.learner.nodelist=n2", "learners=1"]
+    options += ["launcher=slurm", "trainer.max_steps=400", "task.module.gpt.width=32"]
+    with (
+        SlurmCluster(tmp_path / "slurm", nodes=2, more=PREEMPTING) as slurm,
+        Launched(tmp_path / "my run $5", slurm.environment, *options) as run,
+    ):
+        run.until_merges(3)
+        slurm.preempt("n2")
+        run.until(lambda: len(run.events("join")) == 2)
+        run.until_merges(3)
+        slurm.preempt("n1")
+        only = run.summary()["per_learner"]["0"]
+        assert only["steps"] == 400 and len(run.events("syncer_start")) == 2
+        assert len(run.events("leave")) <= 1  # at its end; it said no goodbye when it was moved
+        assert run.events("join")[1]["state_from"] == "checkpoint"
+
+
+@pytest.mark.slow
+def test_ray_places_a_learner_of_two_nodes_anew_when_one_dies(tmp_path, monkeypatch) -> None:
+    import ray
+    from ray.cluster_utils import Cluster
+
+    from dd_lightning.lab.launch.ray_tasks import RayTasks
+
+    def until_starts(count: int) -> list[int]:
+        deadline = time.monotonic() + WAIT_S
+        while len(pids := [int(file.name) for file in starts.iterdir()]) < count:
+            assert time.monotonic() < deadline, engine.states()
+            time.sleep(0.5)
+        return pids
+
+    monkeypatch.setenv("RAY_raylet_start_wait_time_s", "120")
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    (starts := tmp_path / "starts").mkdir()
+    (tmp_path / "rank.py").write_text(
+        "import os, pathlib, time\n"
+        f"pathlib.Path({str(starts)!r}, str(os.getpid())).touch()\n"
+        f"while not os.path.exists({str(tmp_path / 'end')!r}): time.sleep(0.1)\n"
+    )
+    options = "++launcher.learner={nodes: 2, num_cpus: 0, resources: {gpu_node: 1}}"
+    settings = check_settings(resolved("launcher=ray", "learners=1", options))
+    processes = RunProcesses(
+        tmp_path, ["sleep", "600"], [sys.executable, str(tmp_path / "rank.py")]
+    )
+    cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
+    try:
+        nodes = [cluster.add_node(num_cpus=0, resources={"gpu_node": 1}) for _ in range(3)]
+        ray.init(address=cluster.address, log_to_driver=False)
+        engine = RayTasks(tmp_path)
+        engine.submit(settings, processes)
+        parents = {parent.pid for parent in psutil.Process(until_starts(2)[0]).parents()}
+        (owner,) = (one for one in nodes if one.all_processes["raylet"][0].process.pid in parents)
+        cluster.remove_node(owner, allow_graceful=False)
+        until_starts(4)
+        (tmp_path / "end").touch()
+        deadline = time.monotonic() + WAIT_S
+        while "learner 0" in engine.states():
+            assert time.monotonic() < deadline
+            time.sleep(0.5)
+        assert (tmp_path / "jobs" / "learner-0").read_text() == "0"
+        engine.cancel()
+    finally:
+        (tmp_path / "end").touch()
+        ray.shutdown()
+        cluster.shutdown()

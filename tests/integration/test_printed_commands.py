@@ -37,6 +37,7 @@ ELSEWHERE = {
     "dd-lightning launch --config-dir conf task=sine": "run as printed by test_docs",
     "dd-lightning launch experiment=demo launcher=slurm": "wants a cluster: test_slurm",
     "ray job submit -- dd-lightning launch": "wants a cluster: test_cluster_runs",
+    "srun": "wants a cluster; under torchrun by test_rehearsal",
     "sbatch": "run by test_slurm",
     "docker": "wants a daemon; the file is checked by test_deploy_files",
     "kubectl": "wants a cluster; the file is checked by test_deploy_files",

@@ -34,6 +34,22 @@ def test_kubernetes():
     assert "backofLimit" in "".join(faults(file, schema("jobset")))
 
 
+def test_kubernetes_needs_no_feature_gate_and_gives_each_pod_what_it_needs():
+    spec = yaml.safe_load((DEPLOY / "kubernetes.yaml").read_text())["spec"]
+    assert "failurePolicy" not in spec  # its RestartJob is an alpha feature
+    syncer, learner = (job["template"]["spec"] for job in spec["replicatedJobs"])
+    assert syncer["backoffLimit"] > 0 and learner["backoffLimit"] > 0
+    (container,) = syncer["template"]["spec"]["containers"]
+    ports = {port.get("name"): port["containerPort"] for port in container["ports"]}
+    for probe in ("startupProbe", "livenessProbe"):
+        port = ports[container[probe]["httpGet"]["port"]]
+        assert f"--metrics 0.0.0.0:{port} " in container["args"][0]
+    pod = learner["template"]["spec"]
+    mounts = {one["mountPath"]: one["name"] for one in pod["containers"][0]["volumeMounts"]}
+    volumes = {one["name"]: one for one in pod["volumes"]}
+    assert volumes[mounts["/dev/shm"]]["emptyDir"]["medium"] == "Memory"
+
+
 @pytest.mark.parametrize("role", ["syncer", "learner"])
 def test_skypilot(role):
     file = yaml.safe_load((DEPLOY / f"skypilot-{role}.yaml").read_text())
@@ -41,7 +57,9 @@ def test_skypilot(role):
     assert faults(file, own["task"]) == []
     assert faults(file["resources"], own["resources"]) == []
     for mount in file["file_mounts"].values():
-        assert faults(mount, own["storage"]) == []
+        assert isinstance(mount, str) or faults(mount, own["storage"]) == []
+    assert "~/wheels" in file["file_mounts"] and "~/wheels/" in file["setup"]
+    assert "dd-lightning" not in file["setup"]  # on PyPI that name is not ours
     assert faults({**file, "run_": ""}, own["task"]) != []
 
 
@@ -62,8 +80,10 @@ def test_the_syncer_is_given_what_it_takes(name, tmp_path):
     text = (DEPLOY / name).read_text().replace("\\\n", " ")
     (command,) = re.findall(r"dd-lightning syncer (--.*)", text)
     words = re.sub(r"\$\(.*?\)|\$\w+", "", command).split()
-    for option in ("--key", "--allow", "--run-dir"):
+    for option in ("--key", "--allow", "--run-dir", "--mirror"):  # `parse` would look into these
         at = words.index(option)
         del words[at : at + 2]
-    settings = parse([*words, "--run-dir", str(tmp_path / "run"), "insecure=true"])
+    own = ["--run-dir", str(tmp_path / "run"), "--mirror", str(tmp_path / "copy")]
+    assert "--auto-resume" in words and not any("s3:" in word for word in words)
+    settings = parse([*words, *own, "insecure=true"])
     assert settings.config.timeouts.rejoin == 3600 and settings.listen.endswith(":29400")
