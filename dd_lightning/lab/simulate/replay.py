@@ -356,12 +356,11 @@ class ReplayLife(Callback):
     def setup(self, trainer: pl.Trainer, *_: Any, **__: Any) -> None:
         self._trainer = trainer
 
-    def on_train_batch_start(self, *_: Any) -> None:
-        """Park before a step that nothing needs yet."""
+    def on_before_optimizer_step(self, *_: Any) -> None:
+        """Park before a step that nothing needs yet; not earlier, since the first weights are
+        exchanged after the callbacks of the first batch."""
         while self.step >= self._allowed:
             self.actor.park()
-
-    def on_before_optimizer_step(self, *_: Any) -> None:
         self._comm.begin_step()
 
     def on_train_batch_end(self, trainer: pl.Trainer, *_: Any) -> None:
