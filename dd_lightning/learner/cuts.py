@@ -163,7 +163,7 @@ class ShardFiles:
         states = {"state_dict": checkpoint.pop("state_dict")}
         for index, state in enumerate(checkpoint.pop("optimizer_states", [])):
             states[f"optimizer_{index}"] = state
-        writer = dcp.FileSystemWriter(partial)
+        writer = dcp.FileSystemWriter(partial, per_thread_copy_ahead=0)  # else it opens GPU 0
         dcp.save(states, storage_writer=writer, process_group=self._own)
         if not self._group.leads:
             return
