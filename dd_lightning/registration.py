@@ -1,8 +1,8 @@
 """Registers "decoupled_diloco" with the strategies of the Trainer and of Fabric, in both of
 Lightning's packages, now or when they are imported.
 
-`register_strategy` is this package's entry point in the group "torch.backends", which `import
-torch` calls. Lightning has no such group for strategies, and reads its own ones only after it has
+`import torch` calls `register_strategy` through an entry point in the group "torch.backends"
+(`autoload`). Lightning has no such group for strategies, and reads its own ones only after it has
 looked for the name. So a project needs no import of ours. Importing Lightning here instead would
 take seconds, which a proxy or a command line need not pay.
 """

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Any
 
 RUN_CONFIG = "DD_RUN"  # variable in the environment of a script: the run's config.yaml
@@ -17,3 +18,10 @@ def callbacks_of_script() -> list[Any]:
     from dd_lightning.lab.launch import AddCallbacks
 
     return [AddCallbacks(os.environ[RUN_CONFIG])]
+
+
+def observers_of_script(learner: Any) -> list[Any]:
+    """The same for a `Learner` in any other loop: an entry point that it calls in such a script."""
+    from dd_lightning.lab.launch.observers import observers_of
+
+    return observers_of(learner, Path(os.environ[RUN_CONFIG]))

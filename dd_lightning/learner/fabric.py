@@ -137,7 +137,8 @@ class FabricStrategy:
         single = strategies.SingleDeviceStrategy(
             this.root_device, this.accelerator, this._checkpoint_io, this._precision
         )
-        self.__class__ = _combined(type(self).__bases__[0], type(single))
+        kind: Any = type(single)
+        self.__class__ = _combined(type(self).__bases__[0], kind)
         vars(self).update(vars(single))
 
     def setup_module_and_optimizers(
@@ -274,6 +275,11 @@ class FabricStrategy:
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
         """Then the step boundary: when all optimizers have stepped, or one steps again."""
         learner = self.learner
+        if learner.has_finished and learner.session is None:
+            raise RuntimeError(
+                "training goes on after the learner has left its run, by `fabric.load` or `end()`: "
+                "to go back to a checkpoint, start the script again."
+            )
         if learner.has_finished:
             log.warning("the run is over for this learner at step %d: it ends", learner.steps)
             learner.leave()

@@ -36,7 +36,7 @@ from dd_lightning.learner.lightning import (
     TrainerFn,
 )
 from dd_lightning.learner.options import Identity, Options
-from dd_lightning.learner.samplers import own_sampler, sampler_kwargs
+from dd_lightning.learner.samplers import keep_order, sampler_kwargs, with_own_sampler
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
 from dd_lightning.lightnings import PACKAGES
@@ -68,6 +68,7 @@ class LearnerHooks(Strategy):
 
     inner_class: type[Strategy]  # of the user's own
     options: Options
+    _extend: Callable[[type[Strategy]], None]  # become a strategy over that class instead
     validate_global: bool
     ckpt_weights_only: bool | None
 
@@ -75,7 +76,7 @@ class LearnerHooks(Strategy):
     _is_group = False  # whether this learner has a process group
     _writes_folder = False  # whether a checkpoint is a directory into which every rank writes
     _counts_tokens = True  # whether this rank's batches are not another rank's too
-    _replaces_samplers = False  # of one process: whether the Trainer was allowed to
+    _replaces_samplers = False  # it is one process, and shuffles as the ranks of a group would
 
     runtime: Runtime | None = None  # None: the real clock, and sockets
     _learner: Learner | None = None  # of the fit that runs, or of the last one
@@ -241,7 +242,7 @@ class LearnerHooks(Strategy):
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Lightning asks for them where it replaces a loader's sampler by `DistributedSampler`."""
-        inner: dict[str, Any] = super().distributed_sampler_kwargs  # type: ignore[misc]
+        inner = getattr(super(), "distributed_sampler_kwargs", {"num_replicas": 1, "rank": 0})
         if not self._differs_in_data:
             return inner
         learner = self._joined
@@ -256,8 +257,12 @@ class LearnerHooks(Strategy):
 
     def process_dataloader(self, dataloader: object) -> object:
         """A training loader is about to draw its first random numbers."""
-        if self._differs_in_data:
-            dataloader = own_sampler(self._trainer, dataloader, self.data, self._replaces_samplers)
+        if self._differs_in_data and self._trainer._accelerator_connector.use_distributed_sampler:
+            if self._is_group:
+                keep_order(dataloader)
+            elif self._replaces_samplers:
+                kwargs = self.distributed_sampler_kwargs
+                dataloader = with_own_sampler(dataloader, self.data, kwargs)
         if self._is_training and self._trainer.training:
             self._joined.streams.make_own()
             self._joined.reseed(dataloader)

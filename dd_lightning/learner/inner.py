@@ -46,13 +46,12 @@ _CANNOT: dict[type[Strategy], str] = {
 
 
 class OverDDP(LearnerHooks, DDPStrategy):
-    """`inner="auto"` or "ddp". One process has neither a process group nor a wrapped module, and
-    is what it would be on a single device. A user's own class always has them: what it overrides
-    is to run."""
+    """`inner="auto"` or "ddp". One process becomes a single device's strategy, without a process
+    group or a wrapped module. A user's own class always has them: what it overrides is to run."""
 
     @property
     def inner_name(self) -> str:
-        """Of one process, what it is like."""
+        """Of one process, what it becomes."""
         return super().inner_name if self._is_group else SingleDeviceStrategy.__name__
 
     @property
@@ -61,33 +60,14 @@ class OverDDP(LearnerHooks, DDPStrategy):
         return not is_lightnings or self.num_nodes * self.num_processes > 1
 
     def _configure_launcher(self) -> None:
+        """The Trainer has chosen the devices."""
         if self._is_group:
             super()._configure_launcher()
-        else:
-            self._launcher = None
-
-    def setup_distributed(self) -> None:
-        if self._is_group:
-            super().setup_distributed()
-        else:
-            self.set_world_ranks()  # no reset of the seed: as on a single device
-
-    def setup(self, trainer: Any) -> None:
-        if self._is_group:
-            super().setup(trainer)
-        else:
-            Strategy.setup(self, trainer)
-
-    def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:
-        return super()._setup_model(model) if self._is_group else model
-
-    def setup_environment(self) -> None:
-        """One process keeps its samplers, as on a single device; `samplers.py` has exceptions."""
-        connector = self._trainer._accelerator_connector
-        if not self._is_group:
-            self._replaces_samplers |= connector.use_distributed_sampler
-            connector.use_distributed_sampler = False
-        super().setup_environment()
+            return
+        device = self.root_device
+        self._extend(SingleDeviceStrategy)
+        vars(self).update(_root_device=device, global_rank=0, local_rank=0, world_size=1)
+        self._replaces_samplers = True
 
 
 class OverModelParallel(LearnerHooks, ModelParallelStrategy):
@@ -140,7 +120,7 @@ class OverModelParallel(LearnerHooks, ModelParallelStrategy):
 
 
 class OverSingleDevice(LearnerHooks, SingleDeviceStrategy):
-    """`inner="single_device"`: the sampler is never Lightning's, so `data` has no effect."""
+    """One process. With `inner="single_device"` no sampler is replaced."""
 
     def connect(self, model: Any) -> None:
         """Made by its name, it is on the device that the Trainer has chosen."""
@@ -158,7 +138,8 @@ class OverSingleDevice(LearnerHooks, SingleDeviceStrategy):
     def _join(self) -> None:
         super()._join()
         assert self._session is not None
-        if self.data == "shard" and self._session.config.learners != 1:
+        has_others = self._session.config.learners != 1
+        if self.data == "shard" and has_others and not self._replaces_samplers:
             warnings.warn(
                 'data="shard" has no effect under inner="single_device", where Lightning replaces '
                 'no sampler: use inner="auto", or give each learner its own part of the data.',
@@ -296,7 +277,11 @@ def _single_device() -> Strategy:
 
 def _auto() -> Strategy:
     """On a Mac Lightning refuses every DDPStrategy, even one of a single process."""
-    return _single_device() if torch.backends.mps.is_available() else DDPStrategy()
+    if not torch.backends.mps.is_available():
+        return DDPStrategy()
+    strategy = _single_device()
+    vars(strategy)["_replaces_samplers"] = True
+    return strategy
 
 
 NAMES: dict[str, Callable[[], Strategy]] = {

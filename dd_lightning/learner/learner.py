@@ -383,9 +383,12 @@ class Learner:
                     scheduler.step()
 
     def _observe(self) -> None:
-        if checkpoints.RUN_CONFIG in os.environ:
-            for point in entry_points(group=OBSERVERS):
-                self._observers += point.load()(self)
+        if checkpoints.RUN_CONFIG not in os.environ:
+            return
+        if not (points := entry_points(group=OBSERVERS)):
+            log.warning("the run's faults do not reach this loop: install dd_lightning again")
+        for point in points:
+            self._observers += point.load()(self)
 
     def _watch_forward(self) -> None:
         """The first forward passes: `start` comes before them, and their inputs are the batches."""

@@ -11,6 +11,7 @@ __all__ = [
     "Callback",
     "DDPStrategy",
     "DeepSpeedStrategy",
+    "DistributedSamplerWrapper",
     "FSDPPrecision",
     "FSDPStrategy",
     "LambdaCallback",
@@ -26,11 +27,12 @@ __all__ = [
     "Trainer",
     "TrainerFn",
     "XLAStrategy",
-    "_HandlersCompose",
+    "_update_dataloader",
 ]
 
 if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
     from lightning.fabric.plugins import TorchCheckpointIO
+    from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning.pytorch import Callback, LightningModule, Trainer
     from lightning.pytorch.callbacks import LambdaCallback
     from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
@@ -46,11 +48,12 @@ if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
         StrategyRegistry,
     )
     from lightning.pytorch.strategies.xla import XLAStrategy
-    from lightning.pytorch.trainer.connectors.signal_connector import _HandlersCompose
     from lightning.pytorch.trainer.states import TrainerFn
+    from lightning.pytorch.utilities.data import _update_dataloader
     from lightning.pytorch.utilities.exceptions import SIGTERMException
 else:
     from lightning_fabric.plugins import TorchCheckpointIO
+    from lightning_fabric.utilities.distributed import DistributedSamplerWrapper
     from pytorch_lightning import Callback, LightningModule, Trainer
     from pytorch_lightning.callbacks import LambdaCallback
     from pytorch_lightning.loggers import CSVLogger, TensorBoardLogger
@@ -66,6 +69,6 @@ else:
         StrategyRegistry,
     )
     from pytorch_lightning.strategies.xla import XLAStrategy
-    from pytorch_lightning.trainer.connectors.signal_connector import _HandlersCompose
     from pytorch_lightning.trainer.states import TrainerFn
+    from pytorch_lightning.utilities.data import _update_dataloader
     from pytorch_lightning.utilities.exceptions import SIGTERMException

@@ -14,8 +14,10 @@ from torch.utils.data import (
     DistributedSampler,
     IterableDataset,
     RandomSampler,
+    SequentialSampler,
 )
 
+from dd_lightning.learner.lightning import DistributedSamplerWrapper, _update_dataloader
 from dd_lightning.learner.randomness import parts_of
 
 
@@ -43,12 +45,20 @@ def sampler_kwargs(
     return {**inner, "seed": seed + 100_003 * (slot + 1)}
 
 
-def own_sampler(trainer: Any, loader: Any, mode: str, may_replace: bool) -> Any:
-    """The training loader of a learner that has others beside it.
+def keep_order(loader: Any) -> None:
+    """Lightning divides a sampler of the user's among ranks, and shuffles it: not so here."""
+    parts = list(parts_of(loader))
+    for part in parts:
+        if isinstance(part, DistributedSamplerWrapper):
+            part.shuffle = part.shuffle and any(map(_shuffles, parts))
+
+
+def with_own_sampler(loader: Any, mode: str, kwargs: dict[str, Any]) -> Any:
+    """The training loader of a learner of one process.
 
     Args:
         mode: "seed" or "shard".
-        may_replace: it is one process, whose loaders Lightning was kept from changing.
+        kwargs: of its `DistributedSampler`.
 
     Raises:
         ValueError: shards of a batch sampler that cannot be made anew.
@@ -56,27 +66,22 @@ def own_sampler(trainer: Any, loader: Any, mode: str, may_replace: bool) -> Any:
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return loader
     parts = list(parts_of(loader))
-    if not may_replace:
-        for part in parts:  # Lightning's wrapper divides a sampler among ranks, and shuffles it
-            if type(part).__name__ == "DistributedSamplerWrapper" and hasattr(part, "shuffle"):
-                part.shuffle = part.shuffle and any(map(_shuffles, parts))
-        return loader
     if any(isinstance(part, DistributedSampler) for part in parts):
         return loader
     if mode == "seed" and not _shuffles(loader.sampler):
         return loader
-    if not isinstance(loader.batch_sampler, BatchSampler | None):
+    batches = loader.batch_sampler
+    if not isinstance(batches, BatchSampler | None):
         raise ValueError(
-            f'data="shard" cannot divide the batch sampler {type(loader.batch_sampler).__name__}: '
-            'use data="seed", or divide the data set by strategy.given_slot.'
+            f'data="shard" cannot divide the batch sampler {type(batches).__name__}: use '
+            'data="seed", or divide the data set by strategy.given_slot.'
         )
-    connector = trainer._accelerator_connector
-    connector.use_distributed_sampler = True
-    try:
-        shuffles = any(map(_shuffles, parts))
-        return trainer._data_connector._prepare_dataloader(loader, shuffles, trainer.state.stage)
-    finally:
-        connector.use_distributed_sampler = False
+    sampler: Any = loader.sampler if batches is None else batches.sampler
+    if _shuffles(sampler) or type(sampler) is SequentialSampler:
+        own = DistributedSampler[Any](loader.dataset, shuffle=_shuffles(sampler), **kwargs)
+    else:
+        own = DistributedSamplerWrapper(sampler, shuffle=False, **kwargs)
+    return _update_dataloader(loader, own)
 
 
 def _shuffles(sampler: Any) -> bool:

@@ -36,6 +36,9 @@ class CombinedStrategy(LearnerHooks):
         strategy.__dict__.update(vars(users))
         return strategy
 
+    def _extend(self, inner: type[Strategy]) -> None:
+        self.__class__ = _combined(self.named_class, inner)
+
     def __reduce__(self) -> tuple[Any, ...]:
         """The class is made at runtime, so pickle keeps the two that it is made of."""
         return _bare, (self.named_class, self.inner_class), self.__getstate__()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -59,6 +60,7 @@ def installed(folder: Path) -> Path:
         for line in (f"[{group}]", *(f"{name} = {value}" for name, value in points.items()))
     ]
     (about / "entry_points.txt").write_text("\n".join(lines))
+    shutil.copytree(ROOT / "dd_lightning" / "autoload", folder / "dd_lightning_autoload")
     return folder
 
 
@@ -83,3 +85,16 @@ def test_a_project_of_pytorch_lightning_needs_nothing_but_the_name(tmp_path):
         syncer.kill()
     events = [event["event"] for event in read_tape(tmp_path / "run" / "tape.jsonl")]
     assert events.count("merge") >= 1
+
+
+@pytest.mark.parametrize("broken", ["dd_lightning.py", "dd_lightning/__init__.py"])
+def test_the_entry_point_survives_what_shadows_the_package(tmp_path, broken):
+    """`import torch` would fail with whatever it raises."""
+    (tmp_path / broken).parent.mkdir(exist_ok=True)
+    (tmp_path / broken).write_text("raise RuntimeError('broken')")
+    call = "import dd_lightning_autoload as point; point.register_strategy()"
+    environment = os.environ | {"PYTHONPATH": str(installed(tmp_path / "installed"))}
+    ended = subprocess.run(
+        [sys.executable, "-c", call], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert ended.returncode == 0 and 'will not know strategy="decoupled_diloco"' in ended.stderr

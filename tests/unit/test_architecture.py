@@ -12,7 +12,7 @@ import pytest
 pytestmark = pytest.mark.unit
 ROOT = Path(__file__).parents[2]
 LEVELS = (  # a package may import packages of the levels above its own line
-    {"algorithm"},
+    {"algorithm", "autoload"},
     {"protocol"},
     {"records", "transport"},
     {"learner", "syncer"},

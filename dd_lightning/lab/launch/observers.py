@@ -1,0 +1,44 @@
+"""Gives a run's faults, step floor and step log to a learner that has no Lightning Trainer."""
+
+from __future__ import annotations
+
+import atexit
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from dd_lightning.lab.launch.callbacks import callbacks_of_run
+from dd_lightning.lab.launch.settings import learner_values
+from dd_lightning.learner import Learner
+from dd_lightning.yaml_files import read_yaml
+
+
+class AsTrainer:
+    """What the run's callbacks read of a Trainer."""
+
+    def __init__(self, learner: Learner) -> None:
+        self._learner = learner
+        self.strategy = learner.session  # for `boundary_s`
+
+    @property
+    def global_step(self) -> int:
+        """Steps of this learner, over the checkpoints that it went on from."""
+        return self._learner.steps - self._learner.first_step
+
+
+def observers_of(learner: Learner, config: Path) -> list[Callable[[], None]]:
+    """What the learner is to call after each step. `config` is the run's `config.yaml`."""
+    name = learner.door.options.identity.learner
+    values = learner_values(read_yaml(config), name)
+    callbacks: list[Any] = callbacks_of_run(values, name, config.parent / "learners" / name)
+    trainer, model = AsTrainer(learner), learner.model
+    for callback in callbacks:
+        callback.on_train_start(trainer, model)
+        callback.on_train_batch_start(trainer, model, None, 0)
+        atexit.register(callback.teardown, trainer, model, "fit")
+
+    def after_step() -> None:
+        for callback in callbacks:
+            callback.on_train_batch_end(trainer, model, None, None, 0)
+
+    return [after_step] if callbacks else []
