@@ -33,13 +33,13 @@ import dd_lightning
 from tests.loops import Net
 
 def save(model, rank):
-    state = {k: v.full_tensor() if hasattr(v, "full_tensor") else v for k, v in model.state_dict().items()}
+    state = {k: getattr(v, "full_tensor", v.clone)() for k, v in model.state_dict().items()}
     torch.save(state, f"global{rank}.pt")
 
 def plain(rank, kind):
-    dist.init_process_group("gloo", init_method=f"file://{os.getcwd()}/store", rank=rank, world_size=2)
-    net = Net()
-    model = DistributedDataParallel(net) if kind == "ddp" else fully_shard(net, mesh=init_device_mesh("cpu", (2,)))
+    dist.init_process_group("gloo", f"file://{os.getcwd()}/store", rank=rank, world_size=2)
+    net, mesh = Net(), init_device_mesh("cpu", (2,))
+    model = DistributedDataParallel(net) if kind == "ddp" else fully_shard(net, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), 0.02)
     with dd_lightning.Learner(model, optimizer, max_steps=22) as learner:
         while not learner.done:
@@ -89,8 +89,8 @@ def with_trainer(kind):
             return torch.optim.SGD(self.parameters(), 0.01)
 
     strategy = dd_lightning.DecoupledDiLoCoStrategy(inner=kind)
-    trainer = pl.Trainer(strategy=strategy, accelerator="cpu", devices=2, max_steps=22, logger=False,
-                         enable_progress_bar=False, enable_checkpointing=False)
+    trainer = pl.Trainer(strategy=strategy, accelerator="cpu", devices=2, max_steps=22,
+                         logger=False, enable_progress_bar=False, enable_checkpointing=False)
     loader = torch.utils.data.DataLoader(range(200), 4)
     trainer.fit(module := Module(), loader)
     strategy.load_global(module)
@@ -136,7 +136,7 @@ def test_the_scripts_of_the_page_run_and_survive_a_kill(tmp_path, script):
     kill = [
         "--chaos",
         "kill_learner",
-        "chaos.not_before=null",
+        "chaos.not_before=start",
         "launcher.step_floor_s=0.03",
         "launcher.max_restarts=1",
     ]
