@@ -376,6 +376,7 @@ class CommThread(Comm):
 
     def _run(self) -> None:
         try:
+            self.staging.claim_device()
             while not self._stop.is_set():
                 self._connect_if_due()
                 if self.channel is None:

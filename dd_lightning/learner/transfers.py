@@ -5,6 +5,9 @@ never asks for a value. It begins copies on a stream beside the one that trains;
 bytes waits for them, which is the comm thread. Numbers such as the loss are taken up at a later
 step, when they have come.
 
+Memory is bounded by a few fragments: pinned memory holds only what is in flight, and fragments that
+are too large for the device move in pieces (`piece_size`).
+
 On a CPU there is nothing to begin: tensors are where they are needed. Only what is saved or given
 away of a learner's state is copied there too, in a thread.
 """
@@ -12,6 +15,7 @@ away of a learner's state is copied there too, in a thread.
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import threading
 import weakref
@@ -26,9 +30,16 @@ from torch import Tensor
 
 from dd_lightning.algorithm import large_empty
 
+log = logging.getLogger(__name__)
+
 MOST_STAGED = 2  # fragments of Θ that wait on the device for their boundary
+MOST_LEAVING = 6  # copies from the device in pinned memory: what two boundaries of `rebase` make
+SMALL = 1 << 20  # elements: a fragment of no more is always whole on the device
+MOST_OF_MODEL, MOST_OF_DEVICE = 1 / 3, 1 / 32  # that a larger one may be, as float32
+PIECES = 24  # of the model, in which it moves otherwise
 LONGEST_S = 60.0  # bound on the wait for the one tensor that another thread is copying
 READY_BLOCKS = 3  # of pinned memory, of the largest fragment's size, before the first step
+CPU = torch.device("cpu")
 Tensors = Mapping[str, Tensor]
 
 
@@ -37,6 +48,15 @@ class Event(Protocol):
 
     def query(self) -> bool: ...
     def synchronize(self) -> None: ...
+
+
+def piece_size(fragment: float, model: float, device_bytes: float) -> int | None:
+    """None where a fragment of so many elements may be whole on the device, several times over.
+    Else how many elements move at a time, while training waits."""
+    most = int(MOST_OF_DEVICE * device_bytes / torch.float32.itemsize)
+    if fragment <= min(most, max(SMALL, MOST_OF_MODEL * model)):
+        return None
+    return min(most, math.ceil(model / PIECES))
 
 
 class Accelerator:
@@ -48,6 +68,25 @@ class Accelerator:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
+        self._leaving: deque[weakref.ref[Copies]] = deque()  # in pinned memory, oldest first
+        self._lock = threading.Lock()  # of `_leaving`
+
+    def claim(self) -> None:
+        """Make this the device of a new thread. It begins on device 0, and would open a context of
+        half a gigabyte there, in another rank's memory."""
+        torch.accelerator.set_device_index(self.device.index)
+
+    def piece_size(self, fragment: int, model: int) -> int | None:
+        """As the function of that name, for this device. Warns where more fragments would help."""
+        properties = torch.get_device_module(self.device).get_device_properties(self.device)
+        size = piece_size(fragment, model, properties.total_memory)
+        if size is not None and fragment <= MOST_OF_MODEL * model:  # else it was meant: diloco
+            log.warning(
+                "A fragment of %d elements is too large for %s, so it is copied in pieces while "
+                "training waits. With a larger algorithm.fragments nobody waits.",
+                fragment, self.device,
+            )  # fmt: skip
+        return size
 
     @functools.cached_property
     def _out(self) -> torch.Stream:
@@ -60,11 +99,50 @@ class Accelerator:
     def host_memory(self, num_bytes: int) -> Tensor:
         """Pinned: copies to and from it need no thread to wait. Torch keeps it for later ones."""
         with torch.accelerator.device_index(self.device.index):  # another thread's may be another
-            return torch.empty(num_bytes, dtype=torch.uint8, pin_memory=True)
+            return torch.empty(num_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
     def copied(self, flat: Tensor) -> Tensor:
         """A copy in ordinary host memory. Waits for it."""
         return flat.to("cpu")
+
+    def near(self, tensors: Tensors) -> Tensors:
+        """These tensors on the device. Nobody waits for it."""
+        if isinstance(tensors, Copies | Staged):
+            return tensors.near(self)
+        host = {name: tensor for name, tensor in tensors.items() if tensor.is_cpu}
+        return {**tensors, **self.upload(host)} if host else tensors
+
+    def pinned(self, tensors: Tensors) -> Packed:
+        """A copy of tensors of the host, from which the device can take them by itself."""
+        packing = Packing.of(tensors)
+        flat = self.host_memory(packing.num_bytes)
+        packed = Packed(packing, flat, packing.views(flat))
+        copy_into(list(packed.tensors.values()), list(tensors.values()))
+        return packed
+
+    def upload(self, tensors: Tensors) -> dict[str, Tensor]:
+        """Copies on the device, made by the stream that trains."""
+        packed = self.pinned(tensors)
+        return packed.packing.views(packed.flat.to(self.device, non_blocking=True))
+
+    def download(self, packed: Packed) -> Copies:
+        """Copies in host memory. Waits only where `MOST_LEAVING` earlier ones are still pinned, as
+        at the end of a run, when all fragments leave at once."""
+        self.land(leave=MOST_LEAVING - 1)
+        host, event = self.send(packed.flat)
+        copies = Copies(packed.packing.views(host), event)
+        with self._lock:
+            self._leaving.append(weakref.ref(copies))
+        return copies
+
+    def land(self, leave: int | None = None) -> None:
+        """Move copies out of pinned memory: all but the newest `leave`, or those that have come."""
+        with self._lock:
+            pinned = [one for ref in self._leaving if (one := ref()) is not None and one.is_pinned]
+            self._leaving = deque(map(weakref.ref, pinned))
+        for place, copies in enumerate(pinned):
+            if copies.has_come if leave is None else place < len(pinned) - leave:
+                copies.land()
 
     def send(self, flat: Tensor) -> tuple[Tensor, Event]:
         """A copy in host memory, as the tensor is after all that was asked of the device so far."""
@@ -97,7 +175,12 @@ class Accelerator:
 
 
 def accelerator_of(device: torch.device) -> Accelerator | None:
-    """None for a CPU, whose memory is the host's."""
+    """None for a CPU, whose memory is the host's. Raises ValueError for a Mac's GPU."""
+    if device.type == "mps":  # torch has no `record_stream` for it
+        raise ValueError(
+            "this learner's module is on a Mac's GPU (mps), which cannot copy beside training; "
+            'allowed: cpu, cuda, xpu. On a Mac, give the Trainer accelerator="cpu".'
+        )
     return None if device.type == "cpu" else Accelerator(device)
 
 
@@ -124,6 +207,11 @@ class Packing:
     def of(cls, tensors: Tensors) -> Packing:
         """Of such tensors."""
         return cls({name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()})
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        """Elements by name."""
+        return {name: math.prod(shape) for name, _, _, shape, _ in self._places}
 
     def views(self, flat: Tensor) -> dict[str, Tensor]:
         """The tensors in a piece of `num_bytes`, of any device."""
@@ -165,6 +253,19 @@ class Packed:
         return packed
 
 
+def in_pieces(sizes: Mapping[str, int], most: int) -> list[list[str]]:
+    """The names in order, in pieces of at most so many elements; a larger tensor is one alone."""
+    pieces: list[list[str]] = []
+    room = -1
+    for name, size in sizes.items():
+        if size > room:
+            pieces.append([])
+            room = most
+        pieces[-1].append(name)
+        room -= size
+    return pieces
+
+
 def copy_into(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """In as few steps of the device as there can be."""
     if targets:
@@ -175,21 +276,38 @@ def copy_into(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 
 
 class Copies(UserDict[str, Tensor]):
-    """Tensors in host memory, or on their way there: whoever reads one first waits for all."""
+    """Tensors in host memory, or on their way there: whoever reads one first waits for all.
+
+    They arrive in pinned memory and leave it at once, as a learner keeps some for many steps.
+    """
 
     def __init__(self, tensors: Tensors, event: Event) -> None:
         self.data = tensors  # as it is: a copy of the table would cost a step boundary time
         self._event = event
-        self._have_come = False
+        self._lock = threading.Lock()
+        self.is_pinned = True
+
+    @property
+    def has_come(self) -> bool:
+        """Whether `land` needs no wait."""
+        return self._event.query()
+
+    def land(self) -> None:
+        """Wait for them, and move them into ordinary memory; in any thread."""
+        with self._lock:
+            if self.is_pinned:
+                self._event.synchronize()
+                self.data = Packed.of(self.data, CPU).tensors
+                self.is_pinned = False
 
     def __getitem__(self, name: str) -> Tensor:
-        if not self._have_come:
-            self._event.synchronize()
-            self._have_come = True
-        return super().__getitem__(name)
+        self.land()
+        return self.data[name]
 
     def near(self, accelerator: Accelerator) -> dict[str, Tensor]:
-        """On the device again. Nobody waits."""
+        """On the device again. Nobody waits for it."""
+        if not self.is_pinned:
+            return accelerator.upload(self.data)
         accelerator.use(self._event)
         return {
             name: tensor.to(accelerator.device, non_blocking=True)
@@ -258,11 +376,9 @@ class Staged(UserDict[str, Tensor]):
 
     def bring(self, accelerator: Accelerator) -> None:
         """Begin the copy; of the comm thread, which packs the tensors into pinned memory."""
-        packing = Packing.of(self.data)
-        host = accelerator.host_memory(packing.num_bytes)
-        copy_into(list(packing.views(host).values()), list(self.data.values()))
+        pinned = accelerator.pinned(self.data)
         try:
-            self._near = (packing, *accelerator.fetch(host))
+            self._near = (pinned.packing, *accelerator.fetch(pinned.flat))
         except torch.OutOfMemoryError:  # in the middle of a step; at its boundary there is room
             self.is_done = True
         if self.is_done:  # meanwhile, without it
@@ -273,14 +389,15 @@ class Staged(UserDict[str, Tensor]):
         self.is_done = True
         near, self._near = self._near, None
         if near is None:
-            return {name: tensor.to(accelerator.device) for name, tensor in self.data.items()}
+            return accelerator.upload(self.data)
         packing, flat, event = near
         accelerator.use(event, flat)
         return packing.views(flat)
 
 
 class Staging:
-    """Brings fragments of Θ onto the device as they come, at most `MOST_STAGED` at a time.
+    """The comm thread's work on the device. It brings fragments of Θ there as they come, at most
+    `MOST_STAGED` at a time, and frees the pinned memory of what has left.
 
     Args:
         accelerator: None where there is nothing to do.
@@ -289,10 +406,16 @@ class Staging:
     def __init__(self, accelerator: Accelerator | None = None) -> None:
         self._accelerator = accelerator
         self._waiting: list[weakref.ref[Staged]] = []  # one that is replaced by a newer one is gone
+        self.is_on = accelerator is not None  # off where whole fragments may not fit on the device
+
+    def claim_device(self) -> None:
+        """To be called first in the comm thread."""
+        if self._accelerator is not None:
+            self._accelerator.claim()
 
     def add(self, tensors: Tensors) -> Tensors:
         """A fragment has come."""
-        if self._accelerator is None:
+        if not self.is_on:
             return tensors
         staged = Staged(tensors)
         self._waiting.append(weakref.ref(staged))
@@ -301,8 +424,9 @@ class Staging:
 
     def go_on(self) -> None:
         """Bring what there is room for, oldest first."""
-        if self._accelerator is None or not self._waiting:
+        if self._accelerator is None:
             return
+        self._accelerator.land()
         alive = [one for ref in self._waiting if (one := ref()) is not None and not one.is_done]
         self._waiting = [weakref.ref(one) for one in alive]
         for one in alive:
@@ -332,7 +456,7 @@ class BackgroundCopy:
         self._changed = threading.Condition()
         self._error: BaseException | None = None
         streams = {}  # of accelerators, beside those that train
-        for device in {tensor.device for _, tensor in self._todo} - {torch.device("cpu")}:
+        for device in {tensor.device for _, tensor in self._todo} - {CPU}:
             streams[device] = torch.Stream(device=device)
             streams[device].wait_stream(torch.accelerator.current_stream(device))
         name = "dd-lightning-copy"
@@ -357,6 +481,8 @@ class BackgroundCopy:
         return self._copies
 
     def _work(self, streams: Mapping[torch.device, torch.Stream]) -> None:
+        for device in streams:  # as `Accelerator.claim`
+            torch.accelerator.set_device_index(device.index)
         while self._error is None:
             try:
                 key, tensor = self._todo.popleft()

@@ -6,7 +6,9 @@ torch and Lightning and has not started CUDA, so they cost no import and share n
 
 import contextlib
 import ctypes
+import functools
 import importlib
+import inspect
 import os
 import pickle
 import signal
@@ -94,7 +96,24 @@ class Gpus:
                 os.killpg(server.pid, signal.SIGKILL)
 
 
+def on_gpu(test):
+    """The whole test runs as `Gpus.run` runs a function. It can take parameters, no fixtures."""
+
+    @functools.wraps(test)
+    def in_pytest(gpus, **parameters):
+        gpus.run(_run_test, test.__module__, test.__name__, parameters)
+
+    names = ["gpus", *inspect.signature(test).parameters]
+    kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
+    in_pytest.__signature__ = inspect.Signature([inspect.Parameter(name, kind) for name in names])
+    return in_pytest
+
+
 # --------------------------------------------------------------------- in the ranks
+
+
+def _run_test(module, name, parameters):
+    getattr(importlib.import_module(module), name).__wrapped__(**parameters)
 
 
 def contexts():

@@ -1,8 +1,9 @@
 """Four emulated GPUs under torch's real CUDA code, for any process with `environment()`.
 
 runtime.cpp stands in for the CUDA runtime, kernels.py for the kernels and NCCL. The product needs
-no patch. Not emulated: checks inside CUDA kernels, NCCL itself, CUDA graphs, Triton, CUDA's random
-numbers, and all timings. Only copies are late, so a race that needs a late kernel goes unseen.
+no patch. Not emulated: checks inside CUDA kernels, NCCL itself, copies between devices, CUDA
+graphs, Triton, CUDA's random numbers, and all timings. Only copies are late, so a race that needs a
+late kernel goes unseen.
 """
 
 import importlib.util

@@ -125,6 +125,9 @@ class Kernels(TorchDispatchMode):
             for to, source in zip(*args[:2], strict=True):
                 copy(to, source, *args[2:])
             return None
+        if op is aten.histc.default and not args[0].is_floating_point():  # only CUDA's takes it
+            counts = op(on_host(args[0]).double(), *args[1:], **kwargs)
+            return counts.to(args[0].dtype).to(device)
         if (key := composite_key(op)) is not None:
             return self._decomposed(op, key, args, kwargs)
         if op.is_view:
@@ -149,6 +152,8 @@ class Kernels(TorchDispatchMode):
 @functools.cache
 def composite_key(op):
     """Under which key an operation is made of others; None where CUDA has a kernel for it."""
+    if "convolution" in op.name():  # its parts would be the device's own
+        return None
     has = functools.partial(torch._C._dispatch_has_kernel_for_dispatch_key, op.name())
     keys = (DispatchKey.CompositeExplicitAutograd, DispatchKey.CompositeImplicitAutograd)
     return None if has(DispatchKey.CUDA) else next(filter(has, keys), None)

@@ -171,6 +171,9 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int) {
     properties->warpSize = 32;
   });
 }
+cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr, int) {  // clock rates and the like
+  return call([&] { *value = 1000; });
+}
 cudaError_t cudaDeviceSynchronize() {
   waits++;
   return call(finish_all);
