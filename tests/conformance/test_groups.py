@@ -35,7 +35,7 @@ def test_two_learners_of_two_ddp_ranks_are_bitwise_two_single_ones(tmp_path):
     ("sharded", "inner", "strategy"),
     [
         (0, "fsdp2", "ModelParallelStrategy"),
-        (1, "fsdp", "FSDPStrategy"),
+        pytest.param(1, "fsdp", "FSDPStrategy", marks=pytest.mark.slow),
         pytest.param(1, "fsdp2", "ModelParallelStrategy", marks=pytest.mark.slow),
         pytest.param(0, "fsdp", "FSDPStrategy", marks=pytest.mark.slow),
     ],
@@ -92,7 +92,7 @@ SHARDED = {"state_dict_type": "sharded"}
 @pytest.mark.parametrize(
     ("first_life", "next_life"),
     [
-        ({"inner": "ddp"}, ONE | {"inner": "auto"}),
+        pytest.param({"inner": "ddp"}, ONE | {"inner": "auto"}, marks=pytest.mark.slow),
         # a directory, which Lightning's single device does not read
         ({"inner": "fsdp2"}, ONE | {"inner": "auto"}),
         pytest.param({"inner": "ddp"}, {}, marks=pytest.mark.slow),

@@ -18,7 +18,8 @@ COMMANDS = {
     next(word for word in words if word.endswith(".py")): words
     for words in arguments_of(PAGE, "dd-lightning", "run")
 }
-ELSEWHERE = ("classifier.py", "gpt.py")  # what they show is in `make test` already
+# what they show is in `make test` already
+ELSEWHERE = ("classifier.py", "gpt.py", "cli.py", "hydra_app.py")
 HERE = "tcp://127.0.0.1:29400"
 
 

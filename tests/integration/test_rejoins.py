@@ -59,7 +59,7 @@ def stray(generation):
     )
 
 
-@pytest.mark.parametrize("left_open", [False, True])
+@pytest.mark.parametrize("left_open", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_ten_rejoins_in_a_row(tmp_path, left_open):
     lives, keeper = [], []
 

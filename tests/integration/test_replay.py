@@ -40,8 +40,8 @@ def test_a_run_is_replayed_bit_for_bit_on_the_data_that_it_had(
 @pytest.mark.parametrize(
     "settings",
     [
-        ["algorithm.codec=int4"],
-        ["algorithm.apply=rebase", "algorithm.codec=bf16"],
+        pytest.param(["algorithm.codec=int4"], marks=pytest.mark.slow),
+        pytest.param(["algorithm.apply=rebase", "algorithm.codec=bf16"], marks=pytest.mark.slow),
         ["algorithm.apply=mix", "algorithm.mix_alpha=0.5", "algorithm.codec=int4"],
         [
             "algorithm=streaming",

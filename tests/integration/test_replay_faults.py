@@ -81,7 +81,10 @@ def test_whatever_died_it_is_replayed_bit_for_bit(capsys, simulate, settings, ex
     assert (code, found["equal"], found["merges"]) == (0, True, summary["rounds"]), found
 
 
-@pytest.mark.parametrize("codec", ["none", pytest.param("bf16", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "codec",
+    [pytest.param("none", marks=pytest.mark.slow), pytest.param("bf16", marks=pytest.mark.slow)],
+)
 def test_a_learner_that_waits_for_room_longer_than_its_patience_hands_in_all(
     capsys, monkeypatch, simulate, codec
 ):
@@ -124,6 +127,7 @@ SLOW_ROUNDS = ["trainer.max_steps=40", "algorithm.sync_every=24", "algorithm.fra
                 "simulate.leaves={0: 4.3}",
             ],
             id="its answer to a pull came too late",
+            marks=pytest.mark.slow,
         ),
         pytest.param(
             [
@@ -205,6 +209,7 @@ def test_a_learner_that_waits_knows_what_it_knew_in_the_run(capsys, simulate, se
                 "timeouts.round=3",
             ],
             id="it gave up waiting and ran ahead",
+            marks=pytest.mark.slow,
         ),
         pytest.param(
             [*FAR, "algorithm=streaming", "algorithm.sync_every=12", "simulate.speeds=[1,0.8]"],
@@ -241,6 +246,7 @@ def test_a_learner_that_waited_for_room_is_replayed(capsys, simulate, monkeypatc
     assert (code, found["equal"]) == (0, True), found
 
 
+@pytest.mark.slow
 def test_two_lives_of_a_learner_are_merged_in_one_round(capsys, simulate):
     folder, _ = simulate(
         "trainer.max_steps=40",

@@ -243,7 +243,10 @@ def merges(folder, part):
 
 @pytest.mark.parametrize(
     ("point", "is_back"),
-    [("merge.stepped", "soon"), ("checkpoint.half_written", "after the others' end")],
+    [
+        ("merge.stepped", "soon"),
+        pytest.param("checkpoint.half_written", "after the others' end", marks=pytest.mark.slow),
+    ],
 )
 def test_a_syncer_is_killed_and_the_other_goes_on(tmp_path, capsys, point, is_back):
     with Roles(tmp_path) as roles:
@@ -291,6 +294,7 @@ def test_stop_and_export_say_that_a_syncer_is_away(tmp_path, capsys):
     assert "warning: the part of syncer 1/2 is of step" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_learners_that_wait_do_not_wait_for_a_syncer_that_is_away(syncers):
     settings = {"wait": "overlap", "overlap": 1}
     first, second = syncers(first=config("0/2", **settings), second=config("1/2", **settings))
@@ -308,6 +312,7 @@ def test_learners_that_wait_do_not_wait_for_a_syncer_that_is_away(syncers):
     has_exact_account(second.events("ledger"), "0")
 
 
+@pytest.mark.slow
 def test_a_learner_is_killed_and_comes_back_to_both(tmp_path):
     with Roles(tmp_path) as roles:
         syncers = [roles.syncer(0), roles.syncer(1)]
@@ -343,7 +348,7 @@ def test_commands_treat_them_as_one(tmp_path, capsys):
         parse(["--run-dir", str(roles.run), "--shard", "0/3"])
 
 
-@pytest.mark.parametrize("wait", ["overlap", "never"])
+@pytest.mark.parametrize("wait", [pytest.param("overlap", marks=pytest.mark.slow), "never"])
 def test_a_cut_is_of_all_syncers_and_the_run_goes_on_from_it(tmp_path, capsys, wait):
     """The run goes to its end, and once more from the cut. Learners know one address."""
     steps, cut_is_wanted, cut_is_over = 150, threading.Event(), threading.Event()
@@ -404,7 +409,10 @@ def test_a_cut_is_of_all_syncers_and_the_run_goes_on_from_it(tmp_path, capsys, w
             assert_equal(values(mine), values(theirs))
 
 
-@pytest.mark.parametrize("inner", ["fsdp2", pytest.param("ddp", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "inner",
+    [pytest.param("fsdp2", marks=pytest.mark.slow), pytest.param("ddp", marks=pytest.mark.slow)],
+)
 def test_a_learner_may_be_a_group_of_processes(tmp_path, inner):
     digests = {}
     single = {"inner": "auto", "devices": 1, "accumulate": 2}  # a micro-batch of each rank a step

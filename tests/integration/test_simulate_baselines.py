@@ -104,6 +104,7 @@ def test_the_summary_says_what_the_job_did(simulate):
     assert [row["tokens_merged"] for row in curve] == sorted(row["tokens_merged"] for row in curve)
 
 
+@pytest.mark.slow
 def test_equal_steps_are_equal_tokens_under_every_algorithm(simulate):
     _, job = simulate(*JOB)
     _, decoupled = simulate("algorithm.fragments=3", "algorithm.sync_every=6")

@@ -63,7 +63,12 @@ class Finetuned(Regression):
 
 
 @pytest.mark.parametrize(
-    ("apply", "codec"), [("overwrite", "bf16"), ("rebase", "none"), ("mix", "none")]
+    ("apply", "codec"),
+    [
+        ("overwrite", "bf16"),
+        pytest.param("rebase", "none", marks=pytest.mark.slow),
+        ("mix", "none"),
+    ],
 )
 def test_what_is_unfrozen_in_the_middle_is_merged_from_then_on(tmp_path, apply, codec):
     settings = {"preset": "diloco", "fragments": 2, "sync_every": 4, "apply": apply, "codec": codec}
@@ -145,7 +150,9 @@ def config(learners=2, rejoin=10.0, **settings):
     return SyncerConfig.load({"algorithm": algorithm, "learners": learners, "timeouts": timeouts})
 
 
-@pytest.mark.parametrize(("at_step", "codec"), [(12, "none"), (24, "int8")])
+@pytest.mark.parametrize(
+    ("at_step", "codec"), [pytest.param(12, "none", marks=pytest.mark.slow), (24, "int8")]
+)
 def test_a_cut_is_restored_with_the_learners_that_train_it(tmp_path, monkeypatch, at_step, codec):
     """Learner 0 from its second epoch on, learner 1 from its fourth; the rest is as if there had
     been no cut."""
