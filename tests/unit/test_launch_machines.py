@@ -34,13 +34,20 @@ pytestmark = pytest.mark.unit
         (["learners=2", "learner.overrides={0: {trainer: {accelerator: cpu}}}"], "01", "- 0 1"),
         (["learners=2", "trainer.accelerator=cpu"], "01", "- - -"),
         (["learners=1", "evaluate.accelerator=cpu"], "0", "0 -"),
-        (["launcher=slurm"], "0", "0"),
         ([], "", ""),
     ],
 )
 def test_each_rank_has_a_gpu_and_the_evaluator_the_last(overrides, gpus, shares):
     dealt = deal_gpus(check_settings(resolved(*overrides)), list(gpus))
     assert " ".join("".join(own) or "-" for own in dealt.values()) == shares
+
+
+def test_on_a_cluster_the_evaluator_takes_only_a_gpu_that_its_job_has_booked(monkeypatch):
+    settings = check_settings(resolved("launcher=slurm"))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    assert deal_gpus(settings, ["0", "1"]) == {"evaluator": []}
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert deal_gpus(settings, ["1"]) == {"evaluator": ["1"]}
 
 
 def test_a_login_node_and_the_syncer_s_machine_need_no_gpu():

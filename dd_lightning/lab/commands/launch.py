@@ -151,7 +151,7 @@ def run_experiment(config: DictConfig) -> Any:
     values = name_aim_experiment(values, hydra_config.runtime.choices.get("experiment"))
     if hydra_config.mode != RunMode.MULTIRUN:
         check_run_folder("hydra.run.dir", hydra_config.run.dir)
-        return _play(folder, values, _is_on_cluster(folder, values))
+        return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
     check_run_folder("hydra.sweep.dir", hydra_config.sweep.dir)
     is_worker = "joblib" in hydra_config.launcher._target_
     with (
@@ -170,31 +170,41 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
         found = objective_of(folder, values)
         print(f"skipped: {folder} has finished; objective {found}", flush=True)
         return found
+    if is_on_cluster:
+        return _watch(folder, values)
     has_begun = (folder / TAPE).exists()
     has_checkpoint = any((folder / "syncer").glob("*.ckpt"))
     goes_on = values["launcher"].get("resume") is not None and has_begun and has_checkpoint
-    if not goes_on and not is_on_cluster:
+    if not goes_on:
         if has_begun:
             said = f"earlier start {status or 'cut short'}: anew in {folder}, emptied"
             print(said, flush=True)
         own = HydraConfig.get()
         sweep.empty_folder(folder, keep=(str(own.output_subdir), f"{own.job.name}.log"))
         values = values | {"launcher": values["launcher"] | {"resume": None}}
-    return _play(folder, values, is_on_cluster)
+    return _play(folder, values)
 
 
-def _play(folder: Path, values: dict[str, Any], is_on_cluster: bool) -> Any:
-    """One run in `folder`; its objective, or None where it goes on without us."""
-    if is_on_cluster:  # since a launcher that has left
-        wait, values = bool(values["launcher"].get("wait", True)), _of_folder(folder, values)
-        outcome = watch_run(engine_of(values, folder), folder, open_view(folder), wait)
-    else:
-        settings = _settings_of(folder, values)
-        try:
-            outcome, values = _execute(settings, folder), settings.values
-        except ChildFailed as error:  # before anything runs: its data could not be made
-            print(error, flush=True)
-            outcome = Outcome("failed", [str(error)])
+def _play(folder: Path, values: dict[str, Any]) -> Any:
+    """Start or resume the run in `folder`; returns as `_conclude`."""
+    settings = _settings_of(folder, values)
+    try:
+        outcome = _execute(settings, folder)
+    except ChildFailed as error:  # before anything runs: its data could not be made
+        print(error, flush=True)
+        outcome = Outcome("failed", [str(error)])
+    return _conclude(outcome, folder, settings.values)
+
+
+def _watch(folder: Path, values: dict[str, Any]) -> Any:
+    """Follow the run that an earlier launcher has left on a cluster; returns as `_conclude`."""
+    wait, stored = bool(values["launcher"].get("wait", True)), _of_folder(folder, values)
+    outcome = watch_run(engine_of(stored, folder), folder, open_view(folder), wait)
+    return _conclude(outcome, folder, stored)
+
+
+def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
+    """Print the last lines; the run's objective, or None where it goes on without us."""
     lines = [] if outcome.status in (RUNNING, "failed") else result_lines(folder)
     print(*lines, f"{outcome.status}: {folder}", sep="\n", flush=True)
     if outcome.status == RUNNING:

@@ -54,6 +54,8 @@ def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
     """The GPUs of each process of this machine that computes, by role; empty without any GPU."""
     if not gpus:
         return {}
+    if not settings.launcher.is_local and GPUS not in os.environ:
+        return {EVALUATOR: []}  # the syncer's job has booked none: they are other jobs'
     learners = settings.learner_ids if settings.launcher.is_local else []
     if settings.experiment.is_script:
         return {learner_role(one): deal_evenly(int(one), len(learners), gpus) for one in learners}
