@@ -129,6 +129,7 @@ def test_a_killed_learner_and_a_syncer_that_moves(slurm, tmp_path) -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.patient
 def test_any_program_on_slurm_one_of_whose_learners_fails(slurm, tmp_path) -> None:
     """The run ends when all jobs have, and waits an hour for nobody."""
