@@ -29,5 +29,6 @@ data:
   batch_size: 64                 # pairs a step and rank
   num_workers: 0                 # loader processes of each rank
   validation_samples: 512        # null: all
+  shuffle_buffer: 1000           # samples that are shuffled together
   max_skipped: 0.1               # share of bad samples above which the run fails
   seed: ${seed}

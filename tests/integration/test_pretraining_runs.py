@@ -24,7 +24,7 @@ SHORT = (
     "checkpoint.every_s=100",
     "task.data.batch_size=4",
     "task.data.validation_samples=8",
-    "+task.data.shuffle_buffer=16",
+    "task.data.shuffle_buffer=16",
     "task.module.optimizer.warmup_steps=0",
     "task.module.optimizer.lr=2e-3",
 )
