@@ -28,7 +28,7 @@ class MadeUpRuns:
         self.played.append((folder.name, seed, lr))
         assert not (folder / "learners").exists(), "an earlier start's files are still there"
         (folder / "learners" / "0").mkdir(parents=True)
-        loss = 2.0 + lr / 10 + seed / 1000
+        loss = 2.0 + (0.7 if lr == "auto" else lr) / 10 + seed / 1000
         tape = Tape()
         tape.start(values["learners"], [30, 10], task=values["task"])
         tape.events[0]["seed"] = seed
