@@ -1,6 +1,7 @@
-"""A learner's steps against plain Lightning's on the same task, in pairs of runs.
+"""A learner's steps against those of the same loop without it, in pairs of runs.
 
-python scripts/bench_overhead.py [--away stop|kill] [task.data.batch_size=24 ...]
+python scripts/bench_overhead.py [--away stop|kill] [--frozen 2000] [task.data.batch_size=24 ...]
+python scripts/bench_overhead.py --loop plain|fabric|hugging_face
 
 The learner trains in this process on one core; the real syncer and proxy are processes on another.
 The network has a round trip of 200 ms, and a fragment's transfer takes as long as ten steps.
@@ -30,6 +31,7 @@ import lightning.pytorch as pl
 import torch
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
+from overhead_loops import LOOPS, LanguageModel, add_frozen
 
 from dd_lightning.lab.launch import (
     Child,
@@ -121,7 +123,7 @@ class StepDurations(pl.Callback):
         self.ends: list[tuple[float, float]] = []  # by the clock, and CPU time so far
         self.warm = threading.Event()
 
-    def on_train_batch_end(self, trainer: pl.Trainer, *_: Any) -> None:
+    def on_train_batch_end(self, *_: Any) -> None:
         self.ends.append((time.monotonic(), time.process_time()))
         if len(self.ends) == WARM_UP_STEPS:
             self.warm.set()
@@ -145,7 +147,9 @@ def compose_values(overrides: Sequence[str]) -> dict[str, Any]:
     return values
 
 
-def fit(values: Mapping[str, Any], steps: int, strategy: Any, *callbacks: pl.Callback) -> None:
+def fit(
+    values: Mapping[str, Any], steps: int, strategy: Any, *callbacks: pl.Callback, frozen: int = 0
+) -> None:
     """Train the task's model in this process for so many steps after the warm-up."""
     pl.seed_everything(values["seed"], workers=True)
     trainer = pl.Trainer(
@@ -156,7 +160,9 @@ def fit(values: Mapping[str, Any], steps: int, strategy: Any, *callbacks: pl.Cal
         logger=False,
         enable_checkpointing=False,
     )
-    trainer.fit(build_module(values), datamodule=build_data(values))
+    module = build_module(values)
+    add_frozen(module, frozen)
+    trainer.fit(module, datamodule=build_data(values))
 
 
 class Overhead:
@@ -167,11 +173,20 @@ class Overhead:
         folder: for the runs' folders.
         steps: that count in each run.
         cores: of the learner, and of syncer and proxy.
+        loop: "trainer", or one of `LOOPS`, which train a model of their own.
+        frozen: tensors that are added to the model.
     """
 
     def __init__(
-        self, values: Mapping[str, Any], folder: Path, steps: int, cores: tuple[int, int]
+        self,
+        values: Mapping[str, Any],
+        folder: Path,
+        steps: int,
+        cores: tuple[int, int],
+        loop: str = "trainer",
+        frozen: int = 0,
     ) -> None:
+        self._loop, self._frozen = loop, frozen
         timeouts = values["timeouts"] | {"rejoin": AWAY_S + 60.0}
         self._values = {**values, "learners": 1, "logger": {}, "timeouts": timeouts}
         self._folder, self._steps, self._cores = folder, steps, cores
@@ -182,17 +197,26 @@ class Overhead:
     @property
     def fragment_bytes(self) -> float:
         """Mean size of a fragment."""
-        parameters = sum(p.numel() for p in build_module(self._values).parameters())
+        model = LanguageModel() if self._loop in LOOPS else build_module(self._values)
+        parameters = sum(p.numel() for p in model.parameters())
         return parameters * BYTES_PER_PARAMETER / self._values["algorithm"]["fragments"]
 
+    def _train(self, steps: int, syncer: str | None, times: StepDurations) -> None:
+        if self._loop in LOOPS:
+            add_frozen(model := LanguageModel(), self._frozen)
+            LOOPS[self._loop](model, steps + WARM_UP_STEPS, syncer, times.on_train_batch_end)
+            return
+        strategy = DecoupledDiLoCoStrategy(syncer, learner="0", data="none") if syncer else "auto"
+        fit(self._values, steps, strategy, times, frozen=self._frozen)
+
     def plain(self) -> Steps:
-        """A run of plain Lightning.
+        """A run without a learner.
 
         Raises:
             ValueError: a step takes less than `LEAST_STEP_S`.
         """
         times = StepDurations()
-        fit(self._values, self._steps, "auto", times)
+        self._train(self._steps, None, times)
         steps = times.since()
         if (median_s := steps.percentile(50)) < LEAST_STEP_S:
             raise ValueError(
@@ -215,10 +239,12 @@ class Overhead:
         folder = self._folder / str(len(self.merges))
         syncer = AwaySyncer(check_settings(values), folder, self._cores[1])
         times = StepDurations()
-        with syncer.running() as (address, via), _environment("DD_VIA", via):
-            strategy = DecoupledDiLoCoStrategy(address, learner="0", data="none")
-            with syncer.outage(away, times.warm):
-                fit(values, steps, strategy, times)
+        with (
+            syncer.running() as (address, via),
+            _environment("DD_VIA", via),
+            syncer.outage(away, times.warm),
+        ):
+            self._train(steps, address, times)
         self.merges.append(sum(e["event"] == "merge" for e in read_tape(folder / TAPE)))
         return times.since(syncer.away_since_s)
 
@@ -326,7 +352,9 @@ def measure(arguments: argparse.Namespace, cores: tuple[int, int]) -> dict[str, 
     """Alternate plain runs and learners."""
     with tempfile.TemporaryDirectory() as folder:
         values = compose_values([*OVERRIDES, *arguments.overrides])
-        overhead = Overhead(values, Path(folder), arguments.steps, cores)
+        overhead = Overhead(
+            values, Path(folder), arguments.steps, cores, arguments.loop, arguments.frozen
+        )
         pairs = []
         for _ in range(arguments.pairs):
             plain = overhead.plain()
@@ -365,6 +393,8 @@ def main() -> int:
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--steps", type=int, default=400, help="that count in each run")
     parser.add_argument("--away", choices=["stop", "kill"], help="the syncer is away for 20 s")
+    parser.add_argument("--loop", choices=["trainer", *LOOPS], default="trainer")
+    parser.add_argument("--frozen", type=int, default=0, help="more tensors, which are not trained")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("overrides", nargs="*", help="Hydra's, as task.data.batch_size=24")
     arguments = parser.parse_intermixed_args()
@@ -374,7 +404,8 @@ def main() -> int:
         print(json.dumps(found, indent=1))
     else:
         print(f"{found['machine']}; {arguments.pairs} pairs of {found['steps'][0]} steps")
-        print(f"step rate {ratios['rate']:.4f} of plain Lightning's (at least {LEAST_RATE})")
+        print(f"step rate {ratios['rate']:.4f} of the plain loop's (at least {LEAST_RATE})")
+        print(f"CPU time of a step {ratios['cpu']:.4f} times")
         print(
             f"p50 of a step {ratios['p50']:.4f} times, p99 {ratios['p99']:.4f} (at most {MOST_P99})"
         )

@@ -99,7 +99,7 @@ def with_trainer(kind):
 if __name__ == "__main__":
     loop, kind = sys.argv[1:]
     if loop == "plain":
-        mp.start_processes(plain, (kind,), 2, start_method="fork")
+        mp.start_processes(plain, (kind,), 2, start_method="spawn")
     elif loop == "trainer":
         with_trainer(kind)
     else:
@@ -164,7 +164,8 @@ def test_two_ranks_are_one_learner(tmp_path, loop, kind):
     command(tmp_path, "run", "--folder", "run", *settings, "train.py", loop, kind)
     tape = list(read_tape(tmp_path / "run" / "tape.jsonl"))
     assert [row["ranks"] for row in tape if row["event"] == "join"] == [2]
-    assert [row for row in tape if row["event"] == "merge"][-1]["tokens_merged"] == 22 * 8
+    (ledger,) = [row for row in tape if row["event"] == "ledger"]
+    assert {fragment["processed"] for fragment in ledger["fragments"]} == {22 * 8}
     weights = exported(tmp_path)
     for rank in (0, 1):
         torch.testing.assert_close(torch.load(tmp_path / f"global{rank}.pt"), weights)
