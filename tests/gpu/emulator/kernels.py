@@ -152,7 +152,8 @@ class Kernels(TorchDispatchMode):
 @functools.cache
 def composite_key(op):
     """Under which key an operation is made of others; None where CUDA has a kernel for it."""
-    if "convolution" in op.name():  # its parts would be the device's own
+    # the parts of these would be the device's own, or take a Python number for a tensor
+    if "convolution" in op.name() or torch.Tag.pointwise in op.tags:
         return None
     has = functools.partial(torch._C._dispatch_has_kernel_for_dispatch_key, op.name())
     keys = (DispatchKey.CompositeExplicitAutograd, DispatchKey.CompositeImplicitAutograd)
