@@ -144,7 +144,7 @@ def test_every_command_exists():
         elif program == "python":
             assert rest[0] == "train.py" or (ROOT / rest[0]).is_file(), rest
         else:
-            assert program in ("torchrun", "sbatch", "ray", "docker", "kubectl", "sky")
+            assert program in ("torchrun", "sbatch", "srun", "ray", "docker", "kubectl", "sky")
 
 
 LAUNCHES = [
