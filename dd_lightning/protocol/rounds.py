@@ -29,6 +29,7 @@ from dd_lightning.protocol.messages import (
     Verdict,
     Version,
 )
+from dd_lightning.protocol.overshoot import Overshoot
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 
@@ -38,6 +39,7 @@ MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one 
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
 REJECTED_IN_A_ROW = 3  # non-finite contributions, after which a learner is told to reload Θ
+LONE_MERGES = 4  # of each fragment, by the last learner alone, after which the operator is told
 MOST_ROWS = 60  # `contribution` rows of one learner and reason in a minute
 
 
@@ -48,9 +50,11 @@ class Rounds:
     def __init__(self, run: RunState) -> None:
         self.run = run
         self.room = Room(run)
+        self.overshoot = Overshoot(run)
         self.refused = RefusalRows(run, MOST_ROWS)
         self.merges_out = 0  # handed to the driver and not reported yet
         self.cancelled = 0  # in a row
+        self.lone_merges = 0  # in a row, of one learner after others have finished
         self.paused = False  # closed rounds are not merged before a checkpoint is handed out
         self.paused_merges: list[Merge] = []
         self.quorum_times: dict[tuple[int, int], float | None] = {}  # of recent rounds
@@ -490,11 +494,27 @@ class Rounds:
             run.made_by[fragment] = key
             run.reanchor.discard(fragment)
             self._record_merge(round_, merge, result, used, now)
+            self._count_lone_merges(used)
+            if result.outer_step is not None:
+                self.overshoot.merged(*result.outer_step)
             self.deliveries[fragment] = (merge.version[1], round_.closed_s or now, 0)
         else:
             self._record_cancelled(round_)
         self._offer(round_, fragment)
         self.book_losses()
+
+    def _count_lone_merges(self, used: Sequence[Contribution]) -> None:
+        """A merge of one contribution moves the global weights to that learner's. Many of them at
+        the end undo the averaging, most where learners' data differ or repeat."""
+        run, learner = self.run, used[0].learner
+        is_lone = len(used) == 1 and len(run.training) == 1 and run.finished_learners - {learner}
+        self.lone_merges = self.lone_merges + 1 if is_lone else 0
+        if self.lone_merges == LONE_MERGES * len(run.versions):
+            run.note(
+                f"learner {learner} trains on after the others have finished, so the global "
+                "weights drift toward its data alone. A budget of tokens ends all learners "
+                f"together; timeouts.finish = {run.config.timeouts.finish:g} s bounds this."
+            )
 
     def _refuse_at_close(self, held: Contribution, reason: str, now: float) -> None:
         member, header = self.run.members[held.learner], held.header
