@@ -11,6 +11,7 @@ import io
 import itertools
 import logging
 import os
+import select
 import subprocess
 import tempfile
 import threading
@@ -220,6 +221,7 @@ class _RemoteFile(io.RawIOBase):
         self._http = web.Download(url, STALL_TIMEOUT_S) if web.is_http(url) else None
         self._size: int | None = None
         self._block = (0, b"")  # of a store: where it begins, and its bytes
+        self._block_bytes = BLOCK_BYTES  # of the next one
 
     def has_ranges(self) -> bool:
         return self._http is None or retried(self._url, self._http.has_ranges)
@@ -258,11 +260,19 @@ class _RemoteFile(io.RawIOBase):
     def _read_store(self, count: int) -> bytes:
         start, block = self._block
         if not start <= self._position < start + len(block):
-            start, end = self._position, min(self._position + BLOCK_BYTES, self._length())
-            if start >= end:
+            start, size = self._position, self._length()
+            if start >= size:
                 return b""
-            block = from_store(self._url, lambda fs, path: fs.cat_file(path, start=start, end=end))
+
+            def read(system: Any, path: str) -> bytes:
+                # A block shows no progress until it is whole: on a slow link, ask for less.
+                wanted = self._block_bytes
+                self._block_bytes = max(BUFFER_BYTES, wanted // 4)
+                return bytes(system.cat_file(path, start=start, end=min(start + wanted, size)))
+
+            block = from_store(self._url, read)
             self._block = (start, block)
+            self._block_bytes = min(BLOCK_BYTES, max(BUFFER_BYTES, 2 * len(block)))
         return block[self._position - start : self._position - start + count]
 
 
@@ -275,6 +285,8 @@ class _Command(io.RawIOBase):
         self._process = subprocess.Popen(
             url.removeprefix(PIPE), shell=True, stdout=subprocess.PIPE, bufsize=0
         )
+        self._poll = select.poll()
+        self._poll.register(self._process.stdout, select.POLLIN)  # type: ignore[arg-type]
 
     def has_ranges(self) -> bool:
         return False
@@ -287,6 +299,9 @@ class _Command(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         assert self._process.stdout is not None
+        progress = ProgressLog(f"waiting for {self._url}")
+        while not self._poll.poll(1000):  # the user's command sets its own limits
+            progress.advance(0)
         content = self._process.stdout.read(len(buffer))
         if not content and (code := self._process.wait()):
             raise FetchError(f"{self._url} cannot be opened: the command ended with code {code}")

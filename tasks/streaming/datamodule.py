@@ -26,7 +26,7 @@ from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
 
-from .feeds import Feed, Mixture, first_sample
+from .feeds import Feed, Mixture, check_records
 from .prepare import check_settings, whole_number
 from .sources import Source, Sources, find_sources
 from .stream import RecordStream
@@ -34,6 +34,7 @@ from .stream import RecordStream
 log = logging.getLogger(__name__)
 FORMAT = 1  # of the state in checkpoints; raise when the same position would name another sample
 WRITE_EVERY_S = 10.0  # the account
+MAX_CHECKED = 2000  # documents or images for validation that the account looks at
 MakeFeed = Callable[[RecordStream, Inspector, int | None], Feed]
 
 
@@ -190,6 +191,11 @@ class StreamDataModule(pl.LightningDataModule):
         """The reader of `train` and `validation`."""
         raise NotImplementedError
 
+    @property
+    def checking_formats(self) -> Formats:
+        """The same, finding all that can be wrong with a sample."""
+        return self.formats
+
     def recipe(self) -> Recipe:
         """How training batches are made; the Trainer has its module by now."""
         raise NotImplementedError
@@ -207,15 +213,36 @@ class StreamDataModule(pl.LightningDataModule):
         """
         if "sources" not in self.__dict__:  # Lightning calls it before every validation
             for source in self.sources.train:
-                self.probe(source, self.formats)
+                self.probe(source, self.checking_formats)
 
     def probe(self, source: Source, formats: Formats) -> None:
         """Raise ValueError unless the source has a sample that loads."""
-        first_sample(RecordStream(source, source.part, formats, 0, 1), self.max_skipped)
+        check_records(
+            RecordStream(source, source.part, formats, 0, 1), 1, Account(), self.max_skipped
+        )
 
     def account(self) -> Account:
-        """The files, what is left out of them, and what training has read so far."""
-        _ = self.sources
+        """The files, what is left out of them, what training has read so far, and the bad ones
+        among the first samples for validation, which are read for that.
+
+        Raises:
+            ValueError: there is nothing to validate on, or too much of it is bad.
+        """
+        found = Account()
+        for source in self.sources.validation:
+            count = min(self.validation_samples or MAX_CHECKED, MAX_CHECKED)
+            stream = RecordStream(source, source.part, self.checking_formats, 0, window=1)
+            try:
+                check_records(stream, count, found, self.max_skipped)
+            except ValueError as error:
+                raise ValueError(
+                    f"validation on {self.listed.held_out}: {error}; see task.data.validation"
+                ) from error
+        total = self._training_account()
+        total.add(Account(notes=found.notes))
+        return total
+
+    def _training_account(self) -> Account:
         total = Account()
         total.add(self.listed)
         total.add(self._read)
@@ -346,7 +373,7 @@ class StreamDataModule(pl.LightningDataModule):
             return
         self._written_s = time.monotonic()
         try:
-            self.account().write(self._account_file())
+            self._training_account().write(self._account_file())
         except OSError as error:  # a full disk is for checkpoints to complain about
             log.warning("data: its account cannot be written: %s", error)
 

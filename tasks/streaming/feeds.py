@@ -27,14 +27,21 @@ ENCODED_BYTES = 2**17  # of text that goes to the tokenizer at once
 Encode = Callable[[list[str]], list[list[int]]]
 
 
-def first_sample(stream: RecordStream, max_skipped: float) -> Any:
-    """The first record that loads. Raises ValueError where too many before it do not."""
-    inspector = Inspector(stream.source.name, len(stream.files), Account(), max_skipped)
+def check_records(stream: RecordStream, count: int, account: Account, max_skipped: float) -> None:
+    """Load records until `count` are good; the bad ones are noted.
+
+    Raises:
+        ValueError: too many are bad, or none is good.
+    """
+    inspector = Inspector(stream.source.name, len(stream.files), account, max_skipped)
+    progress, good = ProgressLog(f"checking {stream.source.name}", "samples", count), 0
     with closing(stream.items(Position(), epochs=1)) as items:
         for item in items:
-            if inspector.accept(item.record, loaded := attempt(item.record.load)):
-                return loaded
-    raise inspector.nothing_read()
+            progress.advance()
+            if (good := good + inspector.accept(item.record, attempt(item.record.load))) == count:
+                break
+    if not good:
+        raise inspector.nothing_read()
 
 
 class Feed:

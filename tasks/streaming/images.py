@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -78,6 +78,14 @@ class _UndecodedFeed(ImageFeed):
 
 class _ImageDataModule(StreamDataModule):
     """The LightningModule gives `image_transform(train: bool)`: from a PIL image to a tensor."""
+
+    @property
+    def formats(self) -> ImageFormats:
+        raise NotImplementedError
+
+    @property
+    def checking_formats(self) -> ImageFormats:
+        return replace(self.formats, decodes=True)
 
     def _images(self) -> Ingredient:
         return Ingredient(self.sources.train, self.formats, ImageFeed, self.batch_size)

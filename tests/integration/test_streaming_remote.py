@@ -127,3 +127,18 @@ def test_a_file_that_changes_while_it_is_read_is_not_pieced_together(tmp_path, s
         file.write_text("newer " * 100_000)
         with pytest.raises(ValueError, match="changed on the server"):
             stream.read()
+
+
+def test_a_store_on_a_slow_link_is_asked_for_less_at_a_time(slept, monkeypatch):
+    store, content = fsspec.filesystem("memory"), bytes(range(256)) * 4000
+    store.pipe_file("/slow.bin", content)
+
+    def slowly(self, path, start, end):
+        if end - start > 100_000:
+            raise TimeoutError
+        return content[start:end]
+
+    monkeypatch.setattr(type(store), "cat_file", slowly)
+    with fetch.open_file("memory://slow.bin") as stream:
+        assert stream.read() == content
+    store.rm("/slow.bin")

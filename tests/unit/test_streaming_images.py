@@ -171,3 +171,12 @@ def test_a_table_cannot_make_the_reader_ask_a_server_or_run_a_command(stream, tm
     train(data, 6)
     assert data.account().notes["skipped"]["an address, no path"]["count"] == 2
     assert not (tmp_path / "ran").exists()
+
+
+def test_the_account_checks_the_validation_set_before_training(tmp_path):
+    tar = put(tmp_path / "a.tar", tar_of(PAIRS))
+    spoilt = put(tmp_path / "v.tar", tar_of([pair(98, jpg=b"<html>"), pair(99)]))
+    lines = CaptionStreamDataModule(tar, validation=spoilt).account().lines()
+    assert lines[-1] == "skipped: 1 (no image): 000000098 in v.tar"
+    with pytest.raises(ValueError, match=r"validation on .*v.tar has no usable sample"):
+        CaptionStreamDataModule(tar, validation=put(spoilt, "<html>")).account()

@@ -10,12 +10,16 @@ import re
 from collections import Counter
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 import zstandard
 
 from dd_lightning.records import read_account
 from dd_lightning.tasks.data import texts
+from dd_lightning.tasks.data.files import File
+from dd_lightning.tasks.data.records import Part
 from dd_lightning.tasks.streaming import TextStreamDataModule, feeds
 from tests.streamed_data import (
     END,
@@ -269,3 +273,22 @@ def test_token_files_are_read_by_their_headers(stream, tmp_path, kind):
     held_out = numbers_in(data.val_dataloader())
     assert sorted(one_epoch(data, 25)) + held_out == list(range(2500))
     assert abs(len(held_out) - 125) <= 1
+
+
+@pytest.mark.parametrize(
+    "kind", [pa.string(), pa.large_string(), pa.dictionary(pa.int32(), pa.string())]
+)
+def test_empty_cells_of_any_column_of_strings_are_skipped(stream, tmp_path, kind):
+    pq.write_table(
+        pa.table({"text": pa.array([None, "", *DOCUMENTS[:40]], kind)}), tmp_path / "a.parquet"
+    )
+    data = stream(tmp_path / "a.parquet", validation=write_texts(tmp_path / "v.txt", ["a"]))
+    assert sorted(one_epoch(data, 9)) == list(range(40))
+    assert data.account().lines()[-1].startswith("skipped: 2 (empty): a.parquet row")
+
+
+def test_a_text_without_line_ends_is_divided_between_its_characters(tmp_path):
+    file = put(tmp_path / "a.txt", text := "".join(chr(0x4E00 + n % 999) for n in range(30_000)))
+    with texts.TextFormats()(File(str(file), "a.txt", 90_000)) as chunks:
+        parts = [(chunk, Part().share(n, 7)) for chunk in range(chunks.count) for n in range(7)]
+        assert "".join(one.load().content for part in parts for one in chunks.read(*part)) == text
