@@ -36,6 +36,7 @@ from dd_lightning.algorithm import (
     weighted_average,
 )
 from dd_lightning.crash_points import reach
+from dd_lightning.deprecated import also_from_layout
 from dd_lightning.protocol import (
     KEPT_CHANGES,
     KEPT_VERSIONS,
@@ -481,6 +482,9 @@ class SyncerModule(LightningModule):
             replace.
     """
 
+    @also_from_layout(
+        lambda layout, values, config, *rest: Merger(Theta(layout, values), config.algorithm, *rest)
+    )
     def __init__(
         self,
         merger: Merger,
