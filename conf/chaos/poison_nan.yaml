@@ -1,5 +1,5 @@
 # All parameters of a learner turn into NaN after a step, as when training diverges; what it
-# contributes is refused, and after the third refusal it loads Θ anew.
+# contributes is refused, and after the third refusal it loads the global weights anew.
 name: poison_nan
 kind: poison
 target: 1

@@ -2,7 +2,7 @@
 # dd-lightning launch experiment=scavenging
 # Four learners, and 0, 25 or 100 % more on capacity that is taken away again and again: they are
 # killed every 8 s on average, and back 4 s later. Time until 0.4 million tokens are merged,
-# decoupled against elastic data-parallel, which stands still for 2 s whenever its members change.
+# decoupled against elastic data-parallel, which stalls for 2 s whenever its members change.
 defaults:
   - _self_
   - override /study: small_text
