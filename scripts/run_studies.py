@@ -6,39 +6,29 @@ python scripts/run_studies.py [merge_rule heterogeneous ...] [--jobs 2] [--keep 
 from __future__ import annotations
 
 import argparse
-import resource
 import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-from dd_lightning.lab.report import format_seconds, report_study
+from dd_lightning.lab.report import report_study
 from dd_lightning.records import runs_in
+from dd_lightning.version import __version__
 
 HOME = Path(__file__).resolve().parent.parent
 RESULTS = HOME / "docs" / "results"
 PAGE = RESULTS / "README.md"
-TOOK = "took.txt"  # beside the runs: how long they took
+DONE = "version.txt"  # beside the runs, once all have ended: the version that made them
 UNPUBLISHED = "pareto.png"  # shows what the table says
 
 
 def play(name: str, sweep: Path, jobs: int) -> None:
-    """Run the study, and write down how long it took."""
+    """Run the study, and mark its folder as complete."""
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", f"experiment={name}"]
     command += [f"hydra.launcher.n_jobs={jobs}", f"hydra.sweep.dir={sweep}"]
-    began, before = time.monotonic(), cpu_s()
     subprocess.run(command, check=True, stdout=sys.stderr)
-    took, used = time.monotonic() - began, cpu_s() - before
-    summary = f"{format_seconds(took)} with {jobs} at a time, {format_seconds(used)} of one core"
-    (sweep / TOOK).write_text(summary)
-
-
-def cpu_s() -> float:
-    """CPU time of the processes that we started, once they have ended."""
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
+    (sweep / DONE).write_text(__version__)
 
 
 def publish(name: str, sweep: Path) -> None:
@@ -52,7 +42,7 @@ def publish(name: str, sweep: Path) -> None:
         shutil.copyfile(figure, target)
         lines.append(f"![{name.replace('_', ' ')}]({target.name})\n")
     seeds = sorted({seed for row in study.json["rows"] for seed in row["seeds"]})
-    summary = f"seeds {', '.join(map(str, seeds))}; {len(runs)} runs; {(sweep / TOOK).read_text()}"
+    summary = f"seeds {', '.join(map(str, seeds))}; version {(sweep / DONE).read_text()}"
     lines.append(f"`dd-lightning launch experiment={name}` ({summary})\n")
     write_between(name, lines)
 
@@ -81,7 +71,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         folder = (arguments.keep or Path(temporary)).absolute()
         for name in arguments.names:
-            if not (folder / name / TOOK).exists():
+            if not (folder / name / DONE).exists():
                 play(name, folder / name, arguments.jobs)
             publish(name, folder / name)
 
