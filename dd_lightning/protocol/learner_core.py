@@ -252,7 +252,6 @@ class LearnerCore:
     odometer: int = 0
     epoch: int = 0
     finishing: bool = False
-    is_late: bool = False  # apply=auto: more than H/5 steps would have been lost once
     answers_early: bool = False  # wait=overlap: pulls before its own step of their round too
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
@@ -504,7 +503,7 @@ class LearnerCore:
 
         overwrite: Θ as it is. What we did since our snapshot is lost.
         rebase: Θ plus what we did since `base`. Nothing is lost.
-        auto: overwrite, or rebase where that would lose more than H/5 steps.
+        auto: overwrite, or mix where that would lose more than H/5 steps.
         mix: α of our own values and 1 − α of Θ. The share of our work that is not kept is lost.
 
         `fresh`: before the first step, and at a reload, always overwrite.
@@ -542,20 +541,17 @@ class LearnerCore:
     def _mode(self, state: FragmentState) -> str:
         if self.algorithm.apply != AUTO:
             return self.algorithm.apply
-        is_late = state.steps > LATE_SHARE * self.algorithm.sync_every
-        self.is_late |= is_late
-        return "rebase" if is_late and state.base is not None else "overwrite"
+        return "mix" if state.steps > LATE_SHARE * self.algorithm.sync_every else "overwrite"
 
     @property
     def _keeps_base(self) -> bool:
-        """Whether Θ stays in memory as it came. For `auto` not before it is needed: the first merge
-        of a fragment that comes late still overwrites."""
-        return self.algorithm.apply == "rebase" or self.is_late
+        """Whether Θ stays in memory as it came."""
+        return self.algorithm.apply == "rebase"
 
     def _put(self, index: int, state: FragmentState, tensors: Tensors) -> None:
         """After the last step the module stays as that step left it. An apply still writes to it
         if there is work left, which the next contribution is to bring on top of that."""
-        builds_on_it = state.has_work and (self.algorithm.apply == "mix" or self._keeps_base)
+        builds_on_it = state.has_work and self._mode(state) != "overwrite"
         if builds_on_it or not self.finishing:
             self.values.write(index, tensors)
 

@@ -183,10 +183,9 @@ def test_a_learner_holds_the_global_values_and_its_own_pending_work(mode, events
     assert fleet.core.odometer == fleet.account.merged[0] + fleet.account.lost[0] + pending[1]
 
 
-def test_work_after_an_overwrite_is_rebased_alone_although_an_earlier_contribution_is_merged():
-    fleet = Fleet("auto", 0.0)
+def test_auto_overwrites_a_few_steps_and_mixes_many():
+    fleet = Fleet("auto", 0.5)
     core, values = fleet.core, fleet.values
-    core.is_late = True  # merges have come late before: Θ is kept
 
     def take(version, round_, merged_upto):
         fleet.fragments = [((1, version), (1, round_), merged_upto, 1000.0 * version)]
@@ -202,5 +201,5 @@ def test_work_after_an_overwrite_is_rebased_alone_although_an_earlier_contributi
     assert values.theta.item() == 2000
     for _ in range(4):
         fleet.step(1)
-    take(3, 3, (1, 3))  # more than H/5 steps: on top of Θ, which has the contribution
-    assert values.theta.item() == 3004
+    take(3, 3, (1, 3))  # more than H/5 steps: half of its own 2004, half of Θ
+    assert values.theta.item() == 2502
