@@ -5,5 +5,5 @@ defaults:
   - _self_
 preset: data_parallel  # no preset: the baseline, which has no syncer
 elastic: false          # true: goes on without members that are lost, and takes them back
-downscale_s: 2.0        # elastic: everybody stands still so long when a member is lost
+downscale_s: 2.0        # elastic: everybody stalls so long when a member is lost
 upscale_s: 2.0          # elastic: and so long when members come back

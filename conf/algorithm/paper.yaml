@@ -10,7 +10,7 @@ weights: tokens  # of contributions in a merge: tokens (tokens²/steps) | unifor
 merge: rda  # of each tensor: rda | average | {_target_: ...}
 apply: overwrite  # what a learner did since its copy: overwrite | rebase | mix | auto
 mix_alpha: 0.5  # apply=mix: share of the learner's own values that is kept
-wait: never  # never | overlap: a learner stands still when a merge is not there after tau steps
+wait: never  # never | overlap: a learner stalls when a merge is not there after tau steps
 average_tensors: '(^|\.)(lm_head|head|unembed|output)\.weight$'  # tensors that are always averaged
 local_tensors: ''  # pattern of tensors that each learner keeps for itself; '': none
 buffers: true  # merge buffers too (BatchNorm's statistics); false: every learner keeps its own
