@@ -18,10 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name, join_rows, split_name
-from dd_lightning.protocol import Layout
+from dd_lightning.protocol import Extra, Layout
+from dd_lightning.transport import as_real
 
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
-PARAMETERS = ("parameter", "embedding")  # kinds of `TensorInfo`
+PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,11 @@ class SyncerCheckpoint:
         return self.state.get("config", {}).get("shard") or "0/1"  # absent in older ones
 
     @property
+    def extra(self) -> dict[str, Extra]:
+        """The records of tensors outside the layout, by name; none before protocol 11."""
+        return {one.name: one for records in restored_extra(self.state) for one in records}
+
+    @property
     def values(self) -> dict[str, Tensor]:
         """Parameters and buffers."""
         return self.parameters | self.buffers
@@ -53,6 +59,18 @@ class SyncerCheckpoint:
     def whole(self) -> dict[str, Tensor]:
         """Parameters and buffers as a module has them."""
         return join_rows(self.values, [info["name"] for info in self.state["layout"]["tensors"]])
+
+
+def stored_extra(extra: Sequence[Sequence[Extra]]) -> Tensor:
+    """The records of each fragment as a checkpoint has them: the bytes of their msgpack."""
+    return torch.frombuffer(bytearray(msgspec.msgpack.encode(extra)), dtype=torch.uint8)
+
+
+def restored_extra(state: Mapping[str, Any]) -> list[list[Extra]]:
+    """What `stored_extra` was given, from the syncer's state in a checkpoint."""
+    if "extra" not in state:
+        return []
+    return msgspec.msgpack.decode(state["extra"].numpy().tobytes(), type=list[list[Extra]])
 
 
 def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
@@ -72,6 +90,8 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
         )
     # cloned, so that nothing reads through the map once the file is removed
     values = {name: tensor.clone() for name, tensor in loaded["state_dict"].items()}
+    if "extra" in loaded[STATE_KEY]:
+        loaded[STATE_KEY]["extra"] = loaded[STATE_KEY]["extra"].clone()
     kinds = {info["name"]: info["kind"] for info in loaded[STATE_KEY]["layout"]["tensors"]}
     return SyncerCheckpoint(
         path,
@@ -172,7 +192,7 @@ def load_into(own: Mapping[str, Tensor], theta: Mapping[str, Tensor], whose: str
                 f"the global weights hold {name}, which {whose} does not have; give the module "
                 "(and its settings) that the learners trained."
             )
-        if own[name].shape != value.shape:
+        if value.shape not in (own[name].shape, as_real(own[name]).shape):
             raise ValueError(
                 f"the global weights hold {name} in shape {tuple(value.shape)}, {whose} has "
                 f"{tuple(own[name].shape)}; give it the arguments of the learners' module "
@@ -180,7 +200,14 @@ def load_into(own: Mapping[str, Tensor], theta: Mapping[str, Tensor], whose: str
             )
     with torch.no_grad():
         for name, value in theta.items():
-            own[name].copy_(value)
+            target = own[name] if own[name].shape == value.shape else as_real(own[name])
+            if target.layout != torch.strided:
+                value = value.to_sparse(layout=target.layout)
+            elif target.dtype == torch.float64 and value.dtype == torch.float32:
+                # a constant keeps the digits that the global weights lack
+                value = value.to(target.device)
+                value = torch.where(target.float() == value, target, value)
+            target.copy_(value)
 
 
 def _tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:

@@ -1,13 +1,14 @@
 """`dd-lightning export RUN`: the global weights as a file that works without dd_lightning.
 
-`--format lightning` (default) is what `Module.load_from_checkpoint` reads. It needs what the global
-weights lack: hyperparameters, frozen parameters, buffers that are not merged. They come from a
-checkpoint that a learner wrote, or from the module itself. `safetensors` and `state_dict` need
-neither, and then hold the tensors that were trained.
+`--format lightning` (default) is what `Module.load_from_checkpoint` reads. It needs the
+hyperparameters, from a checkpoint that a learner wrote or from the module itself. `safetensors` and
+`state_dict` need neither. `hf` writes a folder that `from_pretrained` loads, or an adapter for
+PEFT, if the module holds such a model. Whatever the export lacks of the learners' model is named.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import sys
@@ -20,19 +21,22 @@ import torch
 from torch import Tensor
 
 from dd_lightning.algorithm import build, canonical_name, import_class, split_name
+from dd_lightning.commands.export_folder import save_as_described, save_from_module
+from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.commands.parsing import OneLineParser
+from dd_lightning.files import local_path
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
 from dd_lightning.theta import (
     SyncerCheckpoint,
-    load_into,
-    load_theta,
     parameters_sha256,
     put_together,
     read_checkpoint,
 )
 from dd_lightning.transport import each_syncer
+from dd_lightning.yaml_files import read_yaml
 
 SUFFIXES = {"lightning": ".ckpt", "safetensors": ".safetensors", "state_dict": ".pt"}
+FOLDERS = ("hf", "open_clip")
 NOT_EXPORTED = ("optimizer_states", "lr_schedulers", "callbacks", "decoupled_diloco")
 _NEEDED = (
     "--format is 'lightning', which needs what only the module knows. Give --learner FILE, a "
@@ -92,7 +96,9 @@ def _last_step(part: SyncerCheckpoint) -> int:
     return max([0, *(step for steps in part.state["core"]["contains"] for step in steps.values())])
 
 
-def from_learner(file: Path, theta: SyncerCheckpoint, trusted: bool) -> dict[str, Any]:
+def from_learner(
+    file: Path, theta: SyncerCheckpoint | TrainedState, trusted: bool
+) -> dict[str, Any]:
     """A learner's checkpoint with Θ in it, and without what only its training needs.
 
     Raises:
@@ -109,15 +115,23 @@ def from_learner(file: Path, theta: SyncerCheckpoint, trusted: bool) -> dict[str
         ) from error
     if "state_dict" not in found:
         raise ValueError(f"--learner is {str(file)!r}; allowed: a checkpoint of Lightning's.")
-    # in place: tied tensors share their memory in the file, and so both get the new values
-    own = {canonical_name(name): tensor for name, tensor in found["state_dict"].items()}
-    load_into(own, theta.whole, f"the learner's checkpoint {file.name}")
+    state = theta if isinstance(theta, TrainedState) else TrainedState.of(theta)
+    whose = f"the learner's checkpoint {file.name}"
+    state.warn(state.into_checkpoint(found["state_dict"], whose), f"left out: {whose} lacks them")
     return {name: value for name, value in found.items() if name not in NOT_EXPORTED}
 
 
 def save_lightning(module: Any, out: Path) -> None:
     """Through a Trainer, so that the file is exactly what this Lightning version reads."""
     import lightning.pytorch as pl
+
+    if not hasattr(module, "training_step"):
+        raise ValueError(
+            f"--format is 'lightning', but {type(module).__name__} is no LightningModule; use "
+            "--format state_dict, safetensors or hf."
+        )
+    if not isinstance(module, pl.LightningModule):
+        import pytorch_lightning as pl
 
     trainer = pl.Trainer(
         accelerator="cpu",
@@ -135,10 +149,8 @@ def task_module(config: Path) -> Any:
     """The module of a run of `dd-lightning launch`; None of any other run."""
     if not config.is_file():
         return None
-    import yaml
-
-    values = yaml.safe_load(config.read_text()) or {}
-    if "task" not in values:
+    values = read_yaml(config) or {}
+    if "module" not in (values.get("task") or {}):
         return None
     from hydra.utils import instantiate
 
@@ -156,64 +168,132 @@ def save_tensors(tensors: Mapping[str, Tensor], out: Path, form: str) -> None:
         raise ValueError(
             "--format is 'safetensors', whose package is missing: pip install 'dd-lightning[kit]'"
         ) from error
-    # copies: the format refuses tensors that share memory, as tied ones do
-    save_file({name: value.detach().clone() for name, value in tensors.items()}, out)
+    # dense copies in row order: the format refuses tied tensors, and channels_last
+    dense = {name: one.detach().to_dense() for name, one in tensors.items()}
+    save_file(
+        {name: one.clone(memory_format=torch.contiguous_format) for name, one in dense.items()},
+        out,
+        metadata={"format": "pt"},
+    )
+
+
+def without_prefix(tensors: Mapping[str, Any], prefix: str, state: TrainedState) -> dict[str, Any]:
+    """Those below a prefix, without it. Raises ValueError where there are none."""
+    inside = {n.removeprefix(prefix): one for n, one in tensors.items() if n.startswith(prefix)}
+    if not inside:
+        allowed = sorted({name.partition(".")[0] for name in tensors if "." in name})
+        raise ValueError(
+            f"--strip-prefix is {prefix!r}, with which no tensor's name begins; allowed: "
+            f"{' | '.join(allowed[:20]) or 'none'}."
+        )
+    outside = [name for name in tensors if not name.startswith(prefix)]
+    state.warn(outside, f"left out, since they are not below {prefix!r}")
+    return inside
 
 
 def _parser() -> OneLineParser:
     parser = OneLineParser(prog="dd-lightning export", description=__doc__)
     add = parser.add_argument
-    add("run", type=Path, help="folder of the run, or RUN/syncer/step-<epoch>-<merges>.ckpt")
-    add("--out", type=Path, help="file to write; default: beside the checkpoint")
+    add("run", help="folder of the run, or RUN/syncer/step-<epoch>-<merges>.ckpt")
+    add("--out", help="file or folder to write; default: beside the checkpoint")
     add("--cut", metavar="ID", help="of `dd-lightning checkpoint`; default: the newest checkpoint")
-    add("--format", choices=[*SUFFIXES], default="lightning")
+    add("--format", choices=[*SUFFIXES, *FOLDERS], default="lightning")
+    add("--strip-prefix", metavar="NAME", default="", help="only this submodule, without its name")
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--learner", type=Path, metavar="FILE", help="a learner's own checkpoint")
-    which.add_argument("--module", help="dotted path of a LightningModule built without arguments")
+    which.add_argument("--learner", metavar="FILE", help="a learner's own checkpoint")
+    which.add_argument("--module", help="dotted path of a module built without arguments")
+    which.add_argument("--run", dest="folder", help="where config.yaml is, of a moved checkpoint")
     add("--trust", action="store_true", help="load --learner although it holds classes")
     add("--json", action="store_true", help="print one JSON object")
     return parser
 
 
-def main(argv: list[str]) -> int:
-    """Export; print what was written."""
-    arguments = _parser().parse_args(argv)
-    files, form = find_checkpoints(arguments.run, arguments.cut), arguments.format
-    parts = [read_checkpoint(file) for file in files]
-    theta = put_together(parts)
-    for sentence in doubts(parts, theta):
-        print(f"warning: {sentence}", file=sys.stderr)
-    file = files[0]
-    beside = file if len(files) == 1 and arguments.cut is None else arguments.run / file.name
-    out = arguments.out or beside.with_name(f"{file.stem}-exported{SUFFIXES[form]}")
-    out.parent.mkdir(parents=True, exist_ok=True)
-    sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
-    tensors, checkpoint, module = theta.whole, None, None
+def _find_config(arguments: argparse.Namespace) -> Path | None:
+    """Of --run. Raises ValueError where there is none."""
+    if arguments.folder is None:
+        return None
+    config = local_path("--run", arguments.folder) / "config.yaml"
+    if not config.is_file():
+        raise ValueError(
+            f"--run is {arguments.folder!r}, which has no config.yaml; allowed: the folder of a "
+            "run of `dd-lightning launch`."
+        )
+    return config
+
+
+def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out: Path) -> int:
+    """The export; how many tensors the model has. Raises ValueError."""
+    form, prefix = arguments.format, arguments.strip_prefix.rstrip(".")
+    prefix += "." if prefix else ""
+    if prefix and form == "lightning":
+        raise ValueError("--strip-prefix needs --format safetensors, state_dict or hf.")
+    checkpoint, module, unplaced = None, None, {}
     if arguments.learner is not None:
-        checkpoint = from_learner(arguments.learner, theta, arguments.trust)
-        tensors = checkpoint["state_dict"]
+        file = local_path("--learner", arguments.learner)
+        checkpoint = from_learner(file, state, arguments.trust)
     elif arguments.module is not None:
         module = build("--module", import_class("--module", arguments.module), {})
     else:
-        folder = file.absolute().parent.parent if arguments.cut is None else arguments.run
-        module = task_module(folder / "config.yaml")
+        module = task_module(config)
     if module is not None:
-        load_theta(module, tensors)
-        tensors = module.state_dict()
-    if form != "lightning":
-        save_tensors(tensors, out, form)
+        unplaced = state.into_module(module)
+        has_own = hasattr(module, "export_state_dict") and form != "lightning" and not prefix
+        tensors = module.export_state_dict() if has_own else module.state_dict()
     elif checkpoint is not None:
-        torch.save(checkpoint, out)
-    elif module is not None:
-        save_lightning(module, out)
-    else:
+        tensors = checkpoint["state_dict"]
+    elif form == "lightning":
         raise ValueError(_NEEDED)
+    else:
+        tensors = state.tensors if form in FOLDERS else state.alone()
+    if form in ("safetensors", "state_dict"):
+        tensors = {**tensors, **unplaced}
+        tensors = without_prefix(tensors, prefix, state) if prefix else tensors
+        if form == "safetensors":
+            others = [name for name, one in tensors.items() if not isinstance(one, Tensor)]
+            state.warn(others, "left out, since safetensors holds only tensors")
+            tensors = {name: one for name, one in tensors.items() if name not in others}
+        save_tensors(tensors, out, form)
+        return len(tensors)
+    state.warn(unplaced, "left out, since a new module lacks them; --format state_dict has them")
+    if form == "lightning":
+        torch.save(checkpoint, out) if module is None else save_lightning(module, out)
+    elif module is not None:
+        save_from_module(module, state, out, form, prefix)
+    else:
+        learners = {canonical_name(name): one for name, one in tensors.items()}
+        save_as_described(state, learners, out, form, prefix)
+    return len(tensors)
+
+
+def main(argv: list[str]) -> int:
+    """Export; print what was written, and what it lacks."""
+    arguments = _parser().parse_args(argv)
+    run, config = local_path("run", arguments.run), _find_config(arguments)
+    out = arguments.out and local_path("--out", arguments.out)
+    files, form = find_checkpoints(run, arguments.cut), arguments.format
+    parts = [read_checkpoint(file) for file in files]
+    theta = put_together(parts)
+    state = TrainedState.of(theta)
+    state.warnings += doubts(parts, theta)
+    file = files[0]
+    beside = file if len(files) == 1 and arguments.cut is None else run / file.name
+    out = out or beside.with_name(f"{file.stem}-exported{SUFFIXES.get(form, f'-{form}')}")
+    if out.exists() and out.is_dir() != (form in FOLDERS):
+        kind = "folder" if form in FOLDERS else "file"
+        raise ValueError(f"--out is {str(out)!r}; allowed with --format {form}: a {kind}.")
+    out.parent.mkdir(parents=True, exist_ok=True)
+    sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
+    folder = file.absolute().parent.parent if arguments.cut is None else run
+    count = _write(arguments, state, config or folder / "config.yaml", out)
+    for sentence in state.warnings:
+        print(f"warning: {sentence}", file=sys.stderr)
     written = {
         "checkpoint": ", ".join(map(str, files)),
         "out": str(out),
         "format": form,
-        "tensors": len(tensors),
+        "tensors": count,
         "parameters_sha256": parameters_sha256(theta.parameters),
+        "warnings": state.warnings,
     }
     if arguments.json:
         print(json.dumps(written, indent=1))

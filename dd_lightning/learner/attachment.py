@@ -9,21 +9,25 @@ from __future__ import annotations
 import logging
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from torch import Tensor
 
 from dd_lightning.crash_points import reach
 from dd_lightning.learner.comm import Comm, Delivery
+from dd_lightning.learner.other_state import OtherState, Snapshot
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol import (
     NON_FINITE,
     Applied,
     Closed,
     Contribution,
+    ContributionHeader,
     CutOver,
     CutRecorded,
     CutTaken,
+    Extra,
     FinishNow,
     Fragment,
     Initial,
@@ -33,6 +37,7 @@ from dd_lightning.protocol import (
     Pull,
     Released,
     RoomUpTo,
+    RoundKey,
     StateLink,
     Stay,
     SyncerConfig,
@@ -72,6 +77,9 @@ class Attachment:
         self._core: LearnerCore | None = None  # once admitted
         self._own: dict[int, Mapping[str, Tensor]] | None = None  # while Θ is in their place
         self._part = part
+        self.other_state: OtherState | None = None  # of the first syncer, from the load on
+        self._extra_sent: dict[int, tuple[RoundKey, Snapshot]] = {}  # by fragment
+        self._extra_came: dict[int, tuple[Extra, ...]] = {}  # with fragments that are not applied
 
     @property
     def is_admitted(self) -> bool:
@@ -83,6 +91,11 @@ class Attachment:
         """There once admitted."""
         assert self._core is not None
         return self._core
+
+    @property
+    def has_weights(self) -> bool:
+        """Whether any of the global weights have come."""
+        return self.comm.traffic.counts["fragments"] > 0
 
     @property
     def version_gap(self) -> int:
@@ -99,7 +112,8 @@ class Attachment:
         """Admitted, perhaps again."""
         if self._core is None:
             self.welcome, self.config = welcome, config
-            self.values.place(welcome.fragments, welcome.frozen)
+            averaged = config.algorithm.averages
+            self.values.place(welcome.fragments, welcome.frozen, welcome.buffers, averaged)
             self.comm.codec.warm_up()
             self._core = LearnerCore(
                 self.values,
@@ -135,6 +149,7 @@ class Attachment:
         message, core = delivery.message, self.core
         if isinstance(message, Fragment):
             core.on_fragment(message, delivery.payload)
+            self._extra_came[message.fragment] = message.payload.extra
         elif isinstance(message, Pull):
             core.on_pull(message, delivery.arrived_s)
         elif isinstance(message, Closed):
@@ -174,6 +189,8 @@ class Attachment:
         for fragment in fragments:
             header = Initial(generation=0, fragment=fragment)
             initial = Contribution(header, self.values.read_whole(fragment))
+            if self.other_state is not None:
+                initial = replace(initial, extra=self.other_state.first_records(fragment))
             self.comm.call(self.link.contribute, initial)
 
     def hand_over(self, out: Sequence[Outgoing]) -> None:
@@ -181,11 +198,25 @@ class Attachment:
         for item in out:
             if isinstance(item, Contribution):
                 reach("learner.snapshot_taken")
-                self.comm.call(self.link.contribute, item)
+                self.comm.call(self.link.contribute, self._with_extra(item))
                 continue
             if isinstance(item, Applied):
+                extra = self._extra_came.pop(item.fragment, ())
+                if extra and self.other_state is not None:
+                    self.other_state.apply(extra, self.core.finishing)
                 reach("learner.applied")
             self.say(item)
+
+    def _with_extra(self, contribution: Contribution) -> Contribution:
+        """With the state outside the layout; a contribution that is sent again has the same."""
+        header = contribution.header
+        if self.other_state is None or not isinstance(header, ContributionHeader):
+            return contribution
+        sent = self._extra_sent.get(header.fragment)
+        if sent is None or sent[0] != header.key:
+            sent = header.key, self.other_state.snapshot(header.fragment)
+            self._extra_sent[header.fragment] = sent
+        return replace(contribution, extra=sent[1])
 
     @property
     def due_cut(self) -> str:

@@ -164,6 +164,7 @@ class FollowingSession:
         self._follow()
 
     def load(self, optimizers: Sequence[Optimizer] = ()) -> None:
+        self._values.prepare(optimizers)
         self._follow()
 
     def exchange(self, state: InnerState) -> None:
@@ -173,6 +174,7 @@ class FollowingSession:
 
     def step(self, tokens: int, loss: float | None) -> None:
         begun = self.now()
+        self._values.after_step()
         self._boundary(tokens, True)
         self.clock.end(self.now())
         self.boundary_s = self.now() - begun
@@ -228,6 +230,7 @@ class FollowingSession:
         if order.op == Op.WELCOME:
             self.welcome = msgspec.msgpack.decode(order.data, type=Welcome)
             self.config = SyncerConfig.load(self.welcome.config)
+            self._values.place(())  # it follows rank 0, which watches the buffers
         elif order.op == Op.CUT:
             self._cut = order.data.decode()
         elif order.op in (Op.WRITE, Op.READ):

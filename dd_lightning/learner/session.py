@@ -22,6 +22,7 @@ from dd_lightning.learner.comm import Delivery
 from dd_lightning.learner.counting import StepClock
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.inner_state import InnerExchange, InnerState
+from dd_lightning.learner.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import (
     Checkpointed,
@@ -37,7 +38,8 @@ log = logging.getLogger(__name__)
 SLICE_S = 0.2  # between two looks whether the process was told to stop
 OTHERS_S = 0.02  # between two looks at the other syncers, while one is waited for
 SAID_AFTER_S, SAID_EVERY_S = 1.0, 30.0  # that this learner waits for the syncer
-DIVIDING = ("fragments", "fragmentation", "buffers")  # settings by which syncers divide a model
+# settings by which syncers divide a model
+DIVIDING = ("fragments", "fragmentation", "buffers", "local_tensors")
 
 
 class LearnerSession:
@@ -74,6 +76,7 @@ class LearnerSession:
         self._inner: InnerExchange | None = None
         self._told_to_stop = told_to_stop
         self._closed = self._is_out_of_step = False
+        self._optimizers: Sequence[Optimizer] | None = None  # from `load` on
         # first weights that were asked for before `load`; None from then on
         self._initial_asked: list[tuple[Attachment, Iterable[int]]] | None = []
 
@@ -125,6 +128,8 @@ class LearnerSession:
         reach("learner.admitted")
         if self.welcome is not None and self.welcome.initialized:
             self._join_others()
+        for one in self.syncers:
+            one.comm.call(one.link.prepares, True, self.now())
 
     def load(self, optimizers: Sequence[Optimizer] = ()) -> None:
         """Right before the first step: hand in the module's weights if the run has none yet, then
@@ -133,11 +138,23 @@ class LearnerSession:
         Args:
             optimizers: their master copies of the weights change with the module's.
         """
+        first, self._optimizers = self._first, optimizers
+        for one in self.syncers:
+            one.values.prepare(optimizers)
+        state = OtherState(lambda: [one.values for one in self.syncers], self.config.algorithm)
+        first.other_state = state
+        for one in self.syncers:
+            one.comm.call(one.link.prepares, False, self.now())
+        self._take_deliveries()
         asked, self._initial_asked = self._initial_asked or [], None
         for syncer, fragments in asked:
-            self._send_initial(syncer, fragments)
-        self._load(self._first)
+            if not syncer.has_weights:  # else another learner was ready sooner
+                self._send_initial(syncer, fragments)
+        self._load(first)
         self._load_others()
+        state.start(first.comm.extra, has_own=first.join.state_from == "checkpoint")
+        for one in self.syncers:
+            one.values.take_buffers_as_they_are()
         reach("learner.loaded")
         self._report()
 
@@ -166,6 +183,8 @@ class LearnerSession:
             one.comm.start()
         for one in others:
             self._wait_until_admitted(one)
+            if self._optimizers is not None:
+                one.values.prepare(self._optimizers)
         self._check_parts()
 
     def _load_others(self) -> None:
@@ -220,6 +239,7 @@ class LearnerSession:
         for one in self.syncers:
             one.core.stepped(tokens)
             one.values.after_step()
+        self._other_state.after_step()
         self._take_deliveries()
         self._boundary()
         now = self.now()
@@ -323,6 +343,7 @@ class LearnerSession:
         the syncer has last said that it has no room for the rest yet.
         """
         reach("learner.finished")
+        self._other_state.finish()
         for one in self.syncers:
             one.core.finish()
         self._take_deliveries()
@@ -354,7 +375,7 @@ class LearnerSession:
             self.theta |= one.theta()
             assert one.welcome is not None  # there are fragments
             names += itertools.chain(*one.welcome.fragments)
-        self.theta = join_rows(self.theta, names)
+        self.theta = self._other_state.as_module_has(join_rows(self.theta, names))
 
     def _say_finished(self, reason: str, said: list[JoinState]) -> list[JoinState]:
         """Tell the links what this finished learner holds now, unless that was `said` before.
@@ -461,6 +482,11 @@ class LearnerSession:
         syncer.send_initial(fragments)
 
     # ------------------------------------------------------------------ pieces
+
+    @property
+    def _other_state(self) -> OtherState:
+        assert self._first.other_state is not None  # made in `load`
+        return self._first.other_state
 
     @property
     def _may_go(self) -> bool:

@@ -9,100 +9,129 @@ for (`transfers.py`).
 
 from __future__ import annotations
 
+import contextlib
 import math
+import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 import msgspec
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from dd_lightning.algorithm import (
     canonical_name,
     dtype_name,
     embedding_names,
+    head_names,
     index_of,
     shape_of,
     split_name,
 )
+from dd_lightning.learner.entries import Entries, is_plain
 from dd_lightning.learner.group import Group, Op, Order
+from dd_lightning.learner.masters import MasterCopies, UndoCheck
 from dd_lightning.learner.shards import (
     full_shape,
     gather,
     give_up_whole,
     is_sharded,
     mark,
-    place_of,
     reshard,
     scatter,
 )
 from dd_lightning.learner.transfers import (
+    CPU,
     READY_BLOCKS,
-    Copies,
+    Accelerator,
     Late,
     Packed,
     Packing,
-    Staged,
     Staging,
     accelerator_of,
     copy_into,
+    in_pieces,
 )
-from dd_lightning.protocol import TensorInfo, checksum
+from dd_lightning.learner.watch import SAMPLE as WATCHED
+from dd_lightning.learner.watch import sample_of
+from dd_lightning.protocol import TensorInfo, Why, checksum, some_names
+from dd_lightning.transport import as_real
 
 SAMPLE = 16  # elements of a frozen parameter that are compared
 _FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
+_NOW = "+"  # before a name: the module's tensor as it is now, whatever the layout says of it
+_QUEUE_NAME = re.compile(r"queue[^.]*$|[._]bank$|^bank$")
+_LEAST_QUEUE = 16  # rows
+_AS_QUEUE = 2
 
 
 class ModelValues:
     """The tensors of a learner of one process: what `LearnerCore` reads and writes.
 
     Parameters, tied ones once under their first name; persistent finite float buffers, which are
-    read only once they differ from what they were when this was made. Parameters that were frozen
-    when the run began are read from the moment on that this learner trains them.
+    read only once they differ from what they were at the start. Parameters that were frozen when
+    the run began are read from the moment on that this learner trains or changes them. All are
+    found by name, so the module may replace them. Complex ones count as pairs of real numbers.
+
+    Attributes:
+        left: tensors of the layout that are no longer merged there, with the reason.
 
     Raises:
         ValueError: no trainable parameter, or one of a dtype that cannot travel.
     """
 
     def __init__(self, module: nn.Module) -> None:
-        self._tensors: dict[str, Tensor] = {}  # parameters
-        self._owners: dict[str, tuple[nn.Module, str]] = {}  # of buffers, which may be replaced
+        self.entries = Entries(module)
+        self.left: dict[str, str] = {}
+        self._tensors: dict[str, Tensor] = {}  # parameters, as they were found last
+        self._stand_ins: dict[str, Tensor] = {}  # for tensors that no longer fit the layout
         self._frozen: set[str] = set()  # when the run began, and never trained here
         self._came: set[str] = set()  # from the syncer
         self._fragments: tuple[tuple[str, ...], ...] = ()
         self._original: dict[str, Tensor] = {}  # buffers that have not changed yet
         self._changed: dict[str, Late] = {}  # whether they have, where it was asked
+        self._as_written: dict[str, Tensor] = {}  # samples of frozen parameters that have come
+        self._moved: dict[str, Late] = {}  # whether they differ from that, where it was asked
         self._has_looked = False
-        embeddings = embedding_names(module)
-        self.infos = (*self._parameters(module, embeddings), *self._buffers(module))
+        self._always_averaged: Callable[[str], bool] = lambda name: False
+        self._masters, self._undo = MasterCopies((), ()), UndoCheck((), self._held, 0)
+        kinds = dict.fromkeys(head_names(module), "head")
+        kinds |= dict.fromkeys(embedding_names(module), "embedding")
+        self.infos = (*self._parameters(kinds), *self._buffers(module))
         devices = {tensor.device for tensor in self._tensors.values()}
         self._device = next((one for one in devices if one.type != "cpu"), torch.device("cpu"))
         self._accelerator = accelerator_of(self._device)
         self.staging = Staging(self._accelerator)
+        self.staging.is_on = False  # until `place` knows that whole fragments fit on the device
+        self._piece_size: int | None = None  # elements that move at a time where they do not
         self.buffers = frozenset(self._original)
         self._shapes = {info.name: info.shape for info in self.infos}
 
-    def _parameters(self, module: nn.Module, embeddings: set[str]) -> list[TensorInfo]:
-        infos, seen = [], set[Any]()
-        for raw_name, parameter in module.named_parameters():
-            name = canonical_name(raw_name)
-            place = id(parameter) if is_sharded(parameter) else place_of(parameter)
+    def _parameters(self, kinds: Mapping[str, str]) -> list[TensorInfo]:
+        infos = []
+        for name, entry in self.entries.by_name.items():
+            parameter = entry.tensor
             is_frozen = not parameter.requires_grad
-            if place in seen or (is_frozen and parameter.dtype not in _FLOATS):
+            is_float = parameter.dtype in _FLOATS
+            if not entry.is_parameter or not is_plain(parameter) or (is_frozen and not is_float):
                 continue
-            if parameter.dtype not in _FLOATS:
+            if not is_float and (is_sharded(parameter) or as_real(parameter).dtype not in _FLOATS):
                 raise ValueError(
                     f"parameter {name} is {parameter.dtype}; allowed: float32, float64, float16, "
-                    "bfloat16. Freeze it (requires_grad=False) to keep it local."
+                    "bfloat16, and complex ones that are not sharded. Convert it, or freeze it."
                 )
-            seen.add(place)
-            self._tensors[name] = parameter
-            kind = "embedding" if name in embeddings else "parameter"
+            self._tensors[name], self._stand_ins[name] = parameter, parameter.detach()
+            kind = kinds.get(name, "parameter")
             if is_frozen:
                 kind = "frozen"
                 self._frozen.add(name)
-            infos.append(TensorInfo(name, full_shape(parameter), kind))
+            infos.append(TensorInfo(name, full_shape(as_real(parameter)), kind))
+        if len(infos) == len(self._frozen) and self.entries.lazy:
+            raise ValueError(
+                f"the module's parameters ({some_names(self.entries.lazy)}) are lazy and have no "
+                "shape yet; run one batch through it before training begins."
+            )
         if len(infos) == len(self._frozen):
             raise ValueError(
                 "the module has no trainable parameter; unfreeze what is to be trained."
@@ -122,18 +151,16 @@ class ModelValues:
             )
             for local_name, buffer in child.named_buffers(recurse=False):
                 name = canonical_name(f"{prefix}.{local_name}" if prefix else local_name)
-                local = local_name in child._non_persistent_buffers_set
-                if local or buffer.dtype not in _FLOATS or not bool(buffer.isfinite().all()):
+                is_dense = name in self.entries.by_name and is_plain(buffer)
+                if not is_dense or buffer.dtype not in _FLOATS or not bool(buffer.isfinite().all()):
                     continue
-                self._owners[name] = (child, local_name)
-                self._original[name] = buffer.detach().clone()
+                self._original[name] = self._stand_ins[name] = buffer.detach().clone()
                 module_name = first if first in self._tensors else ""
                 infos.append(TensorInfo(name, tuple(buffer.shape), "buffer", module_name))
         return infos
 
     def frozen_digests(self) -> tuple[str, str]:
-        """Of the names of frozen parameters, and of the first values of each: nothing of them
-        travels, so whoever has other ones would train another model."""
+        """Of the names of frozen parameters, and of the first values of each."""
         frozen = {
             name: tensor.detach().reshape(-1)[:SAMPLE].to("cpu", torch.bfloat16)
             for name, tensor in sorted(self._tensors.items())
@@ -159,35 +186,114 @@ class ModelValues:
         counts: Counter[torch.dtype] = Counter()
         for name, tensor in self._tensors.items():
             if name not in self._frozen:
-                counts[tensor.dtype] += math.prod(full_shape(tensor))
+                counts[as_real(tensor).dtype] += math.prod(full_shape(tensor))
         return dtype_name(counts.most_common(1)[0][0])
 
-    def place(self, fragments: Sequence[Sequence[str]], frozen: Collection[str] = ()) -> None:
-        """Take the run's fragments, lists of names, and what was frozen when it began."""
+    def place(
+        self,
+        fragments: Sequence[Sequence[str]],
+        frozen: Collection[str] = (),
+        buffers: Sequence[TensorInfo] = (),
+        always_averaged: Callable[[str], bool] = lambda name: False,
+    ) -> None:
+        """Take the run's fragments, lists of names, and what was frozen when it began.
+
+        Args:
+            buffers: of the run, which this module lacks or has in another shape.
+            always_averaged: whether a buffer of this name is never taken for a queue.
+        """
         self._fragments = tuple(tuple(names) for names in fragments)
-        self._frozen = set(frozen)
-        if self._accelerator is not None:  # pinned memory takes long to get: now, not in a step
-            most = max(self._packing(names).num_bytes for names in self._fragments)
-            _ = [self._accelerator.host_memory(most) for _ in range(READY_BLOCKS)]
+        self._frozen, self._always_averaged = set(frozen), always_averaged
+        for info in buffers:
+            self._shapes[info.name] = info.shape
+            self._stand_ins[info.name] = torch.zeros(info.shape, dtype=torch.float32)
+            self.left[info.name] = Why.RESHAPED
+        self.buffers |= {info.name for info in buffers}
+        placed = self.covered.difference(self.left)
+        self._original = {name: one for name, one in self._original.items() if name in placed}
+        if self._accelerator is not None and fragments:
+            self._plan_copies(self._accelerator)
+
+    def _plan_copies(self, accelerator: Accelerator) -> None:
+        """By what travels from the start; a frozen base model does not count."""
+        moving = [[n for n in names if n not in self._frozen] for names in self._fragments]
+        packings = [self._packing(names) for names in moving]
+        largest = max(sum(packing.sizes.values()) for packing in packings)
+        model = sum(math.prod(info.shape) for info in self.infos)
+        self._piece_size = accelerator.piece_size(largest, model)
+        self.staging.is_on = self._piece_size is None
+        if self.staging.is_on:  # pinned memory takes long to get: now, not in a step
+            most = max(packing.num_bytes for packing in packings)
+            _ = [accelerator.host_memory(most) for _ in range(READY_BLOCKS)]
+
+    def _pieces(self, names: Sequence[str]) -> list[list[str]]:
+        """As many at a time as may be on the device."""
+        if self._piece_size is None:
+            return [list(names)]
+        return in_pieces(self._packing(names).sizes, self._piece_size)
 
     def _packing(self, names: Collection[str]) -> Packing:
         """Of such tensors, or rows of tensors, by name."""
         like = {}
         for name in sorted(names):
             whole, rows = split_name(name)
-            shape = self._shapes[whole]
+            shape = full_shape(self._whole(whole)) if name[0] == _NOW else self._shapes[whole]
             if rows is not None:
                 shape = shape_of(rows, shape)
             like[name] = (shape, self.dtype(name))
         return Packing(like)
 
+    @property
+    def num_fragments(self) -> int:
+        """That this syncer has."""
+        return len(self._fragments)
+
+    @property
+    def covered(self) -> set[str]:
+        """Names of the tensors that are in its fragments, whole or in part."""
+        return {split_name(name)[0] for names in self._fragments for name in names}
+
+    @property
+    def came(self) -> set[str]:
+        """Names of the tensors that the syncer has sent, whole or in part."""
+        return {split_name(name)[0] for name in self._came}
+
+    @property
+    def constants(self) -> set[str]:
+        """Parameters of the whole layout that are frozen, and have not changed here."""
+        return {split_name(name)[0] for name in self._frozen if not self._held(name).requires_grad}
+
+    def began_to_change(self, names: Collection[str]) -> None:
+        """These travel from now on, if they are frozen parameters of the layout."""
+        if names:
+            self._frozen = {name for name in self._frozen if split_name(name)[0] not in names}
+            for name in self._tensors.keys() & names:
+                self._held(name)  # one that no longer fits has left then
+
+    def prepare(self, optimizers: Sequence[Optimizer]) -> None:
+        """The user's hooks are done, and the global weights are about to be loaded."""
+        self.entries.refresh()
+        own = [entry.tensor for entry in self.entries.by_name.values() if entry.is_parameter]
+        trained = sum(one.requires_grad for one in own)
+        self._masters = MasterCopies(optimizers, own)
+        self._undo = UndoCheck(optimizers if self._fragments else (), self._held, trained)
+        self.take_buffers_as_they_are()
+
+    def take_buffers_as_they_are(self) -> None:
+        """Before the first step: a buffer has changed once it differs from what it is now."""
+        for name in list(self._original):
+            buffer = self._held(name)
+            if name not in self.left:
+                self._original[name] = self._stand_ins[name] = buffer.detach().clone()
+
     def after_step(self) -> None:
-        """On an accelerator, after the first step: whether buffers have changed is asked now, and
-        known when the first fragments leave."""
-        if self._accelerator is not None and not self._has_looked:
-            self._has_looked = True
-            for name in self._original:
-                self._ask(name)
+        """Whether buffers have changed is asked after the first step: so it is known when the first
+        fragments leave, and a queue is not full yet. Raises MergesAreUndone."""
+        self._masters.look()
+        self._undo.after_step()
+        for name in list(self._changed if self._has_looked else self._original):
+            self._settle(name)
+        self._has_looked = True
 
     def dtype(self, name: str) -> torch.dtype:
         """Dtype in which the module holds it."""
@@ -195,121 +301,233 @@ class ModelValues:
 
     def read(self, fragment: int) -> Mapping[str, Tensor]:
         """Copies in host memory: parameters that are trained, and the buffers that have changed."""
-        return self._to_host(self._copied(self._moving(fragment)))
+        names = self._moving(fragment)
+        return self._waited_for(names) if self._piece_size else self._to_host(self._copied(names))
 
     def read_whole(self, fragment: int) -> dict[str, Tensor]:
         """As `read`, with every buffer (version 0 of a run). While nobody trains."""
         names = [n for n in self._fragments[fragment] if n in self._came or self._trains(n)]
-        return self._waited_for(self._copied(names))
+        return self._waited_for(names)
 
     def read_like(self, fragment: int, tensors: Collection[str]) -> dict[str, Tensor]:
         """Copies of those that are named. While nobody trains."""
         names = [name for name in self._fragments[fragment] if name in tensors]
-        return self._waited_for(self._copied(names))
+        return self._waited_for(names)
 
     def own(self, fragment: int) -> Mapping[str, Tensor]:
         """What `read` copies, where it is: to compute with before the next write."""
-        return self._in_place(self._moving(fragment))
+        names = self._moving(fragment)
+        return self._waited_for(names) if self._piece_size else self._in_place(names)
+
+    def read_named(self, names: Collection[str]) -> Mapping[str, Tensor]:
+        """As `read`, of any of the module's tensors; sparse ones are made dense."""
+        if not names:
+            return {}
+        return _Named(self._to_host(self._copied([_NOW + name for name in names])))
+
+    def whole_named(self, name: str) -> Tensor:
+        """Any of the module's tensors on its device: in place, unless it is in shards."""
+        tensor = self._held(_NOW + name)
+        return self._copied([_NOW + name]).tensors[_NOW + name] if is_sharded(tensor) else tensor
+
+    @torch.no_grad()
+    def write_named(self, tensors: Mapping[str, Tensor]) -> None:
+        """Copy into any of the module's tensors."""
+        if tensors:
+            near = self._on_device({_NOW + name: tensor for name, tensor in tensors.items()})
+            self._write(sorted(near), near)
 
     def _in_place(self, names: Sequence[str]) -> dict[str, Tensor]:
         return {name: self._tensor(name).detach() for name in names}
 
     def near(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """These tensors on the module's device."""
-        if self._accelerator is None:
-            return tensors
-        if isinstance(tensors, Copies | Staged):
-            return tensors.near(self._accelerator)
-        return {
-            name: tensor.to(self._device, non_blocking=True) for name, tensor in tensors.items()
-        }
+        """These tensors on the module's device; in host memory where fragments move in pieces."""
+        return tensors if self._piece_size else self._on_device(tensors)
+
+    def _on_device(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+        return tensors if self._accelerator is None else self._accelerator.near(tensors)
 
     def kept(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         """What was computed with `own` and `near`, in host memory. Nobody changes it."""
-        if self._accelerator is None:
+        if self._accelerator is None or self._piece_size:
             return tensors
         return self._to_host(Packed.of(tensors, self._device))
 
     @torch.no_grad()
     def _copied(self, names: Sequence[str]) -> Packed:
         """One after the other in memory, by name, so that they can be sent without another copy."""
-        return Packed.of({name: self._tensor(name) for name in sorted(names)}, self._device)
+        return Packed.of({name: self._dense(name) for name in sorted(names)}, self._device)
 
     def _to_host(self, packed: Packed) -> Mapping[str, Tensor]:
-        if self._accelerator is None:
-            return packed.tensors
-        host, event = self._accelerator.send(packed.flat)
-        return Copies(packed.packing.views(host), event)
+        return packed.tensors if self._accelerator is None else self._accelerator.download(packed)
 
-    def _waited_for(self, packed: Packed) -> dict[str, Tensor]:
+    def _waited_for(self, names: Sequence[str]) -> dict[str, Tensor]:
         if self._accelerator is None:
-            return packed.tensors
-        return packed.packing.views(self._accelerator.copied(packed.flat))
+            return self._copied(names).tensors
+        host = Packed.empty(self._packing(names), CPU).tensors
+        for piece in self._pieces(names):
+            for name, tensor in self._copied(piece).tensors.items():
+                host[name].copy_(tensor)
+        return host
 
     @torch.no_grad()
     def write(self, fragment: int, tensors: Mapping[str, Tensor]) -> None:
         """Copy into place, so that whatever shares the storage stays shared."""
-        names, near = self._arriving(fragment, tensors), self.near(tensors)
-        copy_into([self._tensor(name) for name in names], [near[name] for name in names])
+        for names in self._pieces(self._arriving(fragment, tensors)):
+            given = {name: tensors[name] for name in names} if self._piece_size else tensors
+            self._write_merged(names, dict(self._on_device(given)))
+
+    def _write_merged(self, names: list[str], near: dict[str, Tensor]) -> None:
+        for name in self._original.keys() & names:
+            # where no learner has reported a change yet, one that was made here since is kept
+            own = self._tensor(name)
+            came = near[name].to(own.device, non_blocking=True)
+            near[name] = torch.where(came == self._original[name].to(came.dtype), own, came)
+        self._write(names, near)
+        for name in self._frozen.intersection(names):
+            self._as_written[self._sampled(name)] = self._sample(name).clone()
+
+    def _write(self, names: list[str], near: Mapping[str, Tensor]) -> None:
+        with self._lasting(names):
+            self._copy_in(names, [near[name] for name in names])
+
+    @contextlib.contextmanager
+    def _lasting(self, names: Sequence[str]) -> Iterator[None]:
+        """What the block writes into these tensors reaches the optimizers' master copies too."""
+        wholes = sorted({split_name(name)[0] for name in names})
+        in_layout = [name for name in wholes if name in self._tensors and name not in self.left]
+        with self._masters.moving(map(self._held, wholes)), self._undo.merging(in_layout):
+            yield
+
+    def _copy_in(self, names: Sequence[str], values: Sequence[Tensor]) -> None:
+        pairs = [(self._tensor(name), value) for name, value in zip(names, values, strict=True)]
+        for own, value in pairs:
+            if own.is_sparse:
+                own.copy_(value.to(own.device).to_sparse(own.sparse_dim()))
+        pairs = [(own, value) for own, value in pairs if not own.is_sparse]
+        copy_into([own for own, _ in pairs], [value for _, value in pairs])
 
     def _arriving(self, fragment: int, tensors: Mapping[str, Tensor]) -> list[str]:
-        """Their names in order."""
+        """Their names in order, without the buffers that this learner keeps for itself."""
         self._came.update(tensors)
-        return [name for name in self._fragments[fragment] if name in tensors]
+        names = [name for name in self._fragments[fragment] if name in tensors]
+        return [name for name in names if name not in self.buffers or self._is_merged(name)]
 
     def _tensor(self, name: str) -> Tensor:
         """In place; not of a sharded parameter, whose rows lie on several ranks."""
         whole, (_, rows) = self._whole(name), split_name(name)
         return whole if rows is None else whole.detach()[index_of(rows)]
 
-    def _whole(self, name: str) -> Tensor:
-        """What it is, or has rows of. Parameters keep their place; `self.average = ...` gives a
-        module another buffer.
+    def _dense(self, name: str) -> Tensor:
+        tensor = self._tensor(name)
+        return tensor if tensor.layout == torch.strided else tensor.detach().to_dense()
 
-        Raises:
-            RuntimeError: a buffer has another shape than at the join.
-        """
+    def _whole(self, name: str) -> Tensor:
+        """What it is, or has rows of."""
+        return self._held(name) if name[0] == _NOW else as_real(self._held(name))
+
+    def _held(self, name: str) -> Tensor:
+        """The module's tensor that has this name now. One of the layout that is gone, or has
+        another shape, has `left`; what it was before keeps its place there."""
         whole, _ = split_name(name)
+        tensor = self.entries.find(whole.removeprefix(_NOW))
+        if name[0] == _NOW:
+            if tensor is None:
+                raise RuntimeError(f"this rank lacks {whole.removeprefix(_NOW)}, which rank 0 has")
+            return tensor
+        if tensor is not None and self.entries.by_name[whole].is_pinned:
+            return tensor
+        if tensor is None or tuple(as_real(tensor).shape) != self._shapes[whole]:
+            self.left.setdefault(whole, Why.RESHAPED)
+        if self.left.get(whole) == Why.RESHAPED or tensor is None:
+            self._original.pop(whole, None)
+            return self._stand_ins[whole]
         if whole in self._tensors:
-            return self._tensors[whole]
-        module, local_name = self._owners[name]
-        buffer = module._buffers[local_name]
-        shape = None if buffer is None else tuple(buffer.shape)
-        if buffer is None or shape != self._shapes[name]:
-            raise RuntimeError(
-                f"buffer {name} had shape {self._shapes[name]} when this learner joined and has "
-                f"{shape} now. Register it with persistent=False to keep it local, or run with "
-                "algorithm.buffers=false."
-            )
-        return buffer
+            self._tensors[whole], self._stand_ins[whole] = tensor, tensor.detach()
+        return tensor
 
     def _trains(self, name: str) -> bool:
-        if name in self._frozen and self._whole(name).requires_grad:
+        if name not in self._frozen:
+            return True
+        is_trained = self._tensors[split_name(name)[0]].requires_grad
+        if is_trained or (name in self._came and self._has_moved(name)):
             self._frozen.discard(name)
         return name not in self._frozen
+
+    def _has_moved(self, name: str) -> bool:
+        """Whether a frozen parameter has changed here since a merge was written into it."""
+        asked = self._moved.pop(name, None)
+        if asked is None:
+            before, now = self._as_written[self._sampled(name)], self._sample(name)
+            if before.shape != now.shape:  # FSDP has it whole just now
+                return False
+            asked = Late((before != now).any())
+        if not asked.has_come:
+            self._moved[name] = asked
+        return asked.has_come and bool(asked.value)
+
+    def _sampled(self, name: str) -> str:
+        """Rows of a sharded parameter lie on several ranks: the sample is of this rank's shard."""
+        return split_name(name)[0] if is_sharded(self._whole(name)) else name
+
+    def _sample(self, name: str) -> Tensor:
+        return sample_of(self._tensor(self._sampled(name)), WATCHED)
 
     def _moving(self, fragment: int) -> list[str]:
         return [name for name in self._fragments[fragment] if self._moves(name)]
 
     def _moves(self, name: str) -> bool:
-        if not self._trains(name):
-            return False  # it comes from those who do
-        if name not in self._original:
-            return True
-        asked = self._changed.get(name) or self._ask(name)
-        if not asked.has_come:
-            return False  # it travels the next time
-        del self._changed[name]
-        changed = bool(asked.value)
-        if changed:
-            del self._original[name]
-        return changed
+        if name not in self.buffers:
+            return self._trains(name)  # else it comes from those who do
+        if name in self._original:
+            self._settle(name)
+        return name not in self._original and self._is_merged(name)
 
-    def _ask(self, name: str) -> Late:
-        """Whether a buffer has changed. NaN equals nothing: it then counts as changed."""
-        changed = Late((self._original[name] != self._tensor(name)).any())
-        self._changed[name] = changed
-        return changed
+    def _is_merged(self, buffer: str) -> bool:
+        self._held(buffer)  # it may turn out to have left
+        return buffer not in self.left
+
+    def _settle(self, name: str) -> None:
+        """Ask whether a buffer has changed, and take the answer if it has come."""
+        asked = self._changed.pop(name, None)
+        if not self._is_merged(name):
+            return
+        asked = asked or Late(_how_changed(self._original[name], self._tensor(name)))
+        if not asked.has_come:
+            self._changed[name] = asked  # it travels the next time
+        elif how := asked.value:
+            del self._original[name]
+            if (how == _AS_QUEUE or _QUEUE_NAME.search(name)) and not self._always_averaged(name):
+                self.left[name] = Why.QUEUE
+
+
+def _how_changed(before: Tensor, now: Tensor) -> Tensor:
+    """0; 1 for a change, which NaN always is; `_AS_QUEUE` where only one block of rows or of
+    columns is new."""
+    differs = before != now.to(before.device)
+    is_block = differs.new_zeros(())
+    for dim in (0, -1) if differs.dim() > 1 else ():
+        if differs.shape[dim] >= _LEAST_QUEUE:
+            rows = differs.movedim(dim, 0).flatten(1).any(1)
+            count, edges = rows.sum(), (rows != rows.roll(1)).sum()
+            is_block |= (edges == 2) & (count > 1) & (2 * count <= len(rows))
+    return differs.any().int() + is_block.int()
+
+
+class _Named(Mapping[str, Tensor]):
+    """Copies under the module's own names. It waits for them no sooner than they do."""
+
+    def __init__(self, copies: Mapping[str, Tensor]) -> None:
+        self._copies = copies
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._copies[_NOW + name]
+
+    def __iter__(self) -> Iterator[str]:
+        return (name.removeprefix(_NOW) for name in self._copies)
+
+    def __len__(self) -> int:
+        return len(self._copies)
 
 
 class GroupValues(ModelValues):
@@ -354,12 +572,10 @@ class GroupValues(ModelValues):
         packed = Packed.empty(self._packing(names), self._device)
         self._gather(sharded, packed.tensors)
         others = sorted(set(names) - set(sharded))
-        copy_into([packed.tensors[n] for n in others], [self._tensor(n) for n in others])
+        copy_into([packed.tensors[n] for n in others], [self._dense(n) for n in others])
         return packed
 
-    @torch.no_grad()
-    def write(self, fragment: int, tensors: Mapping[str, Tensor]) -> None:
-        names, near = self._arriving(fragment, tensors), self.near(tensors)
+    def _write(self, names: list[str], near: Mapping[str, Tensor]) -> None:
         self._order(Op.WRITE, names)
         self._put(names, near)
 
@@ -370,6 +586,7 @@ class GroupValues(ModelValues):
     def follow(self, order: Order) -> None:
         """Take part in a read or write of rank 0."""
         names = msgspec.msgpack.decode(order.data, type=list[str])
+        self.entries.refresh()
         if order.op == Op.WRITE:
             self._put(names, {})
         else:
@@ -385,6 +602,10 @@ class GroupValues(ModelValues):
     def _put(self, names: Sequence[str], values: Mapping[str, Tensor]) -> None:
         """`values`: empty but on rank 0."""
         reshard(self._root)
+        with self._lasting(names):
+            self._spread(names, values)
+
+    def _spread(self, names: Sequence[str], values: Mapping[str, Tensor]) -> None:
         plain = [name for name in names if not is_sharded(self._whole(name))]
         with self._group.at_once():
             for name in sorted(set(names) - set(plain)):
@@ -395,4 +616,4 @@ class GroupValues(ModelValues):
             if self._group.leads:
                 copy_into(places, [values[name] for name in plain])
             self._group.broadcast(packed.flat)
-            copy_into([self._tensor(name) for name in plain], places)
+            self._copy_in(plain, places)

@@ -26,6 +26,7 @@ class Fate:
     CONSTANT = "constant"  # the same at all learners
     TIED = "tied"  # another name of `Extra.same_as`
     GONE = "gone"  # the model no longer has it
+    DESCRIBED = "described"  # no tensor: JSON of the Hugging Face model with the prefix `same_as`
 
 
 class Why:

@@ -107,7 +107,7 @@ class Layout:
                 return f"it has {name} {list(theirs[name].shape)}, which the run's model lacks"
             mine, its = ours[name], theirs[name]
             # the same parameter may be frozen at one learner and trained at another
-            kinds = {mine.kind, its.kind} - {"frozen"}
+            kinds = {mine.kind, its.kind} - {"frozen", "head"}
             if mine.shape != its.shape or len(kinds) > 1:
                 return (
                     f"its {name} is {its.kind} {list(its.shape)}, "
@@ -187,11 +187,10 @@ def build_layout(
     for tensor in tensors:
         if cuts and split_name(tensor.name)[1] is not None:
             raise ValueError(f"{tensor.name!r} is the name of rows of a tensor; rename it")
-    pattern = re.compile(algorithm.average_tensors)
     averages = {
         t.name
         for t in in_one_piece(tensors)
-        if t.kind == "embedding" or (t.is_trained and pattern.search(t.name))
+        if t.kind == "embedding" or (t.is_trained and algorithm.averages(t.name, t.kind == "head"))
     }
     if cuts and algorithm.fragmentation == "balanced":
         for is_trained in (True, False):

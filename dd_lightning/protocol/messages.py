@@ -85,13 +85,14 @@ class TensorInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str
     shape: tuple[Count, ...]
-    kind: str = "parameter"  # | "embedding" (always averaged) | "buffer" | "frozen" (until trained)
+    # "parameter" | "embedding" (always averaged) | "head" | "buffer" | "frozen" (until trained)
+    kind: str = "parameter"
     module: str = ""  # of a buffer: canonical name of its module's first parameter, or ""
 
     @property
     def is_trained(self) -> bool:
         """A parameter that is trained from the start: part of every contribution."""
-        return self.kind in ("parameter", "embedding")
+        return self.kind in ("parameter", "embedding", "head")
 
     def of_run(self, frozen: Collection[str]) -> TensorInfo:
         """As the run has it: there these were frozen at its beginning, and no others."""

@@ -43,6 +43,7 @@ from dd_lightning.protocol import (
     NON_FINITE,
     AlgorithmConfig,
     Contribution,
+    Extra,
     Layout,
     Merge,
     MergeResult,
@@ -50,8 +51,8 @@ from dd_lightning.protocol import (
     Version,
     WriteCheckpoint,
 )
-from dd_lightning.theta import STATE_KEY
-from dd_lightning.transport import PayloadCodec, Published, Steps, encode_values
+from dd_lightning.theta import STATE_KEY, stored_extra
+from dd_lightning.transport import PayloadCodec, Published, Steps, encode_values, merge_extra
 
 GUARD_LEAST = 3  # contributions below which a median says nothing about an outlier
 UNKNOWN_BASE = "base"
@@ -153,6 +154,7 @@ class Merger:
     Args:
         held: what learners hold of the versions, where that is known already.
         published: the same as it travels, by fragment; it is taken over without a copy.
+        extra: the records of tensors outside the layout, by fragment, as a checkpoint has them.
         timer: seconds, to measure merges by.
         threads: that merge; the result is the same with any number.
     """
@@ -167,6 +169,7 @@ class Merger:
         threads: int = 1,
         held: Mapping[str, Tensor] | None = None,
         published: Mapping[int, Published] | None = None,
+        extra: Sequence[Sequence[Extra]] = (),
     ) -> None:
         self.theta = theta
         self._timer = timer
@@ -187,6 +190,8 @@ class Merger:
             if held is not None:
                 values = {name: held[name] for name in values}
             self.published[index] = Published(self._codec, index, version, encode_values(values))
+        for index, records in enumerate(extra):
+            self.published[index].extra = {one.name: one for one in records}
 
     def held(self) -> dict[str, Tensor] | None:
         """What learners hold by name; None: Θ itself."""
@@ -226,6 +231,10 @@ class Merger:
         if candidates:  # a merge that refused everyone makes no version
             theta = self.theta.fragment(job.fragment)  # with what is no longer frozen
             published = before.next(job.version, theta, self._most_older(), steps, self._threads)
+        if weighty:
+            uploads = [one.contribution.header.payload.extra for one in weighty]
+            weights = [one.contribution.weight for one in weighty]
+            published.extra = merge_extra(before.extra, uploads, weights)
         reach("merge.stepped")
         self.published[job.fragment] = published
         result = MergeResult(
@@ -544,6 +553,8 @@ class SyncerModule(LightningModule):
             "layout": msgspec.to_builtins(self.merger.theta.layout, order="deterministic"),
             "versions": [list(one.version) for one in self.merger.published.values()],
         }
+        extra = [list(one.extra.values()) for one in self.merger.published.values()]
+        checkpoint[STATE_KEY]["extra"] = stored_extra(extra)
         if "cut" in self._core_state:  # else all who join get Θ whole, as it is
             checkpoint[STATE_KEY]["held"] = self.merger.held()
 

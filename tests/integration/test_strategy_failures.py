@@ -373,20 +373,3 @@ def test_whoever_stops_early_ends_nobody_else(syncer, early):
         lambda: learner("1", planned, [Slow()]),
     )
     assert steps["0"] == 10 and (steps["1"] == planned) == early
-
-
-@pytest.mark.parametrize("alike", [True, False])
-def test_other_values_in_frozen_parameters_are_said(syncer, alike):
-    running = syncer(config(2))
-
-    class Frozen(Regression):
-        def __init__(self, seed):
-            super().__init__()
-            self.fixed = nn.Parameter(torch.full((3,), 1.0 + seed), requires_grad=False)
-
-    run_threads(
-        lambda: trainer(8, "0").fit(Frozen(0), loader()),
-        lambda: trainer(8, "1").fit(Frozen(0 if alike else 1), loader()),
-    )
-    said = {e["text"] for e in running.events("warning") if "frozen" in e["text"]}
-    assert len(said) == (0 if alike else 1)

@@ -230,8 +230,9 @@ def test_a_buffer_that_the_module_replaces_is_followed():
     values.write(0, {"norm.running_mean": torch.full((3,), 5.0)})
     assert torch.equal(module.norm.running_mean, torch.full((3,), 5.0))
     module.norm.running_mean = torch.zeros(4)
-    with pytest.raises(RuntimeError, match=r"norm.running_mean had shape \(3,\).*persistent=False"):
-        values.read(0)
+    assert "norm.running_mean" not in values.read(0)
+    values.write(0, {"norm.running_mean": torch.full((3,), 5.0)})
+    assert torch.equal(module.norm.running_mean, torch.zeros(4))
 
 
 def test_frozen_parameters_travel_from_the_learners_that_train_them():
@@ -277,11 +278,11 @@ def test_write_is_in_place_and_casts():
     assert torch.equal(module.head.weight, torch.full((4, 3), 1.001).bfloat16())
 
 
-@pytest.mark.filterwarnings("ignore:.*Complex modules are a new feature.*")
 def test_parameters_that_cannot_travel_are_refused():
-    module = nn.Linear(2, 2).to(torch.complex64)
-    with pytest.raises(ValueError, match="complex64"):
-        ModelValues(module)
+    with pytest.raises(ValueError, match="float8"):
+        ModelValues(nn.Linear(2, 2).to(torch.float8_e4m3fn))
+    with pytest.raises(ValueError, match=r"\(bias, weight\) are lazy"):
+        ModelValues(nn.LazyLinear(2))
     with pytest.raises(ValueError, match="no trainable"):
         ModelValues(nn.Linear(2, 2).requires_grad_(False))
 

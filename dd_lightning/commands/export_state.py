@@ -1,0 +1,197 @@
+"""All of a model's `state_dict` that a run has stored, and what an export of it lacks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+
+from dd_lightning.algorithm import canonical_name, split_name
+from dd_lightning.protocol import Extra, Fate, Why, some_names
+from dd_lightning.theta import SyncerCheckpoint, build_network, load_into
+from dd_lightning.transport import digest_of, digest_text, tensor_of
+
+GIVE_LEARNER = "--learner FILE takes them from a learner's checkpoint"
+
+
+@dataclass(slots=True)
+class TrainedState:
+    """The global weights, with the tensors that the run has from one learner.
+
+    Attributes:
+        required: parameters of the layout, without which a module is not the learners'.
+        lacking: entries of the learners' `state_dict` whose values the run does not have.
+        warnings: one sentence for each way in which the export is not the learners' model.
+    """
+
+    tensors: dict[str, Tensor]
+    records: dict[str, Extra]
+    required: set[str]
+    lacking: set[str]
+    warnings: list[str] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, theta: SyncerCheckpoint) -> TrainedState:
+        """From a syncer's checkpoint."""
+        tensors, records = theta.whole, theta.extra
+        kinds = {
+            split_name(one["name"])[0]: one["kind"] for one in theta.state["layout"]["tensors"]
+        }
+        required = {name for name in tensors if kinds[name] != "buffer"}
+        for name, one in records.items():
+            is_in_layout = one.fate in (Fate.MERGED, Fate.CONSTANT) or one.why == Why.CHANGES
+            if is_in_layout and name in tensors:
+                if one.dtype.startswith("complex"):
+                    tensors[name] = torch.view_as_complex(tensors[name])
+            elif one.fate not in (Fate.TIED, Fate.DESCRIBED):
+                required.discard(name)
+                tensors.pop(name, None)
+                if one.data is not None:
+                    tensors[name] = tensor_of(one)
+        for name, one in records.items():
+            if one.fate == Fate.TIED and one.same_as in tensors:
+                tensors[name] = tensors[one.same_as]
+                if one.why == Why.RENAMED:
+                    required.discard(one.same_as)
+        absent = {name for name, one in records.items() if one.fate in (Fate.GONE, Fate.DESCRIBED)}
+        return cls(tensors, records, required, {*kinds, *records} - absent - tensors.keys())
+
+    @property
+    def described(self) -> dict[str, dict[str, Any]]:
+        """The Hugging Face models in the learners' module, by the prefix of their tensors."""
+        return {
+            one.same_as: json.loads(one.data)
+            for one in self.records.values()
+            if one.fate == Fate.DESCRIBED and one.data
+        }
+
+    def below(self, prefix: str) -> TrainedState:
+        """Of the submodule with this prefix, under the names that it has for them."""
+
+        def inside(names: Iterable[str]) -> dict[str, str]:
+            return {name.removeprefix(prefix): name for name in names if name.startswith(prefix)}
+
+        return TrainedState(
+            {short: self.tensors[name] for short, name in inside(self.tensors).items()},
+            {
+                short: replace(one := self.records[name], same_as=one.same_as.removeprefix(prefix))
+                for short, name in inside(self.records).items()
+            },
+            set(inside(self.required)),
+            set(inside(self.lacking)),
+            self.warnings,
+        )
+
+    def alone(self) -> dict[str, Tensor]:
+        """The tensors, where no module and no checkpoint of a learner adds to them."""
+        self.warn(self.lacking, f"left out, since the run does not store them; {GIVE_LEARNER}")
+        tensors = self._for(())
+        for name, one in self.records.items():
+            if one.sparse and name in tensors:
+                tensors[name] = tensors[name].to_sparse(layout=getattr(torch, one.sparse))
+        return tensors
+
+    def into_checkpoint(self, state_dict: dict[str, Any], whose: str) -> dict[str, Tensor]:
+        """Put it into a learner's `state_dict`, in place: tied tensors share their memory.
+
+        Returns:
+            The tensors for which that has no place.
+
+        Raises:
+            ValueError: it is another model's.
+        """
+        names = {canonical_name(name): name for name in state_dict}
+        tensors = self._for(names)
+        for name in tensors.keys() & names.keys() - self.required:
+            if state_dict[names[name]].shape != tensors[name].shape:
+                state_dict[names[name]] = tensors[name]
+        return self._load({name: state_dict[raw] for name, raw in names.items()}, tensors, whose)
+
+    def into_module(self, module: nn.Module, is_partial: bool = False) -> dict[str, Tensor]:
+        """Put it into a new module, and warn of all that keeps the new module's values.
+
+        Args:
+            is_partial: the module is on the meta device, and only what is stored will be saved.
+
+        Returns and raises as `into_checkpoint`.
+        """
+        build_network(module, self.tensors)
+        _make_room(module, self.tensors, self.required)
+        own = {canonical_name(n): t for n, t in module.state_dict(keep_vars=True).items()}
+        tensors = self._for(own)
+        unplaced = self._load(own, tensors, f"the module {type(module).__name__}")
+        loaded = {id(own[name]) for name in tensors.keys() & own.keys()}
+        new = [
+            name
+            for name, tensor in own.items()
+            if id(tensor) not in loaded and not self._digest(name) and not is_partial
+        ]
+        self.warn(new, f"not the learners' values, but those of a new module; {GIVE_LEARNER}")
+        return unplaced
+
+    def warn(self, names: Iterable[str], what: str) -> None:
+        """Add a sentence about these tensors, if there are any."""
+        if found := list(names):
+            self.warnings.append(f"{some_names(found, 20)}: {what}.")
+
+    def _load(
+        self, own: Mapping[str, Any], tensors: Mapping[str, Tensor], whose: str
+    ) -> dict[str, Tensor]:
+        placed = {
+            name: one for name, one in tensors.items() if name in own or name in self.required
+        }
+        load_into(own, placed, whose)
+        differing = [
+            name
+            for name, tensor in own.items()
+            if name not in placed and (digest := self._digest(name)) and not tensor.is_meta
+            if digest != digest_text(digest_of(tensor))
+        ]
+        self.warn(
+            differing,
+            f"the learners had other values in these frozen tensors than {whose} has, so the "
+            f"export is not the model that was trained; {GIVE_LEARNER}",
+        )
+        return {name: one for name, one in tensors.items() if name not in placed}
+
+    def _digest(self, name: str) -> str:
+        """Of a constant, by any of its names; else ""."""
+        one = self.records.get(name)
+        if one is not None and one.fate == Fate.TIED:
+            one = self.records.get(one.same_as)
+        return one.digest if one is not None and one.fate == Fate.CONSTANT else ""
+
+    def _for(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """With one name for each tensor that was renamed: the old one if it is among `names`. A
+        mask of `torch.nn.utils.prune` is then applied, as `prune.remove` does."""
+        tensors, has = dict(self.tensors), set(names)
+        for name, one in self.records.items():
+            if one.why != Why.RENAMED or name not in tensors:
+                continue
+            old, mask = one.same_as, f"{one.same_as}_mask"
+            if name == f"{old}_orig" and name not in has and mask in tensors:
+                tensors[old] = tensors.pop(name) * tensors.pop(mask)
+            else:
+                del tensors[name if old in has and name not in has else old]
+        return tensors
+
+
+def _make_room(module: nn.Module, tensors: Mapping[str, Tensor], required: set[str]) -> None:
+    """Give the module tensors where it has None, a lazy or a meta one, or another shape of what
+    changed its shape in training."""
+    for path, owner in module.named_modules(remove_duplicate=False):
+        tables: list[Any] = [owner._parameters, owner._buffers]
+        for table in tables:
+            for key, own in table.items():
+                name = canonical_name(f"{path}.{key}" if path else key)
+                if (value := tensors.get(name)) is None:
+                    continue
+                is_empty = own is None or nn.parameter.is_lazy(own) or own.is_meta
+                if is_empty or (own.shape != value.shape and name not in required):
+                    is_parameter = table is owner._parameters
+                    table[key] = nn.Parameter(value, False) if is_parameter else value

@@ -1,0 +1,127 @@
+"""The parameters and persistent buffers of a module by name, while the module changes."""
+
+from __future__ import annotations
+
+import itertools
+import operator
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from dd_lightning.algorithm import canonical_name
+from dd_lightning.learner.shards import is_sharded, place_of
+
+_VALUES = operator.methodcaller("values")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """Where a module keeps one tensor."""
+
+    table: Any  # the `_parameters` or `_buffers` of its owner
+    key: str
+    is_parameter: bool
+    tensor: Tensor  # what was there at the last scan
+    is_pinned: bool = False  # FSDP puts views of it into the table: only `tensor` counts
+
+
+class Entries:
+    """Finds a tensor by its canonical name, also after the module has replaced it.
+
+    A parameter that moves to another name, as under pruning, keeps the name that it had at first.
+    A lazy module's tensors are there once they have a shape.
+
+    Attributes:
+        by_name: each tensor once.
+        tied: further names of tensors, each with its name in `by_name`.
+        renamed: those of `tied` that are a tensor's only name by now.
+        extra_states: entries of the `state_dict` that modules make in `get_extra_state`.
+        lazy: names of tensors that have no shape yet.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.by_name: dict[str, Entry] = {}
+        self.tied: dict[str, str] = {}
+        self.renamed: set[str] = set()
+        self.extra_states: list[str] = []
+        self.lazy: list[str] = []
+        self._tables: list[Any] = []
+        self._identities: list[int] = []
+        self._scan()
+
+    def find(self, name: str) -> Tensor | None:
+        """The tensor that has this name now."""
+        entry = self.by_name.get(name)
+        if entry is not None and not entry.is_pinned and entry.key not in entry.table:
+            self._scan()
+            entry = self.by_name.get(name)
+        if entry is None:
+            return None
+        found: Tensor | None = entry.tensor if entry.is_pinned else entry.table[entry.key]
+        return found
+
+    def refresh(self) -> None:
+        """Scan the module again if any of its tensors or submodules is another object by now."""
+        if self.lazy or self._identities != self._present_identities():
+            self._scan()
+
+    def _present_identities(self) -> list[int]:
+        return list(map(id, itertools.chain.from_iterable(map(_VALUES, self._tables))))
+
+    def _scan(self) -> None:
+        before, self.by_name = self.by_name, {}
+        self.tied, self.extra_states, self.lazy, self._tables = {}, [], [], []
+        present = dict(self._walk())
+        moved = {id(one.tensor): name for name, one in before.items() if name not in present}
+        self.renamed = set()
+        first_names: dict[Any, str] = {}
+        for name, entry in present.items():
+            if name in before and before[name].is_pinned:
+                entry = before[name]
+            if entry.is_parameter and id(entry.tensor) in moved:
+                self.renamed.add(name)
+                self.tied[name] = name = moved[id(entry.tensor)]
+            first = first_names.setdefault(_place(entry), name)
+            if first == name:
+                self.by_name[name] = entry
+            else:
+                self.tied[name] = first
+        self._identities = self._present_identities()
+
+    def _walk(self) -> Iterator[tuple[str, Entry]]:
+        for prefix, owner in self.module.named_modules(remove_duplicate=False):
+            self._tables += (owner._parameters, owner._buffers, owner._modules)
+            path = f"{prefix}." if prefix else ""
+            if type(owner).get_extra_state is not nn.Module.get_extra_state:
+                self.extra_states.append(canonical_name(f"{path}_extra_state"))
+            for table in (owner._parameters, owner._buffers):
+                for key, tensor in table.items():
+                    if tensor is None or key in owner._non_persistent_buffers_set:
+                        continue
+                    name = canonical_name(path + key)
+                    if nn.parameter.is_lazy(tensor):
+                        self.lazy.append(name)
+                        continue
+                    is_pinned = is_sharded(tensor) or hasattr(tensor, "_fsdp_flattened")
+                    yield name, Entry(table, key, table is owner._parameters, tensor, is_pinned)
+
+
+def is_plain(tensor: Tensor) -> bool:
+    """Whether it is one dense array, whole or in shards: not sparse, quantized or wrapped."""
+    if is_sharded(tensor):
+        return True
+    is_special = tensor.is_quantized or hasattr(tensor, "__tensor_flatten__")
+    return tensor.layout == torch.strided and not is_special
+
+
+def _place(entry: Entry) -> Any:
+    """Equal for two names of one tensor. Buffers may be replaced one by one, so only those of one
+    and the same module are."""
+    if not entry.is_parameter:
+        return id(entry.table), entry.key
+    is_whole = is_plain(entry.tensor) and not entry.is_pinned
+    return place_of(entry.tensor) if is_whole else id(entry.tensor)

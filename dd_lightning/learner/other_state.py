@@ -1,0 +1,353 @@
+"""The part of a learner's `state_dict` that the run's fragments do not cover, and its fate.
+
+At the start all of it counts as constant: small tensors are taken from the first learner, large
+ones compared with its. Whatever changes or appears later is reported with the uploads. Parameters
+are then averaged; of all else each learner keeps its own, and the run stores one learner's.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import re
+import zlib
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+
+from dd_lightning.learner.entries import is_plain
+from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.shards import full_shape
+from dd_lightning.learner.values import ModelValues
+from dd_lightning.learner.watch import Watch
+from dd_lightning.pretrained import describe, find_pretrained
+from dd_lightning.protocol import (
+    MOST_EXTRA_BYTES,
+    SMALL_CONSTANT_BYTES,
+    AlgorithmConfig,
+    Extra,
+    Fate,
+    Why,
+    some_names,
+)
+from dd_lightning.transport import (
+    can_average,
+    dense_bytes,
+    digest_of,
+    digest_text,
+    record_of,
+    tensor_of,
+    with_values,
+)
+
+log = logging.getLogger(__name__)
+
+LOOK_EVERY = 32  # steps; before that after steps 1, 2, 4, 8 and 16
+Snapshot = Callable[[], tuple[Extra, ...]]
+
+
+class OtherState:
+    """Of the rank that talks to the syncers; its records go to the first of them.
+
+    Made before the global weights are loaded. In a group, all but `after_step` is called in a
+    section.
+
+    Args:
+        parts: the module's values for each syncer that was joined so far.
+    """
+
+    def __init__(
+        self, parts: Callable[[], Sequence[ModelValues]], algorithm: AlgorithmConfig
+    ) -> None:
+        self._parts, self._values, self._algorithm = parts, parts()[0], algorithm
+        self._entries = self._values.entries
+        self._at_start = set(self._entries.by_name)
+        in_layout = self._at_start.intersection(info.name for info in self._values.infos)
+        self._covered = {name for name in in_layout if not self._is_local(name)}
+        self._constants = sorted(self._at_start - (self._covered - self._values.constants))
+        self._digests = {name: self._digest(name) for name in self._constants}
+        self._copy_of = self._find_copies()
+        self._watch: Watch | None = None
+        self._changed: set[str] = set()
+        self._reported: list[list[Extra]] = [[] for _ in range(self._values.num_fragments)]
+        self._averages: dict[str, Tensor] = {}  # that came after the last step
+        self._steps = 0
+
+    # ------------------------------------------------------------------ the start
+
+    def first_records(self, fragment: int) -> Snapshot:
+        """What goes with the first weights of a fragment."""
+        found = {one.name: one for one in self._at_first if self._fragment_of(one) == fragment}
+        found |= {one.name: one for one in self._reported[fragment]}
+        return self._snapshot(found.values(), MOST_EXTRA_BYTES // 2, SMALL_CONSTANT_BYTES)
+
+    @functools.cached_property
+    def _at_first(self) -> list[Extra]:
+        found = [Extra(name, Fate.TIED, same_as=to) for name, to in self._entries.tied.items()]
+        found += [Extra(name, Fate.OWN, Why.NO_TENSOR) for name in self._entries.extra_states]
+        for prefix, model in find_pretrained(self._entries.module).items():
+            text = json.dumps(describe(model)).encode()
+            if len(text) <= SMALL_CONSTANT_BYTES:
+                name, shape = f"{prefix}(description)", (len(text),)
+                found.append(Extra(name, Fate.DESCRIBED, "", "uint8", shape, text, same_as=prefix))
+        for name in self._constants:
+            if self._is_local(name):
+                found.append(self._record(name, Fate.OWN, Why.SETTING))
+            else:
+                digest = digest_text(self._digests[name])
+                found.append(replace(self._record(name, Fate.CONSTANT), digest=digest))
+        for name in sorted(self._covered.difference(self._constants)):
+            tensor = self._entries.find(name)
+            if tensor is not None and tensor.dtype in (torch.float64, torch.complex128):
+                is_trained = self._entries.by_name[name].is_parameter
+                found.append(self._record(name, Fate.MERGED, Why.FLOAT64 if is_trained else ""))
+            elif tensor is not None and tensor.is_complex():
+                found.append(self._record(name, Fate.MERGED))
+        return found
+
+    def start(self, theirs: Mapping[str, Extra], has_own: bool) -> None:
+        """The global weights are loaded: make the rest equal to the run's too, and watch it.
+
+        Args:
+            theirs: the records that the syncer keeps.
+            has_own: this learner goes on from its checkpoint, whose state it keeps.
+
+        Raises:
+            CannotTakePart: a constant differs that is too large to be sent.
+        """
+        self._covered = {name for part in self._parts() for name in part.covered}
+        self._constants = sorted(self._at_start - (self._covered - self._values.constants))
+        self._digests |= {n: self._digest(n) for n in self._constants if n not in self._digests}
+        came = {name for part in self._parts() for name in part.came}
+        mine = {name for name in self._constants if name not in came and not self._is_local(name)}
+        taken = {} if has_own else self._constants_of(theirs, mine) | self._state_of(theirs, mine)
+        self._values.write_named(taken)
+        self._digests |= {name: self._digest(name) for name in taken}
+        self._watch = Watch(self._entries.find, self._digests)
+
+    def _constants_of(self, theirs: Mapping[str, Extra], mine: set[str]) -> dict[str, Tensor]:
+        taken, differing = {}, []
+        for name in sorted(mine.intersection(theirs)):
+            one = theirs[name]
+            if one.fate != Fate.CONSTANT or one.digest == digest_text(self._digests[name]):
+                continue
+            source = self._copy_of.get(name)
+            if self._fits(one):
+                taken[name] = tensor_of(one)
+            elif source and one.digest == digest_text(self._digest(source)):
+                taken[name] = self._values.whole_named(source)
+            else:
+                differing.append(name)
+        if differing:
+            raise CannotTakePart(
+                f"this learner has other values than the run in frozen or constant tensors "
+                f"({some_names(differing)}). They are too large to be sent, so it would train "
+                "another model. Build them from the same seed (seed_everything) or checkpoint; if "
+                "they may differ, name them in algorithm.local_tensors, a regular expression."
+            )
+        return taken
+
+    def _state_of(self, theirs: Mapping[str, Extra], mine: set[str]) -> dict[str, Tensor]:
+        """What a newcomer takes of another learner's state, such as the flag of a layer that has
+        initialized itself: all that one submodule has, or nothing of it."""
+        own = [one for one in theirs.values() if one.fate == Fate.OWN]
+        partial = {_owner(one.name) for one in own if not self._fits(one)}
+        return {
+            one.name: tensor_of(one)
+            for one in own
+            if one.name in mine and _owner(one.name) not in partial
+        }
+
+    def _find_copies(self) -> dict[str, str]:
+        """Frozen parameters that equal a trained one, as an EMA does at first; with its name."""
+        frozen = {
+            name: self._shape(name)
+            for name in self._constants
+            if self._entries.by_name[name].is_parameter
+        }
+        shapes = set(frozen.values())
+        trained = {
+            (self._shape(name), int(self._digest(name))): name
+            for name, entry in self._entries.by_name.items()
+            if entry.is_parameter and name not in frozen and self._shape(name) in shapes
+        }
+        keys = {name: (shape, int(self._digests[name])) for name, shape in frozen.items()}
+        return {name: trained[key] for name, key in keys.items() if key in trained}
+
+    # ------------------------------------------------------------------ training
+
+    def after_step(self) -> None:
+        """Now and then, look for what has changed or appeared. Raises as `_look`."""
+        self._steps += 1
+        if self._steps % LOOK_EVERY == 0 or LOOK_EVERY % self._steps == 0:
+            self._look()
+
+    def snapshot(self, fragment: int) -> Snapshot:
+        """What goes with a contribution to a fragment, as it is now."""
+        if not self._reported[fragment]:
+            return tuple
+        now = (self._fate_now(one.name) for one in self._reported[fragment])
+        return self._snapshot([one for one in now if one], MOST_EXTRA_BYTES, MOST_EXTRA_BYTES)
+
+    def apply(self, theirs: Iterable[Extra], is_finished: bool) -> None:
+        """Take over the averages that came with a fragment. After the last step the module stays
+        as it is."""
+        averages = {
+            one.name: tensor_of(one)
+            for one in theirs
+            if one.fate == Fate.AVERAGED and self._fits(one) and not self._is_local(one.name)
+        }
+        if is_finished:
+            self._averages |= averages
+        else:
+            self._values.write_named(averages)
+
+    def finish(self) -> None:
+        """After the last step: compare all that still seems constant, whole."""
+        assert self._watch is not None  # it has started
+        self._look()
+        unnoticed = {
+            name
+            for name, digest in self._watch.digests.items()
+            if int(self._digest(name)) != int(digest)
+        }
+        if unnoticed:
+            log.warning(
+                "%s changed without being noticed before the end: only the last uploads have them",
+                some_names(unnoticed),
+            )
+            self._watch.forget(unnoticed)
+            self._look(unnoticed)
+
+    def as_module_has(self, theta: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """The global weights under the names that the module has now, without what is its own."""
+        names = {self._entries.tied[name]: name for name in self._entries.renamed}
+        fitting = {name: value for name, value in theta.items() if not self._has_left(name)}
+        return {names.get(name, name): value for name, value in fitting.items()} | self._averages
+
+    def _look(self, changed: Collection[str] = ()) -> None:
+        """Raises CannotTakePart for a trained parameter that cannot be merged."""
+        assert self._watch is not None  # it has started
+        for part in self._parts():
+            part.entries.refresh()
+            self._watch.forget(part.came)  # merges change them; `ModelValues` sees what else does
+        changed = self._watch.look().union(changed)
+        self._changed |= changed
+        for part in self._parts():
+            part.began_to_change(changed)
+        names = self._changed.union(
+            self._entries.by_name.keys() ^ self._at_start,
+            self._entries.renamed,
+            *(part.left for part in self._parts()),
+        )
+        self._reported = [[] for _ in self._reported]
+        for one in filter(None, map(self._fate_now, sorted(names))):
+            self._reported[self._fragment_of(one)].append(one)
+        for reported in self._reported:
+            self._require_room(reported)
+
+    def _fate_now(self, name: str) -> Extra | None:
+        """Of a tensor that is no longer as it was at the start."""
+        if name in self._entries.tied:
+            why = Why.RENAMED if name in self._entries.renamed else ""
+            return Extra(name, Fate.TIED, why, same_as=self._entries.tied[name])
+        tensor = self._entries.find(name)
+        if tensor is None:
+            return Extra(name, Fate.GONE)
+        left = self._has_left(name)
+        if name in self._covered and not left:
+            return self._record(name, Fate.AVERAGED, Why.CHANGES)
+        if self._is_local(name):
+            return self._record(name, Fate.OWN, Why.SETTING)
+        why = left or (Why.NO_AVERAGE if name in self._at_start else Why.APPEARED)
+        if self._entries.by_name[name].is_parameter and can_average(tensor.dtype):
+            return self._record(name, Fate.AVERAGED, left or Why.APPEARED)
+        is_counter = name.rpartition(".")[2] == "num_batches_tracked"
+        return self._record(name, Fate.OWN, Why.COUNTER if is_counter else why)
+
+    def _require_room(self, reported: Sequence[Extra]) -> None:
+        sent = self._within(reported, MOST_EXTRA_BYTES, MOST_EXTRA_BYTES)
+        lost = [
+            one.name
+            for one in reported
+            if one.fate == Fate.AVERAGED and one.why != Why.CHANGES and one.name not in sent
+            if self._tensor(one.name).requires_grad
+        ]
+        if lost:
+            raise CannotTakePart(
+                f"trained parameters ({some_names(lost)}) appeared or changed their shape after "
+                f"this learner joined, or are sparse, and are too large to be merged then "
+                f"({MOST_EXTRA_BYTES >> 20} MiB for each fragment). Create them before training "
+                "begins, frozen if need be, and run a lazy module once; or name them in "
+                "algorithm.local_tensors, and each learner keeps its own."
+            )
+
+    # ------------------------------------------------------------------ pieces
+
+    def _snapshot(self, found: Collection[Extra], room: int, most_constant: int) -> Snapshot:
+        """Copies leave the device now; whoever calls the result waits for them."""
+        copies = self._values.read_named(self._within(found, room, most_constant))
+        kept = tuple(found)
+        return lambda: tuple(
+            with_values(one, copies[one.name]) if one.name in copies else one for one in kept
+        )
+
+    def _within(self, found: Iterable[Extra], room: int, most_constant: int) -> list[str]:
+        """Those whose values are sent: averages first, then the smallest."""
+        wanted = [
+            (one.fate != Fate.AVERAGED, dense_bytes(one), one.name, one.fate)
+            for one in found
+            if one.dtype
+            and one.fate not in (Fate.MERGED, Fate.DESCRIBED)
+            and one.why != Why.CHANGES
+            if one.sparse or is_plain(self._tensor(one.name))
+        ]
+        sent = []
+        for _, size, name, fate in sorted(wanted):
+            if size <= (min(room, most_constant) if fate == Fate.CONSTANT else room):
+                room -= size
+                sent.append(name)
+        return sent
+
+    def _fragment_of(self, one: Extra) -> int:
+        """The state of one submodule travels together, so that it is one learner's."""
+        return zlib.crc32(_owner(one.name).encode()) % len(self._reported)
+
+    def _fits(self, one: Extra) -> bool:
+        """Whether it has values that can be written into the module as it is."""
+        tensor = self._entries.find(one.name)
+        if one.data is None or tensor is None or full_shape(tensor) != one.shape:
+            return False
+        return is_plain(tensor) or tensor.layout == torch.sparse_coo
+
+    def _has_left(self, name: str) -> str:
+        """Why a tensor of the layout is no longer merged there, or ""."""
+        return next((part.left[name] for part in self._parts() if name in part.left), "")
+
+    def _is_local(self, name: str) -> bool:
+        pattern = self._algorithm.local_tensors
+        is_buffer = not self._entries.by_name[name].is_parameter
+        return (is_buffer and not self._algorithm.buffers) or bool(
+            pattern and re.search(pattern, name)
+        )
+
+    def _record(self, name: str, fate: str, why: str = "") -> Extra:
+        return record_of(name, fate, why, self._tensor(name), self._shape(name))
+
+    def _tensor(self, name: str) -> Tensor:
+        tensor = self._entries.find(name)
+        assert tensor is not None  # the caller has looked
+        return tensor
+
+    def _shape(self, name: str) -> tuple[int, ...]:
+        return full_shape(self._tensor(name))
+
+    def _digest(self, name: str) -> Tensor:
+        return digest_of(self._values.whole_named(name))
+
+
+def _owner(name: str) -> str:
+    return name.rpartition(".")[0]

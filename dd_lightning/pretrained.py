@@ -1,0 +1,118 @@
+"""Hugging Face models inside a module: a learner describes them, and `export` builds them again.
+
+So `export --format hf` needs none of the user's code. The libraries are imported only to build.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from dd_lightning.algorithm import canonical_name
+
+LIBRARIES = ("peft", "transformers", "diffusers")
+
+
+def find_pretrained(module: nn.Module) -> dict[str, Any]:
+    """The outermost models of these libraries, by the prefix of their tensors' names."""
+    found: dict[str, Any] = {}
+    for path, child in module.named_modules():
+        prefix = canonical_name(f"{path}.x" if path else "x").removesuffix("x")
+        is_inside = any(prefix.startswith(outer) for outer in found)
+        if not is_inside and _library_class(child) is not None:
+            found[prefix] = child
+    return found
+
+
+def _library_class(model: nn.Module) -> type | None:
+    """Its class, without what FSDP or the user derived from it."""
+    classes = [one for one in type(model).__mro__ if _library(one) in LIBRARIES]
+    return classes[0] if classes and hasattr(classes[0], "save_pretrained") else None
+
+
+def _library(class_: type) -> str:
+    return class_.__module__.partition(".")[0]
+
+
+def describe(model: Any) -> dict[str, Any]:
+    """Plain values from which `rebuild` makes such a model, but for its weights."""
+    class_ = _library_class(model)
+    assert class_ is not None  # `find_pretrained` has found it
+    found: dict[str, Any] = {"library": _library(class_), "class": class_.__name__}
+    if found["library"] == "peft":
+        base = model.get_base_model()
+        adapters = {name: config.to_dict() for name, config in model.peft_config.items()}
+        found["adapters"] = json.loads(json.dumps(adapters, default=_plain))
+        found["base"] = describe(base) if _library_class(base) else None
+    elif found["library"] == "diffusers":
+        found["config"] = json.loads(model.to_json_string())
+    else:
+        found["config"] = json.loads(model.config.to_json_string(use_diff=False))
+        found["source"] = str(model.name_or_path)
+        if (generation := getattr(model, "generation_config", None)) is not None:
+            found["generation"] = json.loads(generation.to_json_string())
+    return found
+
+
+def _plain(value: Any) -> Any:
+    return sorted(value) if isinstance(value, set) else str(value)
+
+
+def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
+    """A model as `describe` saw it, with new weights.
+
+    Args:
+        from_source: with the weights that it was loaded from, where it was: for its frozen part.
+
+    Raises:
+        ValueError: the library is missing, or the class is not one of its own.
+    """
+    name = described["library"]
+    try:
+        library = importlib.import_module(LIBRARIES[LIBRARIES.index(name)])
+    except ImportError as error:
+        raise ValueError(f"the run's model needs {name}: pip install {name}") from error
+    if name == "peft":
+        return _rebuild_adapters(library, described)
+    class_: Any = getattr(library, described["class"], None)
+    is_model = isinstance(class_, type) and issubclass(class_, nn.Module)
+    if not is_model or described["class"] in ("PreTrainedModel", "ModelMixin"):
+        raise _own_class()
+    if name == "diffusers":
+        return class_.from_config(described["config"])
+    config = class_.config_class.from_dict(described["config"])
+    if from_source and described["source"]:
+        model = class_.from_pretrained(described["source"], config=config)
+    else:
+        model = class_(config)
+        model.name_or_path = described["source"]
+    if "generation" in described:
+        model.generation_config = library.GenerationConfig.from_dict(described["generation"])
+    return model
+
+
+def _rebuild_adapters(peft: Any, described: Mapping[str, Any]) -> Any:
+    """The base takes no memory: an adapter's files have nothing of it."""
+    if described["base"] is None:
+        raise _own_class()
+    with torch.device("meta"):
+        model = rebuild(described["base"])
+        for number, (name, fields) in enumerate(described["adapters"].items()):
+            config = peft.PeftConfig.from_peft_type(**fields)
+            if number == 0:
+                model = peft.get_peft_model(model, config, adapter_name=name)
+            else:
+                model.add_adapter(name, config)
+    return model
+
+
+def _own_class() -> ValueError:
+    return ValueError(
+        "the run's model is of a class of your own, which export cannot build by itself; give "
+        "--module your_package.YourModule, or use --format safetensors with --strip-prefix."
+    )
