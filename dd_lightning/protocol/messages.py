@@ -606,6 +606,7 @@ class Query(Message):
     number: Count
     what: Annotated[str, msgspec.Meta(max_length=40)]
     cut: Count = 0  # of "checkpoint": the number that several syncers are to give it; 0: the next
+    padding: bytes = b""  # ignored: `dd-lightning doctor --learner` measures the upload rate by it
 
 
 class Answer(Message):
