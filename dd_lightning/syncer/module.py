@@ -28,6 +28,7 @@ from dd_lightning.algorithm import (
     Source,
     build_outer_optimizer,
     computed,
+    measure_step,
     merge_buffers,
     merge_fragment,
     products,
@@ -224,6 +225,7 @@ class Merger:
             self._reanchor(weighty, parameters, held, optimizer)
         elif weighty:
             gradients, agreement, cosine, outer_norm = self._merged(weighty, compared)
+        outer_step = measure_step(optimizer, parameters, gradients)
         steps = self._step(optimizer, parameters, gradients)
         if weighty:
             self.theta.put_buffers(_merged_buffers(weighty, theta, values))
@@ -250,6 +252,7 @@ class Merger:
             ),
             norms=tuple((one.learner, one.norm) for one in candidates),
             cosine=cosine,
+            outer_step=outer_step,
         )
         return Merged(job, result, published)
 
