@@ -1,7 +1,10 @@
-"""`dd-lightning doctor`: what this machine has, and what is missing and how to get it."""
+"""`dd-lightning doctor`: what this machine has, and what is missing and how to get it.
+
+With --learner, in a job: whether a learner would work there."""
 
 from __future__ import annotations
 
+import argparse
 import importlib.metadata
 import inspect
 import json
@@ -10,12 +13,14 @@ import platform
 import re
 import shutil
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
 import zmq
 
 from dd_lightning.commands.parsing import OneLineParser
+from dd_lightning.extras import how_to_install
 from dd_lightning.protocol import Timeouts
 
 THREAD_VARIABLES = (
@@ -44,10 +49,18 @@ def examine() -> dict[str, Any]:
         extra: {name: _version(name) for name in names} for extra, names in packages().items()
     }
     versions = extras.pop("")
-    missing = [f"{name}: pip install {name}" for name, version in versions.items() if not version]
+    own = {"dd-lightning": "PATH, of its checkout or wheel"}
+    missing = [
+        f"{name}: pip install {own.get(name, name)}"
+        for name, version in versions.items()
+        if not version
+    ]
     for extra, found in extras.items():
         if absent := [name for name, version in found.items() if not version]:
-            missing.append(f"{', '.join(absent)}: pip install 'dd-lightning[{extra}]'")
+            advice = f"pip install 'dd-lightning[{extra}]'"
+            if extra == "aim" and sys.version_info >= (3, 13):
+                advice = str(how_to_install("aim"))
+            missing.append(f"{', '.join(absent)}: {advice}")
     curve = bool(zmq.has("curve"))
     if not curve:
         missing.append(
@@ -89,7 +102,7 @@ def packages() -> dict[str, list[str]]:
         requirements = ()  # a checkout that was never installed
     for requirement in requirements:
         name, extra = re.match(r"([\w.-]+)(?:.*extra == \"(.+)\")?", requirement).groups()
-        if extra not in ("all", "dev"):
+        if extra not in ("all", "dev", "docs"):
             found.setdefault(extra or "", []).append(name)
     return found
 
@@ -151,11 +164,40 @@ def _print(found: dict[str, Any]) -> None:
         print(f"  {sentence}")
 
 
+def _rehearse(arguments: argparse.Namespace) -> int:
+    """Print what `rehearsal` finds; exit code 1 where a learner would not work."""
+    from dd_lightning.commands.rehearsal import Rank, rehearse  # it imports torch
+
+    if not arguments.timeout > 0:
+        raise ValueError(f"--timeout is {arguments.timeout:g}; allowed: seconds above 0.")
+    rank, findings = Rank.of_job(), []
+    for one in rehearse(rank, arguments.syncer, arguments.key, arguments.timeout):
+        findings.append(one)
+        if not arguments.json:
+            verdict = "ok" if one.works else "FAILS"
+            print(f"{rank}: {verdict:<5} {one.check}: {one.text}\n", end="", flush=True)
+    if arguments.json:
+        found = {"rank": rank.number, "findings": [one._asdict() for one in findings]}
+        print(json.dumps(found), flush=True)
+    if any(one.hangs for one in findings):
+        os._exit(1)  # torch would wait for that collective at the exit
+    return 0 if all(one.works for one in findings) else 1
+
+
 def main(argv: list[str]) -> int:
     """Print the findings; exit code 1 where a core package or 127.0.0.1 is missing."""
     parser = OneLineParser(prog="dd-lightning doctor", description=__doc__)
     parser.add_argument("--json", action="store_true", help="one JSON object")
+    about = "try the device, collectives and the way to the syncer; start it as you would a learner"
+    parser.add_argument("--learner", action="store_true", help=about)
+    add = parser.add_argument_group("with --learner").add_argument
+    about = "tcp://HOST:PORT or the run's folder; default: DD_SYNCER"
+    add("--syncer", metavar="ADDRESS", default=os.environ.get("DD_SYNCER"), help=about)
+    add("--key", metavar="FILE", default=os.environ.get("DD_KEY"), help="default: DD_KEY")
+    add("--timeout", type=float, default=30.0, help="seconds for each check; default: 30")
     arguments = parser.parse_args(argv)
+    if arguments.learner:
+        return _rehearse(arguments)
     found = examine()
     if arguments.json:
         print(json.dumps(found, indent=1))

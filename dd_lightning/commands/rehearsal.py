@@ -1,0 +1,232 @@
+"""`dd-lightning doctor --learner`: tries what a learner needs, in the job that it would run in.
+
+It is started as the learner would be, by srun or torchrun, with the same `DD_SYNCER` and `DD_KEY`.
+It does not join the run. Every check is bounded, also where NCCL would wait for ever.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import os
+import shutil
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+from lightning.fabric.plugins.environments import (
+    ClusterEnvironment,
+    SLURMEnvironment,
+    TorchElasticEnvironment,
+)
+
+from dd_lightning.commands.status import addresses_of
+from dd_lightning.learner.interfaces import gloo_group
+from dd_lightning.protocol import Query
+from dd_lightning.records import format_bytes
+from dd_lightning.transport import OperatorChannel, load_dial_keys, lookup
+
+SHARED_MEMORY = Path("/dev/shm")
+LEAST_SHARED_BYTES = 2**30  # with GPUs; a container has 64 MiB unless it is given more
+REDUCED_VALUES = 4 * 2**20
+UPLOAD_BYTES = (2**16, 2**18, 2**20, 3 * 2**20, 3 * 2**20, 3 * 2**20)  # below a header's limit
+LONG_UPLOAD_S = 1.0  # after one that takes so long no larger one follows
+QUERY_PAUSE_S = 0.25  # a syncer answers five queries a second
+
+
+class Finding(NamedTuple):
+    """What one check of one rank has found."""
+
+    check: str
+    works: bool
+    text: str
+    hangs: bool = False  # its thread still runs, so the process cannot end in the usual way
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rank:
+    """This process in its job; `master` is HOST:PORT of rank 0."""
+
+    number: int = 0
+    local: int = 0
+    count: int = 1
+    master: str = ""
+
+    @classmethod
+    def of_job(cls) -> Rank:
+        """As Lightning finds it under torchrun or srun; else a process on its own."""
+        job: ClusterEnvironment
+        if TorchElasticEnvironment.detect():
+            job = TorchElasticEnvironment()
+        elif "SLURM_STEP_ID" in os.environ and SLURMEnvironment.detect():
+            job = SLURMEnvironment(auto_requeue=False)
+        else:
+            return cls()
+        master = f"{job.main_address}:{job.main_port}"
+        return cls(job.global_rank(), job.local_rank(), job.world_size(), master)
+
+    def __str__(self) -> str:
+        return f"rank {self.number} of {self.count} on {socket.gethostname()}"
+
+
+def rehearse(
+    rank: Rank, syncer: str | None, key: str | None, timeout_s: float
+) -> Iterator[Finding]:
+    """Each finding as it is made. Only rank 0 talks to the syncer, as in a learner.
+
+    Args:
+        timeout_s: for each check.
+    """
+    checks: dict[str, Callable[[], str]] = {
+        "device": lambda: check_device(rank),
+        "shared memory": lambda: check_shared_memory(SHARED_MEMORY, torch.cuda.is_available()),
+        "collectives": lambda: check_collectives(rank, timeout_s),
+    }
+    if rank.number == 0:
+        checks["syncer"] = functools.partial(check_syncers, syncer, key, timeout_s)
+    for name, check in checks.items():
+        yield _bounded(name, check, timeout_s)
+
+
+def _bounded(name: str, check: Callable[[], str], timeout_s: float) -> Finding:
+    found = [Finding(name, False, f"no result within {timeout_s:g} s (--timeout)", hangs=True)]
+
+    def run() -> None:
+        try:
+            found.append(Finding(name, True, check()))
+        except Exception as error:  # whatever it is, it is the finding
+            found.append(Finding(name, False, " ".join(str(error).split()) or repr(error)))
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    thread.join(timeout_s)
+    return found[-1]
+
+
+def _take_device(rank: Rank) -> torch.device:
+    """The device of this rank, which becomes that of this thread."""
+    if not torch.cuda.is_available():
+        return torch.device("cpu")
+    if rank.local >= (count := torch.cuda.device_count()):
+        raise ValueError(
+            f"local rank {rank.local} sees {count} GPUs. Start no more ranks than a node has GPUs, "
+            "and let each see all of them (Slurm: --gpus-per-node, not --gpus-per-task)."
+        )
+    torch.cuda.set_device(rank.local)
+    return torch.device("cuda", rank.local)
+
+
+def check_device(rank: Rank) -> str:
+    """Multiply two matrices there. A GPU that is booked but unusable is a failure."""
+    device = _take_device(rank)
+    booked = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    if device.type == "cpu" and booked not in ("", "-1", "NoDevFiles"):
+        cause = "its driver is missing or too old" if torch.version.cuda else "it has no CUDA"
+        raise ValueError(
+            f"CUDA_VISIBLE_DEVICES is {booked!r}, but torch {torch.__version__} finds no GPU: "
+            f"{cause}. The learner would train on the CPU."
+        )
+    ones = torch.ones(64, 64, device=device)
+    if (total := (ones @ ones).sum().item()) != 64**3:
+        raise ValueError(f"{device} computes {total} where {64**3} is right.")
+    if device.type == "cpu":
+        return "the CPU; no GPU is visible"
+    own = torch.cuda.get_device_properties(device)
+    return f"{device}, {own.name}, {format_bytes(own.total_memory)}"
+
+
+def check_shared_memory(folder: Path, has_gpus: bool) -> str:
+    """NCCL and the workers of a DataLoader need it."""
+    if not folder.is_dir():
+        return f"this system has no {folder}"
+    free = shutil.disk_usage(folder).free
+    if has_gpus and free < LEAST_SHARED_BYTES:
+        raise ValueError(
+            f"{folder} has {format_bytes(free)} free, too little for NCCL and DataLoader workers. "
+            "Use docker run --shm-size=8g, or mount an emptyDir with medium: Memory there."
+        )
+    return f"{format_bytes(free)} free"
+
+
+def check_collectives(rank: Rank, timeout_s: float) -> str:
+    """An all-reduce on the devices, and one in the gloo group that a learner makes beside them."""
+    if rank.count == 1:
+        return "none with one process; to try them, start this command by srun or torchrun"
+    device, timeout = _take_device(rank), timedelta(seconds=0.8 * timeout_s)
+    backend = "nccl" if device.type == "cuda" else "gloo"
+    os.environ["MASTER_ADDR"], _, os.environ["MASTER_PORT"] = rank.master.rpartition(":")
+    try:
+        dist.init_process_group(backend, rank=rank.number, world_size=rank.count, timeout=timeout)
+        _all_reduce(torch.ones(REDUCED_VALUES, device=device), None)  # it also connects them
+        seconds = _all_reduce(torch.ones(REDUCED_VALUES, device=device), None)
+    except RuntimeError as error:
+        raise RuntimeError(
+            f"the ranks cannot work together by {backend}, with rank 0 at {rank.master}. See "
+            f"MASTER_ADDR and {backend.upper()}_SOCKET_IFNAME. {error}"
+        ) from error
+    _all_reduce(torch.ones(1), gloo_group(timeout))
+    dist.destroy_process_group()
+    size = 4 * REDUCED_VALUES
+    return f"{backend} all-reduces {format_bytes(size)} in {1000 * seconds:.1f} ms; gloo connects"
+
+
+def _all_reduce(ones: torch.Tensor, group: dist.ProcessGroup | None) -> float:
+    """Seconds that it took. Raises RuntimeError for a wrong sum."""
+    began_s = time.perf_counter()
+    dist.all_reduce(ones, group=group)
+    if not bool((ones == dist.get_world_size()).all()):
+        raise RuntimeError("an all-reduce gave a wrong sum.")
+    return time.perf_counter() - began_s
+
+
+def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
+    """Reach both ports of each syncer with the learner's key, and measure the way there."""
+    if not target:
+        raise ValueError("DD_SYNCER is not set; give it or --syncer, as tcp://HOST:PORT.")
+    keys = load_dial_keys(Path(key).expanduser()) if key else None
+    addresses, texts = addresses_of(target), []
+    for address in addresses:
+        share_s = timeout_s / len(addresses)
+        found = lookup(address, share_s / 2)
+        found = dataclasses.replace(found, host=os.environ.get("DD_VIA") or found.host)
+        channel = OperatorChannel(found, connect_timeout_s=share_s / 2, keys=keys)
+        try:
+            round_trip_s, mbit_s = _measure(channel, share_s / 2)
+        finally:
+            channel.close()
+        texts.append(
+            f"{address}, {'encrypted' if keys else 'not encrypted'}, round trip "
+            f"{1000 * round_trip_s:.1f} ms, upload {mbit_s:,.0f} Mbit/s on one connection"
+        )
+    return "; ".join(texts)
+
+
+def _measure(channel: OperatorChannel, timeout_s: float) -> tuple[float, float]:
+    """The round-trip time, and the best rate of some uploads over this one connection.
+
+    A learner uploads over several at once, and for longer, so it may get more.
+    """
+    deadline = time.monotonic() + timeout_s
+
+    def answered_after(size: int) -> float:
+        padding = os.urandom(size)  # it is not compressed
+        time.sleep(QUERY_PAUSE_S * (2 if size else 1))
+        if size:
+            channel.send(Query(number=0, what="status", padding=padding))
+        began_s = time.perf_counter()
+        channel.ask("status", timeout_s)
+        return time.perf_counter() - began_s
+
+    round_trip_s, mbit_s = min(answered_after(0) for _ in range(3)), 0.0
+    for size in UPLOAD_BYTES:
+        seconds = answered_after(size)
+        mbit_s = max(mbit_s, 8e-6 * size / max(seconds - round_trip_s, seconds / 2))
+        if seconds > LONG_UPLOAD_S + round_trip_s or time.monotonic() > deadline:
+            break
+    return round_trip_s, mbit_s
