@@ -1,6 +1,6 @@
 # A ViT of 59k parameters on 1797 digits of 8x8 pixels, which lie in scikit-learn's package. With
 # task.data.size and classes of their own: source=openmoji (drawings in 9 groups; size=32), folder
-# (path=...: a folder of pictures for each class), webdataset (path=URLS: png or jpg, and cls).
+# (path=...: a folder of images for each class), webdataset (path=URLS: png or jpg, and cls).
 name: vision  # in reports
 
 module:
@@ -25,7 +25,7 @@ data:
   path: ""                       # of folder, webdataset and shards (prepared before; a URL too)
   size: 8                        # pixels of a side
   classes: 10                    # how many the source has
-  crop_padding: 0                # training pictures move by at most so many pixels
+  crop_padding: 0                # training images move by at most so many pixels
   flip: false                    # and every second one is mirrored
   num_shards: 64                 # at least data slots x ranks
   split: iid                     # iid | class | dirichlet
@@ -33,7 +33,7 @@ data:
   split_seed: ${seed}            # of dirichlet
   group_losses: false            # also a validation loss of each group
   cache_dir: ${oc.env:DD_DATA,data}
-  batch_size: 16                 # pictures a step and rank
+  batch_size: 16                 # images a step and rank
   num_workers: 0
   seed: ${seed}                  # order only: data slots are disjoint whatever it is
   validation_samples: 512

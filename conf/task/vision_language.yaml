@@ -1,5 +1,5 @@
 # OpenMoji's drawings and their English names (pip install 'dd-lightning[vision,data]'), split by
-# base emoji: a picture and its name find each other among those held out. Pictures of your own:
+# base emoji: an image and its name find each other among those held out. Images of your own:
 # task.data.source=webdataset task.data.path=URLS (tars, or a table of paths and captions).
 # A step of 32 pairs takes one core about 40 ms (caption 55, both 65): 700 steps of a learner half a
 # minute. Then recall at 1 is 2.5 % of 476 names, by chance 0.2 %; only 3343 pairs are learnt from.
@@ -30,7 +30,7 @@ data:
   size: 32                       # pixels of a side
   vocabulary: 512                # 256 bytes, and the most frequent words of the names
   text_length: 32                # ids of a name
-  crop_padding: 2                # training pictures move by at most so many pixels
+  crop_padding: 2                # training images move by at most so many pixels
   flip: false                    # and every second one is mirrored
   num_shards: 64                 # at least data slots x ranks
   cache_dir: ${oc.env:DD_DATA,data}
