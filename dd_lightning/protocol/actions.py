@@ -6,7 +6,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from dd_lightning.protocol.messages import Contribution, Message, RoundKey, StateChunk, Version
+from dd_lightning.protocol.messages import (
+    Contribution,
+    Extra,
+    Message,
+    RoundKey,
+    StateChunk,
+    Version,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +81,7 @@ class SetInitial:
 
     fragment: int
     values: Any
+    extra: tuple[Extra, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,6 @@ class Admission:
     def __init__(self, run: RunState, rounds: Rounds) -> None:
         self.run, self.rounds = run, rounds
         self.refused = RefusalRows(run, most=1)
-        self._frozen: dict[str, str] = {}  # digest of frozen values, by that of their names
         self._layout: Layout | None = None  # of the first join; of many tensors it takes seconds
 
     def join(self, session: str, message: Join, now: float, peer_address: str) -> Member | None:
@@ -148,7 +147,7 @@ class Admission:
             except ValueError as error:
                 return str(error)
         elif not same_process:
-            difference = run.layout.difference(message.tensors)
+            difference = run.layout.difference(message.tensors, bool(message.run_id))
             if difference is not None:
                 return f"its model is not the run's: {difference}"
         return None
@@ -276,7 +275,6 @@ class Admission:
             assert self._layout is not None  # there was no objection
             run.set_layout(self._layout)
         run.first_run = message.first_run
-        self._compare_frozen(message)
         resumptions = (plugin.resume(message, now) for plugin in run.plugins)
         resume = next((found for found in resumptions if found is not None), None)
         # A process that was restored from its part of a consistent cut holds something to build on
@@ -392,16 +390,6 @@ class Admission:
         member.coalesced_most = previous.coalesced_most
         member.rtt_ms = previous.rtt_ms
 
-    def _compare_frozen(self, message: Join) -> None:
-        names, values = message.frozen
-        if values != self._frozen.setdefault(names, values):
-            self.run.warn_once(
-                f"frozen {message.learner}",
-                f"learner {message.learner} has other values in its frozen parameters than those "
-                "before it. They never travel, so it trains another model: seed them alike "
-                "(seed_everything), or load them from the same checkpoint",
-            )
-
     def _hand_over(self, member: Member, continues: bool) -> None:
         """Which fragments the learner gets, and which it gets only after it has contributed."""
         run, join = self.run, member.join
@@ -475,6 +463,7 @@ class Admission:
             fragments=run.layout.fragments,
             averaged=tuple(sorted(run.layout.averaged)),
             frozen=run.layout.frozen,
+            buffers=run.layout.other_buffers(member.join.tensors),
             fingerprint=run.layout.fingerprint,
             send_initial=hands_in and not self._has_some_initial,
             initialized=run.initialized,
@@ -581,6 +570,10 @@ class Admission:
         if deadline is None or now < deadline or run.initial_from is None:
             return
         if (holder := run.members[run.initial_from]).live:
+            if not self._has_some_initial:  # it may be busy with its hooks, and the next one ready
+                able = [one for one in run.live if one is holder or self._may_hand_in(one)]
+                holder = able[(able.index(holder) + 1) % len(able)]
+                run.initial_from = holder.learner
             self._ask_for_initial(holder, now)
         else:
             self._ask_another_for_initial(now)

@@ -18,6 +18,7 @@ from dd_lightning.protocol.admission import REVOKED, Admission
 from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
+from dd_lightning.protocol.fates import FateReport
 from dd_lightning.protocol.layout import first_transfer_s, restored_layout
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import (
@@ -104,7 +105,8 @@ class SyncerCore:
             Finish: self._finish,
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
-        for plugin in plugins:
+        self.fates = FateReport()
+        for plugin in (*plugins, self.fates):
             self.run.plugins.append(plugin)
             plugin.attach(self)
             self._handlers |= plugin.handlers
@@ -310,12 +312,14 @@ class SyncerCore:
             return
         run.initial_heard_s = now
         if message.fragment in run.initial_missing:
-            run.actions.append(SetInitial(message.fragment, payload))
+            run.actions.append(SetInitial(message.fragment, payload, message.payload.extra))
+            self.fates.heard(message.payload.extra)
 
     def _contribution(
         self, member: Member, message: ContributionHeader, payload: Any, now: float
     ) -> None:
         self.advice.contributed(member, message)
+        self.fates.heard(message.payload.extra)
         self.stalls.uploaded(member)
         self.ending.came(member, message.fragment, now)
         self.rounds.contribute(member, Contribution(message, payload), now)

@@ -411,6 +411,7 @@ class RunReader(Observer):
         self._seed = 0
         self._versions: dict[str, str] = {}  # of packages
         self._parameters_sha256: str | None = None
+        self._fates: dict[str, tuple[str, str]] = {}  # (fate, why) by the name of a tensor
         self._seconds = 0.0
         self._initial_loss: float | None = None
         self._evaluation: Event = {"loss": None, "metrics": {}, "t_s": 0.0}  # the newest
@@ -434,6 +435,17 @@ class RunReader(Observer):
         digest = event.get("parameters_sha256")
         self._parameters_sha256 = digest if re.fullmatch("[0-9a-f]{64}", digest or "") else None
         self._seconds = finite(event.get("seconds")) or max(self._seconds, event["t_s"])
+
+    def on_fate(self, event: Event) -> None:
+        self._fates |= dict.fromkeys(event["tensors"], (event["fate"], event["why"]))
+
+    def _not_merged(self) -> dict[str, Any]:
+        """The tensors that the outer optimizer does not merge, by their last fate."""
+        names: dict[tuple[str, str], list[str]] = {}
+        for name, fate in sorted(self._fates.items()):
+            names.setdefault(fate, []).append(name)
+        rows = [{"fate": fate, "why": why, "tensors": names[fate, why]} for fate, why in names]
+        return {"not_merged": rows} if rows else {}
 
     def on_evaluation(self, event: Event) -> None:
         def age(one: Event) -> tuple[bool, float]:  # the final one is last
@@ -496,6 +508,7 @@ class RunReader(Observer):
             },
             "parameters_sha256": self._parameters_sha256,
             "versions": self._versions,
+            **self._not_merged(),
         }
 
     def _learner(self, name: str, seconds_alive: float) -> dict[str, Any]:

@@ -43,6 +43,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
         "refused": "reason count",
         "warning": "text",
         "note": "text",  # such as which settings the run itself has chosen, and why
+        "fate": "fate why tensors",  # of tensors that the outer optimizer does not merge
         "donation": "learner donor transfer outcome",
         "learner_checkpoint": "learner generation step",
         "learner_stats": "learner generation step odometer",

@@ -29,6 +29,7 @@ from dd_lightning.protocol import (
     Cuts,
     Donations,
     Done,
+    Extra,
     Layout,
     Start,
     SyncerCore,
@@ -60,7 +61,7 @@ from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.server import SyncerServer
 from dd_lightning.syncer.settings import SyncerSettings
 from dd_lightning.syncer.status import TapeFeed, package_versions, without_paths
-from dd_lightning.theta import parameters_sha256, read_checkpoint
+from dd_lightning.theta import parameters_sha256, read_checkpoint, restored_extra
 
 if TYPE_CHECKING:
     from dd_lightning.records import RunLog
@@ -218,7 +219,8 @@ class SyncerRun:
         self.server.begin_copy = self._begin_copy
         self._module: SyncerModule | None = None
         if restored is not None:
-            self._make_module(restored.layout, restored.values, restored.state.pop("held", None))
+            held, extra = restored.state.pop("held", None), restored_extra(restored.state)
+            self._make_module(restored.layout, restored.values, held, extra)
 
     def resumed(self) -> dict[str, Any]:
         """What this start goes on from, as plain values; empty for a run's first start."""
@@ -375,7 +377,11 @@ class SyncerRun:
         self._make_module(layout, values)
 
     def _make_module(
-        self, layout: Layout, values: Mapping[str, Any], held: Mapping[str, Any] | None = None
+        self,
+        layout: Layout,
+        values: Mapping[str, Any],
+        held: Mapping[str, Any] | None = None,
+        extra: Sequence[Sequence[Extra]] = (),
     ) -> None:
         """`held`: what learners hold, where that is known already."""
         config = self._core.config  # with what was left open at first
@@ -388,6 +394,7 @@ class SyncerRun:
             config.merge_threads,
             held,
             self.server.published,
+            extra,
         )
         self._module = SyncerModule(
             merger, config, self.server.deliver, self._checkpoint_io.move_away

@@ -448,10 +448,11 @@ class SyncerServer:
             case CopyToMirror():
                 self._board.has_mirror = True
                 self.begin_copy()
-            case SetInitial(fragment, values):
+            case SetInitial(fragment, values, extra):
                 assert self._codec is not None  # the values came by it
                 version, whole = self._core.run.versions[fragment], encode_values(values)
                 self.published[fragment] = Published(self._codec, fragment, version, whole)
+                self.published[fragment].extra = {one.name: one for one in extra}
                 reach("initial.received")
                 self._core.initialized(fragment, now)
                 self._ready_if_initialized()

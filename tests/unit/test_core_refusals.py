@@ -399,10 +399,12 @@ def test_version_0_is_asked_for_again_and_of_the_next_when_its_source_dies() -> 
     assert not core.sent("1", msg.Welcome)[0].send_initial
     core.advance(core.config.timeouts.connect / 2 + 0.1, beats=("0", "1"))
     asked = msg.SendInitial(generation=1, fragments=tuple(core.core.run.initial_missing))
-    assert asked.fragments and core.sent("0", msg.SendInitial) == [asked]
-    core.core.disconnected("0", core.now)
+    # nothing has come from the first, which may be busy with its hooks
+    assert asked.fragments and core.sent("1", msg.SendInitial) == [asked]
+    assert core.sent("0", msg.SendInitial) == []
+    core.core.disconnected("1", core.now)
     core.carry_out()
-    assert core.sent("1", msg.SendInitial) == [asked]
+    assert core.sent("0", msg.SendInitial) == [asked]
 
 
 def test_stop_lets_everyone_go_and_writes_a_checkpoint() -> None:
