@@ -20,7 +20,8 @@ from dd_lightning.protocol import (
     members,
     messages,
 )
-from tests.pages import DOCS
+from dd_lightning.yaml_files import read_yaml
+from tests.pages import DOCS, ROOT
 
 pytestmark = pytest.mark.unit
 PAGE = (Path(dd_lightning.__file__).parent / "README.md").read_text()
@@ -62,22 +63,21 @@ def test_every_state_in_order() -> None:
     assert list(dict.fromkeys(told)) == states
 
 
-@pytest.mark.parametrize(
-    ("heading", "values"),
-    [
-        ("setting", SyncerConfig()),
-        ("`timeouts.`", Timeouts()),
-        ("`algorithm.`", AlgorithmConfig()),
-        ("`algorithm.`", SyncerConfig.load({}).algorithm),
-    ],
-)
-def test_every_default(heading, values) -> None:
-    table = rows(section("Defaults"), heading)
+def test_every_default() -> None:
+    table = rows(section("Defaults"), "setting")
     told = {row[0].strip("`"): json.loads(row[1].strip("`")) for row in table}
-    names = set(values.__struct_fields__) - {"algorithm", "timeouts"}
-    own = json.loads(msgspec.json.encode(values))
-    assert told == {name: own[name] for name in names}
+    own = json.loads(msgspec.json.encode(SyncerConfig()))
+    assert told == {name: own[name] for name in own.keys() - {"algorithm", "timeouts"}}
     assert all(row[2] for row in table)
+
+
+@pytest.mark.parametrize(
+    ("file", "values"), [("timeouts/default", Timeouts()), ("algorithm/paper", AlgorithmConfig())]
+)
+def test_the_configuration_reference_has_the_others(file, values) -> None:
+    """It is generated from these files."""
+    told = read_yaml(ROOT / "conf" / f"{file}.yaml")
+    assert told == json.loads(msgspec.json.encode(values))
 
 
 def test_every_cause_of_a_loss() -> None:
