@@ -97,3 +97,20 @@ def test_learners_begin_as_new_processes_do_and_say_why_they_fail(tmp_path):
     assert done.returncode == 1
     reason = "ended with exit code 1: KeyError: 'no such column'"
     assert f"{reason}; end of" in done.stdout and done.stderr.strip().endswith(reason)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2 * TIMEOUT_S + 10)
+def test_a_finished_run_goes_on_with_the_script_s_new_arguments(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    rounds = []
+    for words in (
+        ["--learners", "1", "train.py", "60"],
+        ["launcher.resume=last", "train.py", "200"],
+    ):
+        done = run(tmp_path, *words)
+        assert done.returncode == 0, done.stdout + done.stderr
+        summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+        rounds.append(summary["rounds"])
+    assert summary["status"] == "finished" and rounds[1] > rounds[0]
+    assert "tokens merged: " in done.stdout and "the model: dd-lightning export" in done.stdout
