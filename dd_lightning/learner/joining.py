@@ -170,7 +170,6 @@ class Joining:
             run_id=str(restored.get("run_id", "")),
             tensors=values.infos,
             dtype=values.main_dtype,
-            frozen=values.frozen_digests(),
             **held,
             start_step=int(restored.get("start_step", 0)),
             state_from="checkpoint" if restored else "cold",
