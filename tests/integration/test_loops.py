@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import dd_lightning
 from dd_lightning.learner import CannotTakePart, Learner
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol import SyncerConfig, TakeCut
 from tests import loops
 from tests.loops import ADDRESS, LOOPS, ROWS, SAVED_AT, Net, Rows
 from tests.trainers import WAIT_S, assert_equal, run_threads, values
@@ -139,6 +139,16 @@ def test_only_optimizer_steps_count_and_a_pause_exchanges_nothing(syncer):
             model.load_state_dict(trained)
     assert learner.state_dict()["step"] == 4
     assert merged_tokens(running)[-1] == 4 * 3
+
+
+def test_a_cut_is_refused_in_words(syncer):
+    syncer(config())
+    optimizer = sgd(model := Net())
+    with Learner(model, optimizer, syncer=ADDRESS) as learner:
+        cuts = learner.session.syncers[0].cuts
+        cuts.heard(TakeCut(generation=1, cut="c1"))
+        train(learner, model, optimizer)
+    assert "cuts need Lightning's Trainer" in cuts._taken.error
 
 
 def test_a_checkpoint_may_be_loaded_after_entering_and_brings_back_the_random_states(syncer):

@@ -169,3 +169,8 @@ def test_two_ranks_are_one_learner(tmp_path, loop, kind):
     weights = exported(tmp_path)
     for rank in (0, 1):
         torch.testing.assert_close(torch.load(tmp_path / f"global{rank}.pt"), weights)
+
+
+def test_a_learner_needs_no_lightning():
+    check = "import sys, dd_lightning; dd_lightning.Learner; assert 'lightning' not in sys.modules"
+    subprocess.run([sys.executable, "-c", check], cwd=ROOT, check=True, timeout=500)

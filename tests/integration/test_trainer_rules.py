@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from dd_lightning.learner import CannotTakePart, DecoupledDiLoCoStrategy, cut_path
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol import SyncerConfig, TakeCut
 from tests.trainers import QUIET, WAIT_S, Regression, assert_equal, loader, values
 
 pytestmark = [
@@ -328,3 +328,15 @@ def test_sigterm_ends_a_script_with_a_code_to_restart_on(syncer):
     with pytest.raises(SystemExit) as ended:
         trainer(9).fit(Told(), loader())
     assert ended.value.code == 130
+
+
+def test_a_cut_into_a_url_is_refused(syncer, tmp_path, monkeypatch):
+    class Asked(Regression):
+        def on_train_batch_start(self, *_):
+            self.cuts = self.trainer.strategy._session.syncers[0].cuts
+            self.cuts.heard(TakeCut(generation=1, cut="c1"))
+
+    syncer(config())
+    monkeypatch.chdir(tmp_path)
+    trainer(2, default_root_dir="memory://learner").fit(module := Asked(), loader())
+    assert "memory://learner" in module.cuts._taken.error and not list(tmp_path.iterdir())
