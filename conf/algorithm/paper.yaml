@@ -11,7 +11,7 @@ merge: rda  # of each tensor: rda | average | {_target_: ...}
 apply: overwrite  # what a learner did since its copy: overwrite | rebase | mix | auto
 mix_alpha: 0.5  # apply=mix: share of the learner's own values that is kept
 wait: never  # never | overlap: a learner stalls when a merge is not there after tau steps
-average_tensors: '(^|\.)(lm_head|head|unembed|output)\.weight$'  # tensors that are always averaged
+average_tensors: auto  # averaged, as embeddings are; auto: output heads, or a pattern of names
 local_tensors: ''  # pattern of tensors that each learner keeps for itself; '': none
 buffers: true  # merge buffers too (BatchNorm's statistics); false: every learner keeps its own
 grace_safety: 0.8  # share of the time until the merge is due that the grace may use

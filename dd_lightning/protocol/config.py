@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from dd_lightning.algorithm import DEFAULT_AVERAGE_PATTERN, WEIGHTS
+from dd_lightning.algorithm import WEIGHTS
 from dd_lightning.protocol import automatic
 from dd_lightning.protocol.read_settings import read_struct
 
@@ -83,7 +83,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     apply: str = "overwrite"  # auto: mix where more than H/5 steps would be lost
     mix_alpha: float = DEFAULT_MIX_ALPHA  # share of local kept, under `apply: mix`
     wait: str = "never"
-    average_tensors: str = DEFAULT_AVERAGE_PATTERN
+    average_tensors: str = AUTO  # output heads; or a pattern of names
     local_tensors: str = ""  # pattern of tensors that each learner keeps for itself; "": none
     buffers: bool = True  # False keeps all buffers local
     outer: dict[str, Any] = msgspec.field(default_factory=lambda: {"lr": 0.7, "momentum": 0.9})
@@ -299,6 +299,11 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         ValueError where learners that go on would do otherwise than this says."""
         before = msgspec.to_builtins(AlgorithmConfig()) | config["algorithm"]  # with newer settings
         found = self._decided({name: automatic.value_of(before, name) for name in self.undecided})
+        if found.algorithm.average_tensors == AUTO:  # the layout stays as it was
+            kept = msgspec.structs.replace(
+                found.algorithm, average_tensors=before["average_tensors"]
+            )
+            found = msgspec.structs.replace(found, algorithm=kept)
         for name in OF_LEARNERS:
             now = getattr(found.algorithm, name)
             if now != before[name]:

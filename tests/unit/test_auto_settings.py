@@ -6,7 +6,8 @@ import itertools
 
 import pytest
 
-from dd_lightning.protocol import SyncerConfig, SyncerCore, Welcome
+from dd_lightning.algorithm import DEFAULT_AVERAGE_PATTERN
+from dd_lightning.protocol import SyncerConfig, SyncerCore, TensorInfo, Welcome, build_layout
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit
@@ -99,3 +100,14 @@ def test_what_learners_that_go_on_keep_to_cannot_change():
     assert other.as_before(before).algorithm.quorum == 2
     with pytest.raises(ValueError, match=r"codec is 'none'; allowed: 'int4', as the run began"):
         SyncerConfig.load({"algorithm": {"codec": "none"}}).as_before(before)
+
+
+def test_a_run_that_found_heads_by_name_keeps_its_layout():
+    by_name = SyncerConfig.load({"algorithm": {"average_tensors": DEFAULT_AVERAGE_PATTERN}})
+    stored = [TensorInfo("attention.output.weight", (4, 4)), TensorInfo("fc.weight", (4, 4))]
+    today = [stored[0], TensorInfo("fc.weight", (4, 4), "head")]
+    layout = build_layout(stored, by_name.algorithm)
+    resumed = SyncerConfig().as_before(by_name.to_dict()).algorithm
+    assert build_layout(today, resumed).fingerprint == layout.fingerprint
+    assert layout.difference(today) is None
+    assert build_layout(today, SyncerConfig().algorithm).averaged == {"fc.weight"}

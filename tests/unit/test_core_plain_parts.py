@@ -17,7 +17,7 @@ TENSORS = (
     TensorInfo("block.bias", (4,)),
     TensorInfo("norm.running_mean", (4,), kind="buffer", module="norm.weight"),
     TensorInfo("norm.weight", (4,)),
-    TensorInfo("head.weight", (8, 4)),
+    TensorInfo("head.weight", (8, 4), kind="head"),
 )
 
 
