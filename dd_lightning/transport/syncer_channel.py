@@ -58,6 +58,7 @@ OWN_BYTES = 4096  # of ZeroMQ itself between two messages
 MOST_FRAMES = 4  # kept of a message: identity, two, and one too many
 MOST_ODD = 20  # messages of one session
 MAX_BATCH = 256  # messages per poll
+BATCH_S = 0.05  # and so long: on a busy machine pieces may come as fast as they are read
 SEND_QUEUE = 256  # control messages per connection; payloads: one per session
 # Messages per connection that are not polled yet: no limit, `ConnectionLimits` bounds the bytes.
 # At a limit libzmq stops reading, and if the connection breaks then, it may abort the process
@@ -350,6 +351,7 @@ class SyncerChannel:
             self._gate.answer()
         self._watch()
         self._shut_due()
+        until_s = time.monotonic() + BATCH_S
         for _ in range(MAX_BATCH):
             parts = self._read()
             if parts is None:
@@ -357,6 +359,8 @@ class SyncerChannel:
             events += self._received(parts)
             if messages.is_compressed(parts[1].buffer):
                 break  # it may take far more memory than `find_costly` has counted: one at a time
+            if time.monotonic() > until_s:
+                break
         self._sweep(events, drained=parts is None)
         if parts is not None:
             return events  # more frames wait; no session ends before its last frame is read
