@@ -101,10 +101,6 @@ class Accelerator:
         with torch.accelerator.device_index(self.device.index):  # another thread's may be another
             return torch.empty(num_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
-    def copied(self, flat: Tensor) -> Tensor:
-        """A copy in ordinary host memory. Waits for it."""
-        return flat.to("cpu")
-
     def near(self, tensors: Tensors) -> Tensors:
         """These tensors on the device. Nobody waits for it."""
         if isinstance(tensors, Copies | Staged):
@@ -406,7 +402,7 @@ class Staging:
     def __init__(self, accelerator: Accelerator | None = None) -> None:
         self._accelerator = accelerator
         self._waiting: list[weakref.ref[Staged]] = []  # one that is replaced by a newer one is gone
-        self.is_on = accelerator is not None  # off where whole fragments may not fit on the device
+        self.is_on = False  # until it is known that whole fragments fit on the device
 
     def claim_device(self) -> None:
         """To be called first in the comm thread."""

@@ -20,6 +20,7 @@ from dd_lightning.lab.simulate import (
     estimate_run,
     simulate_fleet,
 )
+from dd_lightning.lab.simulate.estimate import DEFAULT_GPU_MEMORY_BYTES
 from dd_lightning.protocol import TensorInfo, build_layout
 
 CONFIG_MODULE = "dd_lightning.conf"
@@ -78,6 +79,7 @@ def main(argv: list[str] | None = None) -> int:
         arguments.shards,
         tensors,
         measure if arguments.measure else None,
+        1e9 * arguments.gpu_memory_gb,
     )
     goodput = None
     if arguments.chips is not None:
@@ -160,7 +162,12 @@ def _show(
         f"machine), {found.syncer_cpu_share:.0%} of a core; "
         f"boundary {found.boundary_share:.1%} of a step"
     )
-    print(f"learner: {_size(found.learner_memory)} memory of its host")
+    on_gpu = (
+        f", {_size(found.pinned_memory)} of it pinned; {_size(found.device_memory)} of its first "
+        "GPU beside training"
+    )
+    host = f"learner: {_size(found.learner_memory)} memory of its host"
+    print(host + on_gpu if found.device_memory else host)
     if goodput is not None:
         print(f"goodput under failures: {goodput:.1f}%")
     print(f"binding: {found.binding}")
@@ -190,6 +197,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--merge-threads", type=int, default=1, help="of each syncer; default: 1")
     add("--device", choices=["cpu", "gpu"], help="on which learners train; default: gpu with "
         "--parameters, else cpu")  # fmt: skip
+    add("--gpu-memory-gb", type=float, default=DEFAULT_GPU_MEMORY_BYTES / 1e9,
+        help="of one GPU; default: %(default)g")  # fmt: skip
     add("--chips", type=int, help="of the whole fleet: adds the goodput under failures")
     add("--mtbi-years", type=float, help="between failures of a chip; default: "
         f"{FleetParameters().mtbi_years:g}")  # fmt: skip

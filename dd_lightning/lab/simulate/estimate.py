@@ -25,6 +25,7 @@ from dd_lightning.lab.network import (
     rate_bit_s,
     transfer_s,
 )
+from dd_lightning.learner.transfers import piece_size
 from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig, room_bytes
 from dd_lightning.transport import PIECE_BYTES, PIECES
 
@@ -61,6 +62,12 @@ TRAINING_BYTES = 16  # of each parameter: weight, gradient and AdamW's state
 GRADIENT_BYTES = 2  # what the allocator keeps of freed gradients and of AdamW's temporaries
 LEFT_OUT_BYTES = 2  # what rounding has left out
 DEFAULT_MEMORY_BYTES = 64e9
+# Memory of a learner on a GPU, in float32 fragments or pieces; tests/gpu holds runs to these.
+STAGED_FRAGMENTS = 3  # on the device: two that wait for their boundary, and one that leaves
+BLENDED_FRAGMENTS = 3  # on top, to rebase or mix: own weights, their base, and the result
+PINNED_FRAGMENTS = 9  # both ways; torch rounds each up to a power of two
+DEVICE_PIECES = PINNED_PIECES = 2
+DEFAULT_GPU_MEMORY_BYTES = 80e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +109,8 @@ class Estimate:
     boundary_share: float  # of a step, for copies
     binding: str
     advice: tuple[str, ...]
+    device_memory: float = 0.0  # of a learner's first GPU, on top of what training takes
+    pinned_memory: float = 0.0  # of its host; part of `learner_memory`
 
 
 def estimate_run(
@@ -115,6 +124,7 @@ def estimate_run(
     syncers: int = 1,
     tensors: int | None = None,
     measure: Callable[[], float] | None = None,
+    gpu_memory: float = DEFAULT_GPU_MEMORY_BYTES,
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -128,11 +138,12 @@ def estimate_run(
         syncers: that share the model.
         tensors: of the model, where they are known.
         measure: times the merge of one fragment, in place of our constants.
+        gpu_memory: of one GPU.
 
     Raises:
         ValueError: no parameter, step or learner, or a codec without a known size.
     """
-    _check(parameters, config, step_s, steps, memory, syncers)
+    _check(parameters, config, step_s, steps, memory, gpu_memory, syncers)
     algorithm = config.algorithm
     fragments = algorithm.fragments
     size, codec = parameters / fragments, str(algorithm.codec)
@@ -206,7 +217,11 @@ def estimate_run(
     if device == "cpu":
         learner_bytes += TRAINING_BYTES + GRADIENT_BYTES
     elif algorithm.apply == "rebase":
-        learner_bytes += THETA_BYTES  # once more, in pinned memory
+        learner_bytes += THETA_BYTES  # once more, as the base
+    on_device, pinned = (0.0, 0.0)
+    if device == "gpu":
+        on_device, pinned = gpu_memory_of(parameters, fragments, algorithm.apply, gpu_memory)
+    learner_memory = LEARNER_BASE_BYTES + parameters * learner_bytes + WORKING_FRAGMENTS * whole
     return Estimate(
         learners=tuple(rows),
         effective_h=_effective_h(steady_h, steps, ways, fragments * whole / down, step_s),
@@ -221,7 +236,9 @@ def estimate_run(
         syncer_memory_share=shares["syncer memory"],
         merge_s=merge_s,
         syncer_cpu_share=(alone_s + side_by_side_s) / interval_s * part,
-        learner_memory=LEARNER_BASE_BYTES + parameters * learner_bytes + WORKING_FRAGMENTS * whole,
+        learner_memory=learner_memory + pinned,
+        device_memory=on_device,
+        pinned_memory=pinned,
         boundary_share=shares["boundary"],
         binding=max(shares, key=lambda name: shares[name]),
         advice=tuple(
@@ -238,16 +255,30 @@ def estimate_run(
     )
 
 
+def gpu_memory_of(
+    parameters: float, fragments: int, apply: str, gpu_memory: float
+) -> tuple[float, float]:
+    """What a learner needs at most beside training's own: of its first GPU, and pinned."""
+    piece = piece_size(parameters / fragments, parameters, gpu_memory)
+    size = THETA_BYTES * (piece or parameters / fragments)
+    block = 2 ** math.ceil(math.log2(size))
+    if piece is not None:
+        return DEVICE_PIECES * size, PINNED_PIECES * block
+    on_device = STAGED_FRAGMENTS + BLENDED_FRAGMENTS * (apply != "overwrite")
+    return on_device * size, PINNED_FRAGMENTS * block
+
+
 def _check(
     parameters: int,
     config: SyncerConfig,
     step_s: float,
     steps: int | None,
     memory: float,
+    gpu_memory: float,
     syncers: int,
 ) -> None:
     given = {"parameters": parameters, "step-s": step_s, "steps": 1 if steps is None else steps}
-    given["memory-gb"] = memory / 1e9
+    given |= {"memory-gb": memory / 1e9, "gpu-memory-gb": gpu_memory / 1e9}
     for name, value in given.items():
         if not 0 < value < float("inf"):
             raise ValueError(f"--{name} is {value!r}; allowed: a number above 0.")

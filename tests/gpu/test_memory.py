@@ -1,0 +1,91 @@
+"""Device and pinned memory stay bounded by a few fragments, or by pieces of a large one."""
+
+import pytest
+import torch
+from torch import nn
+
+from dd_lightning.lab.simulate.estimate import gpu_memory_of
+from dd_lightning.learner import transfers
+from dd_lightning.learner.transfers import MOST_LEAVING
+from tests.gpu.devices import events_are_prompt, on_gpu
+from tests.gpu.learners import Net, fit, syncer
+from tests.gpu.test_copies import net, placed
+from tests.gpu.test_learners import around_boundaries, assert_same, trained
+
+pytestmark = [pytest.mark.integration, pytest.mark.virtual]
+slow = pytest.mark.slow
+SMALL_BYTES = 200_000  # samples and numbers that a learner keeps, whatever its size
+
+
+@on_gpu
+def test_copies_that_a_learner_keeps_do_not_stay_in_pinned_memory():
+    values = placed(net())
+    kept = [values.read(0) for _ in range(3 * MOST_LEAVING)]
+    assert sum(copies.is_pinned for copies in kept) == MOST_LEAVING
+    torch.cuda.synchronize()
+    values.staging.go_on()
+    assert not any(copies.is_pinned or copies["0.bias"].is_pinned() for copies in kept)
+
+
+def trained_in_pieces(**options):
+    transfers.SMALL = 0
+    return trained(**options)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "inner", "apply"),
+    [
+        (1, "auto", "rebase"),
+        pytest.param(2, "ddp", "mix", marks=slow),
+        pytest.param(2, "fsdp2", "rebase", marks=slow),
+    ],
+)
+def test_fragments_that_move_in_pieces_give_the_same_global_weights(gpus, ranks, inner, apply):
+    options = {"algorithm": {"apply": apply}, "inner": inner, "devices": ranks}
+    whole = gpus.run_ranks(ranks, trained, **options)
+    assert_same(gpus.run_ranks(ranks, trained_in_pieces, **options)[0][0], whole[0][0])
+
+
+class Wide(Net):
+    """24 tensors of just under a power of two bytes, to which torch rounds pinned memory up."""
+
+    ELEMENTS = 65_000
+
+    def __init__(self):
+        super().__init__(norm=False)
+        self.wide = nn.ParameterList(torch.randn(self.ELEMENTS) for _ in range(24))
+
+
+def memory_taken(steps, **algorithm):
+    """Bytes at the most: of the device, beyond training's own, and pinned."""
+    events_are_prompt()
+    floors, peaks = [], []
+
+    def watched(_, boundary):
+        floors.append(torch.cuda.memory_allocated())
+        torch.cuda.reset_peak_memory_stats()
+        boundary()
+        peaks.append(torch.cuda.max_memory_allocated())
+
+    around_boundaries(watched)
+    with syncer(codec="none", **algorithm):
+        fit(Wide(), max_steps=steps)
+    pinned = torch.cuda.host_memory_stats()["allocated_bytes.peak"]
+    return max(peaks) - min(floors), pinned
+
+
+@pytest.mark.parametrize(
+    ("fragments", "apply"),
+    [
+        (1, "rebase"),
+        (24, "rebase"),
+        *(pytest.param(24, a, marks=slow) for a in ("overwrite", "mix")),
+    ],
+)
+def test_device_and_pinned_memory_are_within_the_estimate(gpus, fragments, apply):
+    """With one fragment, as under algorithm=diloco, that is a twelfth of the model."""
+    schedule = {"fragments": fragments, "sync_every": max(2, fragments)}
+    device, pinned = gpus.run(memory_taken, 6 + fragments, apply=apply, **schedule)
+    most_device, most_pinned = gpu_memory_of(24 * Wide.ELEMENTS, fragments, apply, 8e9)
+    print(f"{device / most_device:.2f} and {pinned / most_pinned:.2f} of the estimate")
+    assert device <= most_device + SMALL_BYTES and pinned <= most_pinned + SMALL_BYTES
