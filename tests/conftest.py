@@ -12,7 +12,8 @@ from hypothesis import settings
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
-sys.path.append(str(Path(__file__).parents[1] / "scripts"))
+for folder in ("benchmarks", "studies", ""):
+    sys.path.append(str(Path(__file__).parents[1] / "scripts" / folder))
 settings.register_profile("quick", max_examples=20)  # of `make test`, for what is expensive
 
 

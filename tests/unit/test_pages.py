@@ -106,3 +106,8 @@ def test_no_large_file_is_committed():
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True)
     files = [ROOT / name for name in listed.stdout.decode().split("\0") if name]
     assert not [file.name for file in files if file.is_file() and file.stat().st_size > 500_000]
+
+
+def test_the_old_paths_of_scripts_lead_to_them():
+    links = [path for path in ROOT.glob("scripts/*.py") if path.is_symlink()]
+    assert len(links) == 21 and all(link.resolve(strict=True).name == link.name for link in links)

@@ -1,6 +1,6 @@
 """Is the outer step of `algorithm=auto` better than one learner alone, and near the best of a grid?
 
-python scripts/study_outer.py run|show|check [--seeds 1 2 3] [--results FILE]
+python scripts/studies/study_outer.py run|show|check [--seeds 1 2 3] [--results FILE]
 
 `run` makes the runs that the results file lacks, the most telling first. `show` prints the tables
 of what is there. `check` compares the lean harness with the product on one run. The rule was

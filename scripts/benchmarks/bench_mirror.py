@@ -1,6 +1,6 @@
 """What the mirror costs merging: merges a second beside an upload, and without one.
 
-    python scripts/bench_mirror.py [--parameters 300000000] [--mirror s3://BUCKET/bench]
+    python scripts/benchmarks/bench_mirror.py [--parameters 300000000] [--mirror s3://BUCKET/bench]
 
 The syncer merges one of 24 fragments without a pause, while a checkpoint of the whole model
 (8 bytes a parameter) is copied. A run has such a copy once in `checkpoint_every_s` at most.

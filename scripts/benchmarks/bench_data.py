@@ -1,6 +1,6 @@
 """The streaming loaders on small and large data, and beside the bare tokenizer and webdataset.
 
-python scripts/bench_data.py [--megabytes 100 1000] [--images 1000 10000] [--tokenizer gpt2]
+python bench_data.py [--megabytes 100 1000] [--images 1000 10000] [--tokenizer gpt2]
 
 Text is the documentation of the installed packages, repeated, in one parquet and one jsonl file;
 images are JPEGs of 256 pixels in tars of 1,000. Each start is measured in a process of its own,

@@ -1,0 +1,179 @@
+"""What merging costs the syncer, and contributing costs a learner: CPU seconds per GB of float32.
+
+    python scripts/bench_merge.py [--elements 16777216] [--contributions 4 8] [--codec none int4]
+
+The syncer's way goes from received bytes to the bytes of the new version: check, decode, merge,
+outer step, encode. A learner's goes from its parameters to the bytes that are sent, and from
+received bytes into its parameters. A plain read and copy of as many bytes stand beside them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Callable, Iterator
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+
+from dd_lightning.learner import ModelValues
+from dd_lightning.protocol import (
+    Contribution,
+    ContributionHeader,
+    Fragment,
+    Merge,
+    SendFragment,
+    SyncerConfig,
+    TensorInfo,
+    build_layout,
+)
+from dd_lightning.syncer import Merger, SyncerModule, Theta
+from dd_lightning.transport import (
+    Encoded,
+    PayloadCodec,
+    Published,
+    ReceivedVersions,
+    encode_values,
+    require_finite,
+)
+
+ROWS = 4096
+REPEATS = 3
+GB = 1e9
+HEADER = ContributionHeader(
+    generation=1, epoch=1, round=1, fragment=0, step=1, steps=1, tokens=1, odometer=1, base=(1, 0)
+)
+
+
+def cpu_seconds(work: Callable[[], object]) -> float:
+    """The least of some repeats, over all threads of this process."""
+    best = float("inf")
+    for _ in range(REPEATS):
+        began = time.process_time()
+        work()
+        best = min(best, time.process_time() - began)
+    return best
+
+
+def plain_costs(elements: int) -> tuple[float, float]:
+    """CPU s per GB of reading so many float32, and of copying them to memory that is there."""
+    given, target = torch.ones(elements), torch.ones(elements)
+    size = given.nbytes / GB
+    reads = cpu_seconds(lambda: given.view(torch.int64).max())
+    return reads / size, cpu_seconds(lambda: target.copy_(given)) / size
+
+
+class SyncerSide:
+    """One fragment of one tensor, merged again and again."""
+
+    def __init__(self, elements: int, learners: int, codec: str, threads: int) -> None:
+        shape = (ROWS, elements // ROWS)
+        algorithm = {"fragments": 1, "codec": codec}
+        self.config = SyncerConfig.load(
+            {"learners": learners, "algorithm": algorithm, "merge_threads": threads}
+        )
+        self.layout = build_layout((TensorInfo("w", shape),), self.config.algorithm)
+        theta = {"w": torch.randn(shape)}
+        merger = Merger(Theta(self.layout, theta), self.config.algorithm, [(1, 0)], threads=threads)
+        self.module = SyncerModule(merger, self.config)
+        self.optimizer = self.module.configure_optimizers()
+        self.codec = PayloadCodec(self.layout.tensors, self.layout.fragments, codec)
+        self.received = [self._contribution(theta["w"]) for _ in range(learners)]
+        self.num_bytes = 4 * learners * shape[0] * shape[1]
+        self.version = 0
+
+    def _contribution(self, theta: Tensor) -> tuple[ContributionHeader, memoryview]:
+        values = {"w": theta + 0.01 * torch.randn(theta.shape)}
+        anchor = {"w": theta} if self.codec.sends_deltas else None
+        encoded = self.codec.encode(Contribution(HEADER, values, anchor))
+        return replace(HEADER, payload=encoded.payload), encoded.data
+
+    def merge(self) -> None:
+        """From bytes to bytes."""
+        held, base = [], self.module.merger.published[0].version
+        for index, (header, data) in enumerate(self.received):
+            values = self.codec.open(0, header.payload, data)
+            require_finite(values)
+            header = replace(header, base=base)
+            held.append(Contribution(header, values, learner=str(index), weight=1.0 + index))
+        self.version += 1
+        job = Merge(1, self.version, 0, (1, self.version), tuple(held), False)
+        merged = self.module.merger.merge(job, self.optimizer)
+        assert not merged.result.rejected
+
+
+class LearnerSide:
+    """A module of one parameter, and what its learner does with it."""
+
+    def __init__(self, elements: int, codec: str) -> None:
+        module = nn.Module()
+        module.w = nn.Parameter(torch.randn(ROWS, elements // ROWS))
+        self.values = ModelValues(module)
+        self.values.place([["w"]])
+        self.codec = PayloadCodec((TensorInfo("w", tuple(module.w.shape)),), [["w"]], codec)
+        theta = {"w": module.w.detach() + 0.01 * torch.randn(module.w.shape)}
+        moved = {"w": theta["w"] + 0.01 * torch.randn(module.w.shape)}
+        self.anchor = moved if self.codec.sends_deltas else None
+        self.owed: dict[str, Tensor] = {}
+        self.num_bytes = 4 * module.w.numel()
+        self.received = ReceivedVersions()
+        self.coming = self._versions(theta)
+        self.apply()
+        self.contribute()  # from now on something is owed
+
+    def _versions(self, theta: dict[str, Tensor]) -> Iterator[tuple[Fragment, Encoded]]:
+        """As the syncer sends them; one for each repeat, made before."""
+        published = Published(self.codec, 0, (1, 0), encode_values(theta))
+        made, since = [], None
+        for step in range(1 + REPEATS):
+            action = SendFragment("s", 1, 0, published.version, (1, 0), None, since)
+            made.append(published.message(action))
+            since, theta = published.version, {"w": theta["w"] * 1.01}
+            published = published.next((1, step + 1), theta, 1)
+        return iter(made)
+
+    def contribute(self) -> None:
+        """From parameters to bytes."""
+        made = Contribution(HEADER, self.values.read(0), self.anchor, owed=self.owed)
+        self.codec.encode(made)
+        self.owed = made.left_out
+
+    def apply(self) -> None:
+        """From bytes into parameters."""
+        message, sent = next(self.coming)
+        self.values.write(0, self.received.take(self.codec, message, sent.data))
+
+
+def main() -> None:
+    """Print one line for each codec and number of contributions."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--elements", type=int, default=1 << 24, help="of the fragment")
+    parser.add_argument("--contributions", type=int, nargs="+", default=[4, 8])
+    parser.add_argument("--codec", nargs="+", default=["none", "int4"])
+    parser.add_argument("--threads", type=int, default=1, help="merge_threads of the syncer")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    print(f"CPU s per GB of float32 contributions; {options.elements:,} elements")
+    for codec in options.codec:
+        for learners in options.contributions:
+            side = SyncerSide(options.elements, learners, codec, options.threads)
+            reads, copies = plain_costs(options.elements)
+            merges = cpu_seconds(side.merge) / (side.num_bytes / GB)
+            print(
+                f"{codec:<5}syncer, M = {learners}: {merges:.2f}   "
+                f"(plain read {reads:.2f}, copy {copies:.2f})"
+            )
+            del side
+        learner = LearnerSide(options.elements, codec)
+        gigabytes = learner.num_bytes / GB
+        contributes, applies = cpu_seconds(learner.contribute), cpu_seconds(learner.apply)
+        print(
+            f"{codec:<5}learner: contributes {contributes / gigabytes:.2f}, "
+            f"applies {applies / gigabytes:.2f}",
+            flush=True,
+        )
+
+
+if __name__ == "__main__":
+    main()
