@@ -78,8 +78,7 @@ def memory_taken(steps, **algorithm):
     ("fragments", "apply"),
     [
         (1, "rebase"),
-        (24, "rebase"),
-        *(pytest.param(24, a, marks=slow) for a in ("overwrite", "mix")),
+        *(pytest.param(24, a, marks=slow) for a in ("overwrite", "rebase", "mix")),
     ],
 )
 def test_device_and_pinned_memory_are_within_the_estimate(gpus, fragments, apply):
