@@ -30,6 +30,7 @@ from dd_lightning.tasks.vision import openmoji
 from dd_lightning.tasks.vision_language.sources import english_names
 from tests.pages import DOCS, arguments_of, fenced
 from tests.shard_stores import served
+from tests.streamed_data import document, write_texts
 
 PAGE, RUN_S = DOCS / "pretraining.md", 1800
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2 * RUN_S)]
@@ -160,7 +161,8 @@ def test_distilgpt2_learns_through_a_kill_and_transformers_and_lm_eval_take_it(h
     (here / "my_tasks/questions.jsonl").write_text("\n".join(map(json.dumps, questions)))
     run(here, sys.executable, "-m", "venv", "--without-pip", tmp_path)
     (site,) = tmp_path.glob("lib/*/site-packages")
-    (site / "ours.pth").write_text("\n".join(p for p in sys.path if p.endswith("site-packages")))
+    ours = [path for path in sys.path if path.endswith("site-packages")]  # torch is there
+    (site / "ours.pth").write_text("".join(f"import site; site.addsitedir({p!r})\n" for p in ours))
     run(here, tmp_path / "bin/python", "-m", "pip", "install", "--quiet", "lm-eval[hf]==0.4.13")
     (words,) = arguments_of(PAGE, "lm_eval")
     offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "cache")}
@@ -173,7 +175,7 @@ def test_clip_learns_from_a_faulty_server_and_open_clip_gives_its_outputs(here, 
     sizes = ["task.module.model=tiny", "task.data.batch_size=32", "trainer.max_steps=150"]
     summary, loaded = train_and_export(here, "clip", faulty, *sizes, *SMALL)
     assert summary["loss"]["validation"] < 0.8 * summary["loss"]["initial"]
-    assert summary["metrics"]["zero_shot_accuracy"] > 0.6
+    assert summary["metrics"]["zero_shot_accuracy"] > 0.7  # two thirds are of one class
     assert sum(one["count"] for one in summary["data"]["skipped"].values()) >= 1
     ours, image = load_trained(here / "runs/clip").module, some_photo(here)
     text = ours.encode_caption("a flag")[0][None]
@@ -206,3 +208,21 @@ def test_a_classifier_learns_and_torchvision_gives_its_outputs(here):
 def some_photo(folder):
     with Image.open(min(folder.glob("photos/flag/*.png"))) as image:
         return image.convert("RGB")
+
+
+def test_a_sharded_and_a_whole_learner_train_one_mixture_of_experts(tmp_path):
+    write_texts(tmp_path / "texts.jsonl", map(document, range(500)))
+    run(
+        tmp_path,
+        *(sys.executable, "-m", "dd_lightning.cli", "launch", "task=causal_lm", "learners=2"),
+        *("learner=fsdp2", "learner.overrides={1: {learner: {name: single, devices: 1}}}"),
+        *("task.module.model=tiny_moe", "task.module.activation_checkpointing=true"),
+        *("task.module.optimizer.kind=muon", "task.module.optimizer.schedule=wsd", *SMALL),
+        *("task.data.train=texts.jsonl", "task.data.sequence_length=32", "trainer.max_steps=24"),
+        *("task.data.validation_samples=8", "algorithm.min_learners=all", "checkpoint.every_s=1"),
+        "hydra.run.dir=run",
+    )
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["loss"]["validation"] < 0.9 * summary["loss"]["initial"]
+    learners = summary["per_learner"].values()
+    assert [(one["ranks"], one["tokens_merged"] > 0) for one in learners] == [(2, True), (1, True)]
