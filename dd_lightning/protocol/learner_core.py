@@ -252,6 +252,7 @@ class LearnerCore:
     odometer: int = 0
     epoch: int = 0
     finishing: bool = False
+    is_late: bool = False  # deprecated, without effect
     answers_early: bool = False  # wait=overlap: pulls before its own step of their round too
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
