@@ -508,7 +508,9 @@ class Admission:
                 run.finished_learners.add(member.learner)
             run.write_row("leave", **fields)
         else:
-            if cause not in ("re-attached", "taken over", REVOKED):
+            if cause == REVOKED:
+                run.revoked_s = now
+            elif cause not in ("re-attached", "taken over"):
                 run.lost_at[member.learner] = now
             run.write_row("dead", **fields)
         if self._hands_in_initial(member.learner):

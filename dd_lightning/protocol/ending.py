@@ -305,6 +305,8 @@ class RunEnding:
             return self._nobody_came_back(now)
         if run.live or run.expects_rejoin(now) or self._awaits_known(now):
             return None
+        if now < run.revoked_s + run.config.timeouts.resume and not run.is_plan_done:
+            return None  # an operator may be replacing the key of the last learner
         if now < self.schedule.first_joins_by():
             run.warn_once(
                 "absent",
@@ -392,7 +394,7 @@ class RunEnding:
         run, timeouts = self.run, self.run.config.timeouts
         step = median_step(run.live) or 0.0
         times = [lost + run.rejoin_s for lost in run.lost_at.values()]
-        times.append(self.schedule.first_joins_by())
+        times += [self.schedule.first_joins_by(), run.revoked_s + timeouts.resume]
         if run.restored_training is not None:
             times.append(self.schedule.reanchor_by(now))
         if self.alone_s is not None:

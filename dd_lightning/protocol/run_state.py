@@ -360,6 +360,7 @@ class RunState:
         self.positions = DataPositions()
         self.ever_joined = False
         self.lost_at: dict[str, float] = {}  # learner id to when its generation ended unplanned
+        self.revoked_s = -math.inf  # when a learner's key was last revoked
         self.finished_learners: set[str] = set()
         self.is_plan_done = False  # by some learner: it has finished, and not stopped early
         self.rests_since_s: float | None = None  # all have left, and more may come

@@ -124,6 +124,15 @@ def test_a_learner_whose_key_is_revoked_is_not_expected_back() -> None:
     assert driven.member("2").data_slot == 0 and not driven.core.run.expects_rejoin(driven.now)
 
 
+def test_a_run_waits_for_a_new_key_when_that_of_its_only_learner_is_revoked() -> None:
+    driven = scripted().started("0")
+    driven.core.disconnected("0", driven.now, revoked=True)
+    driven.advance(driven.config.timeouts.resume - 1)
+    assert driven.done is None
+    driven.advance(2.0)
+    assert driven.done is not None and driven.done.status == "failed"
+
+
 def test_a_learner_that_nobody_planned_joins_and_shares_data() -> None:
     driven = scripted(2).started("0", "1")
     driven.receive("0", msg.Progress(generation=1, step=1, odometer=10, data_position=50))
