@@ -17,7 +17,6 @@ from omegaconf import OmegaConf
 import dd_lightning.conf as conf
 from dd_lightning.lab.launch import check_settings, train
 from dd_lightning.records import read_tape
-from tests.integration import test_report_aim
 from tests.named_pictures import write_named
 from tests.simulated_runs import QUICK, TINY, simulate
 
@@ -72,7 +71,7 @@ def test_the_runs_cover_every_choice_of_every_group():
         assert {run[index] for run in RUNS} == choices(group) - {"script"}, group  # test_run_script
     assert set(LEARNERS) == choices("learner")
     assert {"csv", *OTHER_LOGGERS.strip("[]").split(",")} == choices("logger")
-    assert f'"logger={OTHER_LOGGERS}"' in Path(test_report_aim.__file__).read_text()
+    assert f'"logger={OTHER_LOGGERS}"' in Path(__file__).with_name("test_report_aim.py").read_text()
     assert all(choices(group) == {name} for group, name in ONLY.items())
 
 
