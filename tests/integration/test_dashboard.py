@@ -25,6 +25,7 @@ SCRIPT = Path(__file__).parents[2] / "scripts" / "dashboard.py"
 
 
 def test_without_a_repository_it_says_how_to_get_one(tmp_path: Path) -> None:
+    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     command = [sys.executable, str(SCRIPT), "--repo", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 2 and done.stdout == ""
