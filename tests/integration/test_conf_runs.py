@@ -53,6 +53,8 @@ RUNS = [
 ]
 IN_MAKE_TEST = 5  # the first, with every task
 COVERED = ("algorithm", "task", "network", "chaos")
+# test_run_script.py and test_pretraining_runs.py
+OTHER_TASKS = {"script", "causal_lm", "clip", "vlm", "classifier"}
 OTHER_LOGGERS = "[aim,tensorboard,wandb]"  # a whole run of test_report_aim.py
 # test_conf_experiments.py; launchers of clusters: test_slurm.py, test_cluster_runs.py
 ELSEWHERE = ("experiment", "study", "arm", "launcher")
@@ -68,7 +70,7 @@ def test_the_runs_cover_every_choice_of_every_group():
     groups = {path.name for path in CONF.iterdir() if list(path.glob("*.yaml"))}
     assert groups == {*COVERED, "logger", "learner", *ELSEWHERE, *ONLY}
     for index, group in enumerate(COVERED):
-        assert {run[index] for run in RUNS} == choices(group) - {"script"}, group  # test_run_script
+        assert {run[index] for run in RUNS} == choices(group) - OTHER_TASKS, group
     assert set(LEARNERS) == choices("learner")
     assert {"csv", *OTHER_LOGGERS.strip("[]").split(",")} == choices("logger")
     assert f'"logger={OTHER_LOGGERS}"' in Path(__file__).with_name("test_report_aim.py").read_text()
