@@ -6,7 +6,10 @@ from __future__ import annotations
 import json
 
 import pytest
+from hydra import compose, initialize_config_module
+from omegaconf import OmegaConf
 
+from dd_lightning.lab.launch import check_settings
 from tests.integration.test_conf_runs import choices
 from tests.integration.test_studies import STUDIES, jobs, play  # noqa: F401 (a fixture)
 from tests.simulated_runs import TINY, simulate
@@ -21,15 +24,24 @@ ARMS = [
 ]
 PLAYED = {"study.arm=first_only"}  # by test_studies.py, for the paper's goodput
 PLAIN = ("bench_failures", "demo", "smoke")
+RECIPES = ("ladder_35m", "ladder_180m", "ladder_1300m", "datacomp_small")  # too large to be run
 
 
 def test_every_experiment_study_and_arm_has_a_run():
-    assert choices("experiment") == {*STUDIES, *PLAIN}
+    assert choices("experiment") == {*STUDIES, *PLAIN, *RECIPES}
     assert choices("study") == {"compare", "small_text", "tasks"}  # in each of theirs
     ends = {one for name in STUDIES for job in (jobs(name)[0], jobs(name)[-1]) for one in job}
     swept = {one for name in STUDIES for job in jobs(name) for one in job if "arm=" in one}
     assert swept <= ends | {arm for _, arm in ARMS} | PLAYED
     assert {f"arm={name}" for name in choices("arm")} <= swept
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_a_recipe_is_accepted(name, tmp_path):
+    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
+        config = compose("config", [f"experiment={name}", f"task.data.train={tmp_path}"])
+    settings = check_settings(OmegaConf.to_container(config, resolve=True))
+    assert settings.values["task"]["name"] in ("causal_lm", "clip")
 
 
 @pytest.mark.slow
