@@ -51,10 +51,10 @@ class PretrainingModule(pl.LightningModule):
         super().__init__()
         self.optimizer_config = build_config(OptimizerConfig, "optimizer", optimizer or {})
         self._for_training = []  # applied to the network before its first fit
-        if check_flag("activation_checkpointing", activation_checkpointing):
-            self._for_training.append(blocks.checkpoint_activations)
         if check_flag("compile", compile):
             self._for_training.append(blocks.compile_blocks)
+        if check_flag("activation_checkpointing", activation_checkpointing):
+            self._for_training.append(blocks.checkpoint_activations)
         self._peak = None
         if peak_tflops is not None:
             self._peak = 1e12 * check_number("peak_tflops", peak_tflops, 1e-6)
@@ -136,6 +136,7 @@ class PretrainingModule(pl.LightningModule):
         return loss
 
     def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
+        self._speed.end_batch()
         trainer = self.trainer
         every = trainer.log_every_n_steps  # type: ignore[attr-defined]
         has_stepped = (batch_index + 1) % trainer.accumulate_grad_batches == 0

@@ -58,9 +58,13 @@ def checkpoint_activations(network: nn.Module) -> None:
 
 
 def compile_blocks(network: nn.Module) -> None:
-    """Compile each block. Equal blocks share their code, so the depth adds no compile time."""
+    """Compile each block. Equal blocks share their code, so the depth adds no compile time.
+
+    Call it before `checkpoint_activations`. Around a checkpoint the compiler gives up, without a
+    word, on transformers' layers.
+    """
     for block in blocks_of(network) or [network]:
-        block.compile()
+        block.forward = torch.compile(block.forward)
 
 
 @contextmanager

@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -78,6 +78,7 @@ class Speedometer:
     ) -> None:
         self._peak, self._passes, self._clock = peak, 2 + trained_share, clock
         self._batch_flops: float | None = None
+        self._eager = ExitStack()
         self.restart()
 
     def restart(self) -> None:
@@ -93,9 +94,15 @@ class Speedometer:
         if self._peak is None or self._batch_flops is not None:
             yield
             return
-        with torch.compiler.set_stance("force_eager"), FlopCounter() as counter:
+        # until `end_batch`: a checkpointed block must be recomputed as it was computed
+        self._eager.enter_context(torch.compiler.set_stance("force_eager"))
+        with FlopCounter() as counter:
             yield
         self._batch_flops = self._passes * counter.total
+
+    def end_batch(self) -> None:
+        """Call after each backward pass. Only the batch that is counted runs uncompiled."""
+        self._eager.close()
 
     def report(self, ranks: int) -> dict[str, float]:
         """`tokens_per_s` of all ranks, taken to be as fast as this one, and `mfu`; then restart."""

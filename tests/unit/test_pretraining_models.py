@@ -34,6 +34,10 @@ pytestmark = [
 ]
 
 
+def slow(*cases):
+    return [pytest.param(case, marks=pytest.mark.slow) for case in cases]
+
+
 def losses(module, steps, **options):
     """The training loss of each step on one batch."""
     found, loss = [], module.loss
@@ -42,7 +46,7 @@ def losses(module, steps, **options):
     return [one.item() for one in found]
 
 
-@pytest.mark.parametrize("kind", ["adamw", "muon"])
+@pytest.mark.parametrize("kind", [*slow("adamw"), "muon"])
 @pytest.mark.parametrize("task", SMALL)
 def test_every_task_learns_and_every_trained_weight_gets_a_gradient(task, kind):
     module = small(task, optimizer=QUICK | {"kind": kind})
@@ -51,7 +55,7 @@ def test_every_task_learns_and_every_trained_weight_gets_a_gradient(task, kind):
     assert all(one.grad is not None for one in module.parameters() if one.requires_grad)
 
 
-@pytest.mark.parametrize("task", ["moe", "clip", "vlm", "classifier"])
+@pytest.mark.parametrize("task", ["moe", *slow("clip", "vlm", "classifier")])
 def test_activation_checkpointing_recomputes_and_changes_no_loss_or_name(task):
     plain, saving = small(task), small(task, activation_checkpointing=True)
     torch.manual_seed(0)
@@ -77,14 +81,17 @@ def test_bf16_learns(task, precision):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("task", ["causal_lm", "clip"])
-def test_compiled_blocks_give_the_same_losses(task):
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch hides it itself
+@pytest.mark.parametrize(
+    ("task", "recomputes", "graphs"), [("causal_lm", True, 1), ("clip", False, 2)]
+)
+def test_compiled_blocks_give_the_same_losses_and_share_their_code(task, recomputes, graphs):
     expected = losses(small(task), 3)
     torch._dynamo.reset()
     torch._dynamo.utils.counters.clear()
-    module = small(task, compile=True, activation_checkpointing=True, peak_tflops=1)
+    module = small(task, compile=True, activation_checkpointing=recomputes, peak_tflops=1)
     assert losses(module, 3) == pytest.approx(expected, rel=1e-3)
-    assert torch._dynamo.utils.counters["stats"]["unique_graphs"] > 0
+    assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == graphs
 
 
 def test_muon_takes_the_hidden_matrices_and_the_experts_but_no_embedding_or_head():
@@ -143,6 +150,7 @@ def test_rates_by_a_known_clock():
     for _ in range(2):
         with speed.forward(tokens=50):
             torch.ones(2, 5) @ torch.ones(5, 5)  # 100 FLOPs
+        speed.end_batch()
     assert speed.report(ranks=4) == {"tokens_per_s": 200.0, "mfu": 0.3}
 
 
@@ -270,7 +278,7 @@ def test_lora_trains_only_adapters_and_exports_them_merged_and_alone(tmp_path):
         assert loaded(input_ids=ids, labels=ids).loss.item() == pytest.approx(loss, rel=1e-5)
 
 
-@pytest.mark.parametrize("task", ["clip", "siglip"])
+@pytest.mark.parametrize("task", [*slow("clip"), "siglip"])
 def test_open_clip_loads_the_export_with_the_same_outputs(task, tmp_path):
     import open_clip
 
@@ -304,7 +312,7 @@ def test_transformers_loads_the_vlm_and_its_processor_with_the_same_loss(tmp_pat
     assert validate(again) == pytest.approx(validate(module))
 
 
-@pytest.mark.parametrize("kind", ["siglip", "clip", "dinov2", "vit"])
+@pytest.mark.parametrize("kind", ["siglip", *slow("clip", "dinov2", "vit")])
 def test_vlm_starts_from_a_pretrained_encoder_and_language_model(kind, tmp_path):
     from transformers import AutoConfig, AutoModel, SiglipImageProcessor
 
