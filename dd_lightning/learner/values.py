@@ -103,7 +103,6 @@ class ModelValues:
         self._device = next((one for one in devices if one.type != "cpu"), torch.device("cpu"))
         self._accelerator = accelerator_of(self._device)
         self.staging = Staging(self._accelerator)
-        self.staging.is_on = False  # until `place` knows that whole fragments fit on the device
         self._piece_size: int | None = None  # elements that move at a time where they do not
         self.buffers = frozenset(self._original)
         self._shapes = {info.name: info.shape for info in self.infos}
