@@ -86,6 +86,9 @@ class InnerState:
                     if parameter not in names:
                         self.why_not = "an optimizer has a parameter that the module does not name"
                         continue
+                    if nn.parameter.is_lazy(parameter):
+                        self.why_not = f"{names[parameter]} is lazy, and has no shape yet"
+                        continue
                     self._parameters[index, names[parameter]] = (parameter, group)
 
     @property

@@ -118,7 +118,7 @@ def _in_table(optimizer: Optimizer, attribute: str, key: Any, parameter: Tensor)
 
 def _tensors_in(value: Any, depth: int = 3) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
-        yield value
+        yield from () if torch.nn.parameter.is_lazy(value) else (value,)
     elif depth and isinstance(value, Mapping | list | tuple):
         for one in value.values() if isinstance(value, Mapping) else value:
             yield from _tensors_in(one, depth - 1)

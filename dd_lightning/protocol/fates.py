@@ -89,7 +89,7 @@ class FateReport(SyncerPlugin):
 
     def close(self) -> None:
         unsaid, self._unsaid = self._unsaid, defaultdict(list)
-        for (fate, why), names in sorted(unsaid.items()):
+        for (fate, why), names in unsaid.items():  # a tensor's last fate is written last
             self.run.write_row("fate", fate=fate, why=why, tensors=sorted(names))
             if fate == Fate.CONSTANT or why == Why.COUNTER:
                 continue
