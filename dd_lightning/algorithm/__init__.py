@@ -60,6 +60,7 @@ _find, __dir__, __all__ = lazy_loader.attach(
         "heads": ["head_names"],
         "merge": [
             "Average",
+            "Isotropic",
             "MergeRule",
             "MergedFragment",
             "Move",

@@ -24,6 +24,7 @@ DEFAULT_AVERAGE_PATTERN = r"(^|\.)(lm_head|head|unembed|output)\.weight$"
 MERGE_RULES = {
     "rda": "dd_lightning.algorithm.merge.RadialDirectional",
     "average": "dd_lightning.algorithm.merge.Average",
+    "isotropic": "dd_lightning.algorithm.merge.Isotropic",
 }
 CODECS = {
     "none": "dd_lightning.algorithm.codecs.NoCodec",

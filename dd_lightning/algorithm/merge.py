@@ -28,6 +28,7 @@ from dd_lightning.algorithm.sums import (
     products,
 )
 
+LEAST_SINGULAR = 1e-5  # of the largest singular value: smaller ones are rounding errors
 CANCELS = 0.1  # agreement below which products in float32 are not exact enough
 
 # --------------------------------------------------------------------- outer gradients
@@ -225,6 +226,23 @@ class RadialDirectional:
         if gradients[0].numel() < self.min_numel:
             return weighted_average(gradients, weights)
         return radial_directional_average(gradients, weights, self.cancel_below)
+
+
+@dataclass(frozen=True, slots=True)
+class Isotropic:
+    """Merge rule `isotropic`: `rda`, then all singular values of a matrix become their mean.
+
+    It costs the syncer an SVD of every matrix at every merge. Directions in which no learner has
+    moved stay out; tensors that are no matrices are merged by `rda`.
+    """
+
+    def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
+        merged = RadialDirectional()(gradients, weights)
+        if merged.ndim != 2 or not merged.any():
+            return merged
+        left, values, right = torch.linalg.svd(merged, full_matrices=False)
+        rank = int((values > values[0] * LEAST_SINGULAR).sum())
+        return values[:rank].mean() * (left[:, :rank] @ right[:rank])
 
 
 class MergedFragment(NamedTuple):

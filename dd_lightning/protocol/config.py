@@ -79,7 +79,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     grace_safety: float = 0.8  # gamma
     grace_cap: float | None = None  # in median steps; None: max(2, H/6)
     weights: str = "tokens"  # of contributions in a merge: tokens | uniform
-    merge: str | dict[str, Any] = "rda"  # rda | average | {_target_: ...}
+    merge: str | dict[str, Any] = "rda"  # rda | average | isotropic | {_target_: ...}
     apply: str = "overwrite"  # auto: mix where more than H/5 steps would be lost
     mix_alpha: float = DEFAULT_MIX_ALPHA  # share of local kept, under `apply: mix`
     wait: str = "never"
