@@ -21,7 +21,7 @@ from study_lean import RESULTS, TUNING_SEED, Results, Run, with_default_outer
 WIDTHS = {16: 8_288, 32: 22_720, 48: 43_296}  # to parameters
 LEARNERS = (1, 2, 4, 8)
 STEPS, SYNC_EVERY, GLOBAL_BATCH = 3000, 12, 8  # sequences of 64 bytes
-RATES = (1.0, 0.5, 2.0)
+RATES = (0.5, 1.0, 2.0, 4.0)
 PUBLISHED = {  # parameters: percent behind data-parallel for each of LEARNERS; the paper's table 4
     35e6: (-0.1, 0.7, 2.0, 3.9),
     180e6: (-0.2, 0.3, 1.1, 2.3),
