@@ -137,9 +137,14 @@ class Tied(Part):
         self.again.weight = self.net.weight
 
 
-class Constants(Part):
+class Frozen(Part):
     def build(self, seed):
         self.base = linear(seed + 1).requires_grad_(False)
+
+
+class Constants(Frozen):
+    def build(self, seed):
+        super().build(seed)
         self.register_buffer("order", random(seed, 9).argsort())
         self.register_buffer("graph", (random(seed, 5, 5) > 0).float().to_sparse())
 
@@ -164,11 +169,29 @@ def sgd(model):
     return torch.optim.SGD([one for one in model.parameters() if one.requires_grad], lr=0.02)
 
 
-def train(model, optimizer, steps, seed, after_step=lambda: None):
+class Master(torch.optim.Optimizer):
+    """SGD on copies of the weights, which it keeps in one of three places."""
+
+    def __init__(self, model, where):
+        trained = [one for one in model.parameters() if one.requires_grad]
+        super().__init__(trained, {})
+        copies = [one.detach().clone() for one in trained]
+        self.where, self.hidden = where, lambda: copies
+        self.copies = copies if where == "list" else None
+
+    @torch.no_grad()
+    def step(self):
+        for parameter, master in zip(self.param_groups[0]["params"], self.hidden(), strict=True):
+            if self.where == "state":
+                master = self.state[parameter].setdefault("master", parameter.clone())
+            parameter.copy_(master.add_(parameter.grad, alpha=-0.02))
+
+
+def train(model, optimizer, steps, seed, after_step=lambda: None, wrapper=None):
     for step in range(1, steps + 1):
         x = random(1000 * seed + step, 4, WIDTH) + seed
         optimizer.zero_grad()
-        (model(x.to(model[0].net.weight.dtype)) - x.flip(1)).square().mean().backward()
+        ((wrapper or model)(x.to(model[0].net.weight.dtype)) - x.flip(1)).square().mean().backward()
         optimizer.step()
         for part in model:
             part.after_step(step)

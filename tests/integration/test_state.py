@@ -141,35 +141,18 @@ def test_float64_is_said_to_be_rounded(tmp_path):
     )
 
 
-class Master(torch.optim.Optimizer):
-    """SGD on copies of the weights, which it keeps in one of three places."""
-
-    def __init__(self, model, where):
-        super().__init__(model.parameters(), {})
-        copies = [one.detach().clone() for one in model.parameters()]
-        self.where, self.hidden = where, lambda: copies
-        self.copies = copies if where == "list" else None
-
-    @torch.no_grad()
-    def step(self):
-        for parameter, master in zip(self.param_groups[0]["params"], self.hidden(), strict=True):
-            if self.where == "state":
-                master = self.state[parameter].setdefault("master", parameter.clone())
-            parameter.copy_(master.add_(parameter.grad, alpha=-0.02))
-
-
 @pytest.mark.parametrize("where", ["state", "list"])
 def test_master_weights_move_with_a_merge(tmp_path, where):
     plain, _ = run(tmp_path / "plain", pair(s.Part, seeds=(0, 1))).export()
     models = pair(s.Part, seeds=(0, 1))
-    got, _ = run(tmp_path / where, models, lambda model: Master(model, where)).export()
+    got, _ = run(tmp_path / where, models, lambda model: s.Master(model, where)).export()
     torch.testing.assert_close(got, plain)
 
 
 def test_merges_that_are_undone_end_the_training(tmp_path):
     errors = []
     with pytest.raises(AssertionError):  # nobody finishes
-        run(tmp_path, pair(s.Part), lambda m: Master(m, "hidden"), 200, errors, sync_every=12)
+        run(tmp_path, pair(s.Part), lambda m: s.Master(m, "hidden"), 200, errors, sync_every=12)
     assert errors and all("every merge is undone" in str(one) for one in errors)
     assert "(Master)" in str(errors[0])
 
