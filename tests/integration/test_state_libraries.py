@@ -28,7 +28,7 @@ HELD_OUT = "The learners never wait for the syncer."
 def trained(folder, models, loss, lr, after_step=lambda model: None):
     """Learner 0's module, with the global weights that it ended with."""
     algorithm = {"preset": "diloco", "fragments": 2, "sync_every": 4}
-    timeouts = {"heartbeat": 10.0, "lease": 120.0, "round": 300.0}
+    timeouts = {"heartbeat": 10.0, "lease": 120.0, "round": 300.0, "flush": 300.0}
     config = SyncerConfig.load({"algorithm": algorithm, "learners": 2, "timeouts": timeouts})
     together = threading.Barrier(2)
 
