@@ -37,6 +37,9 @@ ELSEWHERE = {
     "dd-lightning launch --config-dir conf task=sine": "run as printed by test_docs",
     "dd-lightning launch experiment=demo launcher=slurm": "wants a cluster: test_slurm",
     "ray job submit -- dd-lightning launch": "wants a cluster: test_cluster_runs",
+    "dd-lightning launch task=": "by test_data_page and test_pretraining_page",
+    "lm_eval": "a program of others, which reads an export",
+    "python -m pytest": "a test",
     "srun": "wants a cluster; under torchrun by test_rehearsal",
     "sbatch": "run by test_slurm",
     "docker": "wants a daemon; the file is checked by test_deploy_files",
@@ -142,9 +145,18 @@ def test_every_command_exists():
         elif program == "dd-lightning":
             assert program in entry_points and rest[0] in COMMANDS, rest
         elif program == "python":
-            assert rest[0] == "train.py" or (ROOT / rest[0]).is_file(), rest
+            assert rest[0] == "train.py" or (ROOT / rest[-1 if "-m" in rest else 0]).is_file(), rest
         else:
-            assert program in ("torchrun", "sbatch", "srun", "ray", "docker", "kubectl", "sky")
+            assert program in (
+                "torchrun",
+                "sbatch",
+                "srun",
+                "ray",
+                "docker",
+                "kubectl",
+                "sky",
+                "lm_eval",
+            )
 
 
 LAUNCHES = [
