@@ -124,7 +124,7 @@ def test_doctor_knows_the_packages_of_pyproject():
 
 def test_doctor_says_how_to_get_what_is_missing(monkeypatch):
     def version(package):
-        return None if package == "aim" else "1.0"
+        return None if package == "ray" else "1.0"
 
     monkeypatch.setattr(doctor, "_version", version)
-    assert doctor.examine()["missing"] == ["aim: pip install 'dd-lightning[aim]'"]
+    assert doctor.examine()["missing"] == ["ray: pip install 'dd-lightning[ray]'"]
