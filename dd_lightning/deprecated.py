@@ -85,6 +85,21 @@ def find_moved_packages() -> None:
 # --- Arguments that have changed ------------------------------------------------------------------
 
 
+def also_with_kind_first(config: type) -> Any:
+    """Lets `OptimizerConfig` also take the order `kind, lr, muon_lr, schedule, ...`."""
+    init = config.__init__  # type: ignore[misc]
+
+    @functools.wraps(init)
+    def either(self: Any, *args: Any, **kwargs: Any) -> None:
+        if args and isinstance(args[0], str):
+            kwargs |= dict(zip(("kind", "lr", "muon_lr"), args, strict=False))
+            args = (kwargs.pop("lr"), *args[3:]) if len(args) > 1 else ()
+        init(self, *args, **kwargs)
+
+    config.__init__ = either  # type: ignore[misc]
+    return config
+
+
 def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
     """Lets `SyncerModule.__init__` take a layout, values and versions in place of a merger."""
 

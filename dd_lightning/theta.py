@@ -22,6 +22,7 @@ from dd_lightning.protocol import Extra, Layout
 from dd_lightning.transport import as_real
 
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
+FORMAT = 2  # of that state; 1 had no number, no output heads and no tensors outside the layout
 PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`
 
 
@@ -87,6 +88,11 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
         raise ValueError(
             f"checkpoint is {str(path)!r}; allowed: a file that a syncer wrote "
             "(RUN/syncer/step-<epoch>-<merges>.ckpt)."
+        )
+    if (found := loaded[STATE_KEY].get("format", 1)) > FORMAT:
+        raise ValueError(
+            f"{path} has checkpoint format {found}; this version reads up to {FORMAT}. Open it "
+            "with the version of dd_lightning that wrote it."
         )
     # cloned, so that nothing reads through the map once the file is removed
     values = {name: tensor.clone() for name, tensor in loaded["state_dict"].items()}

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
+from dd_lightning.deprecated import also_with_kind_first
+
 if TYPE_CHECKING:  # else imported where it is used: settings are checked before torch is there
     import lightning.pytorch as pl
     import torch
@@ -16,6 +18,7 @@ KINDS = ("adamw", "muon")
 SCHEDULES = ("cosine", "wsd", "constant")
 
 
+@also_with_kind_first
 @dataclass(frozen=True, slots=True)
 class OptimizerConfig:
     """The optimizer and its learning rate over optimizer steps.

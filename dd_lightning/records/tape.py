@@ -24,7 +24,7 @@ SUMMARY = "summary.json"
 PAGE = "report.html"
 FIGURES = "figures"  # a folder
 
-SCHEMA = 1  # version of the tape's format; a newer one is refused
+SCHEMA = 2  # version of the tape's format; a newer one is refused
 MOST_WAITING_BYTES = 16 << 20  # of events in memory while the disk is full: hours of a run
 
 # What each event must have beside `event` and `t_s` (seconds since the run's start). It may have

@@ -52,7 +52,7 @@ from dd_lightning.protocol import (
     Version,
     WriteCheckpoint,
 )
-from dd_lightning.theta import STATE_KEY, stored_extra
+from dd_lightning.theta import FORMAT, STATE_KEY, stored_extra
 from dd_lightning.transport import PayloadCodec, Published, Steps, encode_values, merge_extra
 
 GUARD_LEAST = 3  # contributions below which a median says nothing about an outlier
@@ -550,6 +550,7 @@ class SyncerModule(LightningModule):
         if self._core_state is None:  # a user's own callback saves: Θ only, nothing to resume from
             return
         checkpoint[STATE_KEY] = {
+            "format": FORMAT,
             "core": self._core_state,
             "config": self.config.to_dict(),
             "run_id": self.config.run_id,

@@ -125,6 +125,16 @@ def test_aliases_give_what_they_gave():
         old.check_int("n", True, 1)
 
 
+def test_an_optimizers_fields_are_taken_in_the_order_of_either_release():
+    from dd_lightning.tasks.optimizer import OptimizerConfig
+
+    named = {"lr": 0.1, "schedule": "constant", "warmup_steps": 3}
+    assert OptimizerConfig(0.1, "constant", 3) == OptimizerConfig(**named)
+    muon = OptimizerConfig(**named, kind="muon", muon_lr=0.2)
+    assert OptimizerConfig("muon", 0.1, 0.2, "constant", 3) == muon
+    assert OptimizerConfig("muon", lr=0.1) == OptimizerConfig(kind="muon", lr=0.1)
+
+
 def test_arguments_of_the_first_release_work():
     from dd_lightning import SyncerConfig, SyncerModule
     from dd_lightning.algorithm import check_outer, merge_buffers

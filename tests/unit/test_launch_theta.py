@@ -145,6 +145,14 @@ def test_plain_tensors_need_no_module(run, tmp_path):
         command.main([str(tmp_path / "run")])
 
 
+def test_a_checkpoint_of_a_newer_format_is_refused(run):
+    found = torch.load(run, weights_only=True)
+    found[STATE_KEY]["format"] = 3
+    torch.save(found, run)
+    with pytest.raises(ValueError, match="checkpoint format 3; this version reads up to 2"):
+        load_parameters(run)
+
+
 def test_export_refuses_what_it_cannot_use(run, tmp_path):
     with pytest.raises(ValueError, match="shape"):
         command.main([str(run), "--module", "dd_lightning.tasks.text.GPTModule"])
