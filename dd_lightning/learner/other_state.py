@@ -93,7 +93,8 @@ class OtherState:
             if len(text) <= SMALL_CONSTANT_BYTES:
                 name, shape = f"{prefix}(description)", (len(text),)
                 found.append(Extra(name, Fate.DESCRIBED, "", "uint8", shape, text, same_as=prefix))
-        for name in self._constants:
+        # a syncer that has lost its disk asks for them long after the start
+        for name in sorted(self._entries.by_name.keys() & self._constants):
             if self._is_local(name):
                 found.append(self._record(name, Fate.OWN, Why.SETTING))
             else:
