@@ -39,7 +39,7 @@ SETTINGS = (
     "algorithm.quorum=2",
     "algorithm.min_learners=2",
     "timeouts.reanchor=20",
-    "timeouts.rejoin=4",
+    "timeouts.rejoin=8",
     "timeouts.resume=60",
     "timeouts.shutdown=30",
 )

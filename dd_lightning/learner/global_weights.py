@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -12,7 +13,9 @@ from torch import Tensor, nn
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.shards import flat_shard, is_dtensor, reshard
+from dd_lightning.protocol import Extra
 from dd_lightning.theta import load_theta
+from dd_lightning.transport import dtype_of, record_of
 
 
 def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group | None) -> None:
@@ -34,10 +37,9 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
     reshard(module)
     named = (*module.named_parameters(), *module.named_buffers())
     sharded = {canonical_name(name): tensor for name, tensor in named if is_dtensor(tensor)}
-    table: list[Any] = [[(name, tuple(one.shape), one.dtype) for name, one in weights.items()]]
-    dist.broadcast_object_list(table)
     whole = {}
-    for name, shape, dtype in table[0]:
+    for one in _records(weights, group):
+        name, shape, dtype = one.name, one.shape, dtype_of(one)
         value = weights[name] if group.leads else torch.empty(shape, dtype=dtype, device="cpu")
         group.broadcast(value)
         if name in sharded:
@@ -45,6 +47,17 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
         else:
             whole[name] = value
     load_theta(module, whole)
+
+
+def _records(weights: Mapping[str, Tensor], group: Group) -> list[Extra]:
+    """Names, shapes and dtypes of rank 0's weights, on every rank."""
+    own = [record_of(name, "", "", one, one.shape) for name, one in weights.items()]
+    data = torch.frombuffer(bytearray(msgspec.msgpack.encode(own)), dtype=torch.uint8)
+    length = group.all_gather([len(data)])[0][0]
+    if not group.leads:
+        data = torch.empty(length, dtype=torch.uint8, device="cpu")
+    group.broadcast(data)
+    return msgspec.msgpack.decode(data.numpy().tobytes(), type=list[Extra])
 
 
 @torch.no_grad()

@@ -145,7 +145,6 @@ class LearnerSession:
         first.other_state = state
         for one in self.syncers:
             one.comm.call(one.link.prepares, False, self.now())
-        self._take_deliveries()
         asked, self._initial_asked = self._initial_asked or [], None
         for syncer, fragments in asked:
             if not syncer.has_weights:  # else another learner was ready sooner

@@ -171,7 +171,8 @@ def test_its_report_leaves_out_what_it_has_not_and_its_tape_is_not_replayed(simu
     folder, _ = simulate(*JOB, *KILL, "simulate.restart_s=2")
     assert main(["report", str(folder)]) == 0
     page = (folder / "report.html").read_text()
-    assert "Left out, since a data-parallel run has no contributions: Contributors of" in page
+    left_out = page.partition("Left out, since a data-parallel run has no contributions: ")[2]
+    assert "; Contributors of" in left_out.splitlines()[0]
     assert "where data-parallel training would have sent" not in page
     assert not (folder / "figures" / "contributors.png").exists()
     assert (folder / "figures" / "timeline.png").exists()

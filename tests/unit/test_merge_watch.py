@@ -1,5 +1,6 @@
 """A learner that is not merged says so with the cause, ever more rarely, and dials again."""
 
+import logging
 from unittest.mock import Mock
 
 import pytest
@@ -12,6 +13,12 @@ from tests.unit.test_learner_link import WELCOME, attached, new_link
 
 pytestmark = pytest.mark.unit
 ROUND_S = int(Timeouts().round)
+
+
+@pytest.fixture(autouse=True)
+def only_warnings(caplog):
+    """An earlier test of this process may have lowered the level."""
+    caplog.set_level(logging.WARNING, logger="dd_lightning.learner.comm")
 
 
 class Driven(CommThread):

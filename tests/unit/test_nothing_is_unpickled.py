@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import dd_lightning
+from dd_lightning.yaml_files import parse_yaml
 
 pytestmark = pytest.mark.unit
 ROOT = Path(dd_lightning.__file__).parent
@@ -67,7 +68,7 @@ def test_torch_loads_weights_only_and_yaml_loads_plain_values(nodes):
             only = given.get("weights_only")
             is_asked_for = only is not None and ast.unparse(only) == "not trusted"  # `--trust`
             assert is_asked_for or getattr(only, "value", None) is True, f"{path}:{node.lineno}"
-        if owner_of(node) == "yaml":
+        if owner_of(node) == "yaml" and str(path) != "yaml_files.py":  # see the next test
             # compose makes nodes of the text, never objects
             plain = ("safe_load", "safe_dump", "compose")
             assert name_of(node) in plain, f"{path}:{node.lineno}"
@@ -75,3 +76,8 @@ def test_torch_loads_weights_only_and_yaml_loads_plain_values(nodes):
             given = {word.arg: word.value for word in node.keywords}
             assert getattr(given.get("allow_pickle"), "value", False) is False, path
     assert seen  # checkpoints are read somewhere, so this looks at something
+
+
+def test_our_yaml_reader_makes_no_objects():
+    with pytest.raises(ValueError, match="python/object"):
+        parse_yaml("a: !!python/object/apply:os.getcwd []", "typed.yaml")

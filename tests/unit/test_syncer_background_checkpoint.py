@@ -23,7 +23,7 @@ from dd_lightning.syncer import (
     list_checkpoints,
     make_trainer,
 )
-from dd_lightning.theta import parameters_sha256, read_checkpoint
+from dd_lightning.theta import parameters_sha256, read_checkpoint, stored_extra
 from tests.file_limits import limiter
 from tests.syncer_jobs import config_of, contribution, job, layout_of, module_of, values_of
 
@@ -205,7 +205,7 @@ def test_a_full_disk_leaves_nothing_behind_and_says_what_is_needed(tmp_path, sma
     assert refused.error.errno == errno.EFBIG
     assert list(tmp_path.glob("step-*")) == []
     size = sum(value.nbytes for value in module.state_dict().values())
-    assert refused.num_bytes == size
+    assert refused.num_bytes == size + stored_extra([[], []]).nbytes
     said = refused.refused
     assert said.startswith("step-1-7.ckpt was refused by the disk (File too large); it needs 0.0")
     assert str(tmp_path) not in said
