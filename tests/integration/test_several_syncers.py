@@ -112,7 +112,7 @@ def test_learners_that_wait_do_not_wait_for_each_other_at_different_syncers(sync
         until(lambda: len(second.core.run.members) == index)
         second.reachable = index == 0
         joined = first.core.run.members
-        held = LambdaCallback(on_train_start=lambda *_: until(lambda: len(joined) == 2))
+        held = LambdaCallback(on_before_backward=lambda *_: until(lambda: len(joined) == 2))
         fit_plain(Regression(), loader(), 40, DecoupledDiLoCoStrategy(BOTH, learner=index), [held])
 
     def porter():
@@ -185,7 +185,7 @@ def test_a_run_that_has_weights_is_joined_at_all_syncers_before_anything_is_load
     _, second = syncers(first=config("0/2", 2), second=config("1/2", 2))
     fit_plain(Regression(), loader(), 2, DecoupledDiLoCoStrategy(BOTH, learner=0))
     joined = []
-    look = LambdaCallback(on_fit_start=lambda *_: joined.extend(second.core.run.members))
+    look = LambdaCallback(on_train_start=lambda *_: joined.extend(second.core.run.members))
     fit_plain(Regression(), loader(), 2, DecoupledDiLoCoStrategy(BOTH, learner=1), [look])
     assert joined == ["0", "1"]
 
@@ -255,7 +255,7 @@ def test_a_syncer_is_killed_and_the_other_goes_on(tmp_path, capsys, point, is_ba
         assert second.died()
         before = len(merges(tmp_path, 0))
         until(lambda: len(merges(tmp_path, 0)) >= before + 4)
-        assert status.main([str(run)]) == 0
+        assert status.main([str(run)]) == 3  # unwell
         assert "a syncer is away, and its part stands still" in capsys.readouterr().out
         if is_back != "soon":
             end_well(first)
