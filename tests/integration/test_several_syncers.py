@@ -373,7 +373,7 @@ def test_a_cut_is_of_all_syncers_and_the_run_goes_on_from_it(tmp_path, capsys, w
         modules = [Model(number + index) for index in (0, 1)]
 
         def train(index):
-            slow = LambdaCallback(on_train_batch_start=leave_time_for_the_cut)
+            slow = LambdaCallback(on_before_backward=leave_time_for_the_cut)
             strategy = DecoupledDiLoCoStrategy(
                 first.said()["listening"], learner=index, data="none"
             )
