@@ -338,7 +338,8 @@ def test_nothing_is_left_after_close():
     assert threading.active_count() <= threads
 
 
-def test_an_upload_that_was_cut_goes_on_where_it_was():
+def test_an_upload_that_was_cut_goes_on_where_it_was(monkeypatch):
+    monkeypatch.setattr(pieces, "WINDOW", 20)  # of 32: the rest waits, as the learner never polls
     data = memoryview(bytearray(os.urandom(32 << 20)))
     kept = KeptPayloads()
     with connected() as (syncer, learner):
