@@ -1,6 +1,6 @@
 """A learner's steps against those of the same loop without it, in pairs of runs.
 
-python scripts/bench_overhead.py [--away stop|kill] [--frozen 2000] [task.data.batch_size=24 ...]
+python scripts/benchmarks/bench_overhead.py [--away stop|kill] [--frozen 2000] [SETTING=VALUE ...]
 python scripts/benchmarks/bench_overhead.py --loop plain|fabric|hugging_face
 
 The learner trains in this process on one core; the real syncer and proxy are processes on another.
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import itertools
 import json
 import logging
@@ -124,6 +125,8 @@ class StepDurations(pl.Callback):
         self.warm = threading.Event()
 
     def on_train_batch_end(self, *_: Any) -> None:
+        if len(self.ends) == WARM_UP_STEPS - 1:
+            gc.collect()  # of what start-up left: it takes ten steps' time, in one arm or the other
         self.ends.append((time.monotonic(), time.process_time()))
         if len(self.ends) == WARM_UP_STEPS:
             self.warm.set()
