@@ -203,11 +203,11 @@ class VirtualCheckpoint(Checkpoint):
             self._due_s = self._now() + self._every_s
         elif self._now() >= self._due_s:
             self._due_s += self._every_s
-            trainer.save_checkpoint(self._file)
+            trainer.save_checkpoint(self._file, weights_only=False)
 
     def on_exception(self, trainer: pl.Trainer, module: Any, exception: BaseException) -> None:
         if isinstance(exception, SIGTERMException):
-            trainer.save_checkpoint(self._file)
+            trainer.save_checkpoint(self._file, weights_only=False)
 
 
 # -------------------------------------------------------------------------------------------------

@@ -366,7 +366,7 @@ class ReplayLife(Callback):
     def on_train_batch_end(self, trainer: pl.Trainer, *_: Any) -> None:
         """Keep what the learner's next life goes on from."""
         if self.step in self.script.saves - self.saved:
-            trainer.save_checkpoint(self.checkpoint_file(self.step))
+            trainer.save_checkpoint(self.checkpoint_file(self.step), weights_only=False)
             self.saved.add(self.step)
 
     # Called by its connection.
