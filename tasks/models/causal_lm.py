@@ -94,7 +94,7 @@ class CausalLMModule(PretrainingModule):
             "model", model, pretrained, tokenizer, config or {}
         )
         self.vocab_size: int = self.config.get_text_config().vocab_size
-        self._balance = getattr(self.config.get_text_config(), "router_aux_loss_coef", 0.0)
+        self._balance = _balancing_weight(self.config.get_text_config())
 
     def build(self, weights: bool) -> nn.Module:
         from transformers import AutoModelForCausalLM
@@ -148,6 +148,13 @@ class CausalLMModule(PretrainingModule):
             self.model = self.model.merge_and_unload()
         self.model.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
+
+
+def _balancing_weight(config: Any) -> float:
+    """0 also for the dense members of a family with experts, which keep its coefficient."""
+    counts = (getattr(config, name, None) for name in ("num_local_experts", "num_experts"))
+    is_dense = any(count in (0, 1) for count in counts)
+    return 0.0 if is_dense else getattr(config, "router_aux_loss_coef", 0.0)
 
 
 def _lora_config(fields: Mapping[str, Any], pretrained: bool) -> Any:

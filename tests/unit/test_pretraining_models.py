@@ -118,6 +118,17 @@ def test_muon_steps_stacked_experts_and_kernels_as_their_matrices(shape):
     torch.testing.assert_close(matrices(whole), [part.detach() for part in parts])
 
 
+def test_a_dense_model_of_a_family_with_experts_has_no_balancing_loss(tmp_path):
+    from transformers import GraniteMoeHybridConfig
+
+    sizes = {"hidden_size": 32, "num_attention_heads": 4, "shared_intermediate_size": 32}
+    layers = {"num_hidden_layers": 1, "layer_types": ["attention"], "mamba_n_heads": 4}
+    GraniteMoeHybridConfig(num_local_experts=0, **sizes, **layers).save_pretrained(tmp_path)
+    module = small("causal_lm", model=str(tmp_path), tokenizer="bytes")
+    expected = validate(module)["val_loss"]
+    assert losses(module, 1) == pytest.approx([expected])
+
+
 def test_warmup_stable_decay():
     config = OptimizerConfig(schedule="wsd", warmup_steps=2, decay_share=0.4, final_ratio=0.2)
     factors = [config.factor(step, 10) for step in range(12)]
