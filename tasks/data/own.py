@@ -24,6 +24,8 @@ from .web import shown
 # Ends the name of a prepared folder where an earlier version made other files of the same source.
 # Clean input gives the same samples as then, so a position in a checkpoint holds without it.
 REVISION = "-r2"
+MAX_BYTES = 2e9  # of the files: all is hashed and read, and what is used is held in memory
+LIMIT = "DD_MAX_PREPARED_BYTES"  # in the environment, instead of it
 SETTLED_S = 2.0  # a file written since then may be written again without a later time
 
 
@@ -35,7 +37,7 @@ class OwnFiles:
         listed: what they are, and what is left out.
 
     Raises:
-        ValueError: the path is wrong, or there is nothing to train on.
+        ValueError: the path is wrong, there is nothing to train on, or more than `MAX_BYTES`.
     """
 
     def __init__(self, path: str, formats: Formats) -> None:
@@ -45,6 +47,9 @@ class OwnFiles:
         self.train, self.validation = with_sizes(roles.train), with_sizes(roles.validation)
         if not self.train:
             raise ValueError(f"{SETTING} is {self.path}, which has no files to train on")
+        self._limit, size = _limit(), 0
+        for file in self.train + self.validation:
+            self._check_size(size := size + _size(file))
         for role, found in (("train", self.train), ("validation", self.validation)):
             if found:
                 self.listed.sources.append(describe(role, self.path, found))
@@ -52,8 +57,22 @@ class OwnFiles:
     def read(
         self, files: Sequence[File], formats: Formats, account: Account
     ) -> Iterator[tuple[File, str, Any]]:
-        """See `read_all`."""
-        return read_all(files, formats, Inspector(self.path, len(files), account))
+        """See `read_all`. Also refuses what no listing has shown: the size of a `pipe:`, of a
+        table's images, and of compressed text."""
+        before, images = account.read["bytes"], 0
+        for found in read_all(files, formats, Inspector(self.path, len(files), account)):
+            images += len(getattr(found[2], "encoded", b""))
+            self._check_size(max(images, account.read["bytes"] - before))
+            yield found
+
+    def _check_size(self, size: int) -> None:
+        if size > self._limit:
+            raise ValueError(
+                f"{SETTING} is {self.path}, which has more than {self._limit / 1e9:g} GB: too much "
+                "for a task that prepares its data in memory. task=causal_lm, classifier, clip and "
+                "vlm stream any amount from task.data.train (docs/data.md). To prepare it all the "
+                f"same, set {LIMIT} in the environment to more bytes"
+            )
 
     def digest(self, cache_dir: str, with_names: bool) -> str:
         """Hash of the contents of files on this machine; of others, of their URLs and what their
@@ -86,6 +105,21 @@ class OwnFiles:
                 memo.parent.mkdir(parents=True, exist_ok=True)
                 write_atomically(memo, digest.hexdigest())
         return digest.hexdigest()
+
+
+def _limit() -> float:
+    given = os.environ.get(LIMIT) or MAX_BYTES
+    with contextlib.suppress(ValueError):
+        if float(given) > 0:
+            return float(given)
+    raise ValueError(f"{LIMIT} is {given!r}; allowed: a number of bytes, as 1e10")
+
+
+def _size(file: File) -> int:
+    """0 where only reading tells."""
+    if file.size is None and os.path.isfile(file.url):
+        return os.path.getsize(file.url)
+    return file.size or 0
 
 
 def _stamp(path: Path | None) -> tuple[float, int, int] | None:

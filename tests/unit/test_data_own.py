@@ -244,3 +244,27 @@ def test_a_living_build_is_waited_for_and_a_killed_ones_files_go(tmp_path, monke
     cache.build_once(tmp_path / "set", pytest.fail, timeout_s=0.6)
     builder.join()
     assert not left.parent.exists()
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [(TextDataModule, "a.txt"), (VisionDataModule, "cat/a.jpg")]
+)
+def test_too_much_to_prepare_is_refused_before_it_is_read(prepared, tmp_path, kind, name):
+    with put(tmp_path / "data" / name, "").open("wb") as sparse:
+        sparse.truncate(2 * 10**9 + 1)
+    with pytest.raises(ValueError, match=r"more than 2 GB.*task=causal_lm, classifier, clip"):
+        prepared(kind)
+
+
+def test_the_images_of_a_table_count_toward_a_limit_that_can_be_set(
+    prepared, tmp_path, monkeypatch
+):
+    for key, fields in PAIRS:
+        put(tmp_path / f"data/{key}.jpg", fields["jpg"])
+    put(tmp_path / "data/a.csv", "image,text\n" + "".join(f"{key}.jpg,a\n" for key, _ in PAIRS))
+    for limit, message in (("1e4", "DD_MAX_PREPARED_BYTES in the"), ("1 GB", "a number of bytes")):
+        monkeypatch.setenv("DD_MAX_PREPARED_BYTES", limit)
+        with pytest.raises(ValueError, match=message):
+            prepared(VisionLanguageDataModule)
+    monkeypatch.setenv("DD_MAX_PREPARED_BYTES", "1e6")
+    assert prepared(VisionLanguageDataModule).account().read["images"] == 40
