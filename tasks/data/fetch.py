@@ -186,22 +186,25 @@ def fingerprint(url: str) -> str:
 
 
 @contextmanager
-def open_file(url: str, seeks: bool = False) -> Iterator[IO[bytes]]:
+def open_file(url: str, seeks: bool = False, typed: bool = False) -> Iterator[IO[bytes]]:
     """A path, a URL or a `pipe:` as a buffered stream; only what is read is fetched.
 
     Args:
         seeks: the caller jumps about in it. Where the source allows no ranges, all of the file is
             then copied to a temporary one first.
+        typed: `url` is the user's own word. Only then is a `pipe:` run: of a name that was found in
+            a folder, a table or an index it is part of a path.
 
     Raises:
         FetchError: as `retried`, also from the stream's methods; a command has failed.
         OSError: of a file on this machine.
     """
-    if not url.startswith(PIPE) and (path := local_path(url)) is not None:
+    is_command = typed and url.startswith(PIPE)
+    if not is_command and (path := local_path(url)) is not None:
         with path.open("rb", buffering=BUFFER_BYTES) as file:
             yield file
         return
-    raw = _Command(url) if url.startswith(PIPE) else _RemoteFile(url)
+    raw = _Command(url) if is_command else _RemoteFile(url)
     with io.BufferedReader(raw, BUFFER_BYTES) as stream:
         if not seeks or raw.has_ranges():
             yield stream

@@ -23,6 +23,7 @@ from dd_lightning.records import Account
 
 from . import fetch, web
 from .progress import ProgressLog
+from .splits import TEST, TRAIN, VALIDATION, role_of_stem, role_of_words, roles_of_folders
 
 IMAGE_SUFFIXES = (
     *(".png", ".jpg", ".jpeg", ".jfif", ".webp", ".avif", ".gif"),
@@ -31,8 +32,6 @@ IMAGE_SUFFIXES = (
 MAX_NAMES = 1_000_000  # of a brace list
 MAX_HTTP_DEPTH = 8  # a server may link a folder into itself
 PARALLEL_REQUESTS = 16
-_ROLES = {"train": "train", "training": "train", "test": "test"}
-_ROLES |= dict.fromkeys(("val", "valid", "validation"), "validation")
 _JUNK = re.compile(r"(^|/)(\.|__MACOSX/)")
 _PROSE = (".txt", ".md")
 
@@ -46,12 +45,23 @@ class File:
         name: below the folder that was named, with `/`: the same for every copy of the data.
         size: bytes; None of a single image and of a `pipe:`.
         named: by the user, one by one; not found in a folder or by a glob.
+        real: where it is, if links lead to it.
+        splits: the role of each folder in its name; empty where none has one.
+        only_train: rows that a column `split` holds out are not to be used.
     """
 
     url: str
     name: str
     size: int | None
     named: bool = False
+    real: str = ""
+    splits: tuple[str | None, ...] = ()
+    only_train: bool = False
+
+    @property
+    def identity(self) -> str:
+        """The same for all ways to one file: through links, or by a URL's spellings."""
+        return self.real or (unquote(self.url) if web.is_http(self.url) else self.url)
 
     def has_suffix(self, *suffixes: str) -> bool:
         """Whether its name ends in one of them, in capitals or not."""
@@ -92,7 +102,13 @@ def list_files(paths: str | Sequence[str], setting: str, account: Account) -> li
                 f"{setting} names {web.shown(pattern)!r}, where there is no file; allowed: a file, "
                 "a folder, a glob, a brace list or a URL"
             )
-    return list(found.values())
+    folders = roles_of_folders({file.name.rpartition("/")[0] for file in found.values()})
+    return [
+        replace(file, splits=splits)
+        if any(splits := folders[file.name.rpartition("/")[0]])
+        else file
+        for file in found.values()
+    ]
 
 
 def with_sizes(files: Sequence[File]) -> list[File]:
@@ -117,38 +133,42 @@ def with_sizes(files: Sequence[File]) -> list[File]:
 
 def by_role(files: Sequence[File], account: Account) -> Roles:
     """Tell apart `val/`, `valid.txt`, `c4-validation.00000.json.gz` and the like; test sets are
-    left out. A file that the user has named is what the user says."""
-    roles = Roles([], [])
-    has_train = any(role_of(file, in_words=True) == "train" for file in files)
+    left out, and so is a second link to a file. A file that the user has named is what the user
+    says."""
+    has_train = any(role_of(file, beside_train=True) == TRAIN for file in files)
+    found: dict[str, list[File]] = {TEST: [], VALIDATION: [], TRAIN: []}
     for file in files:
-        # among notes, `blood_test.txt` is no test set; beside `wiki.train.txt`, `wiki.test.txt` is
-        role = None if file.named else role_of(file, has_train or not file.has_suffix(*_PROSE))
-        if role == "test":
-            account.note("left_out", "a test set", file.name)
+        found[(None if file.named else role_of(file, has_train)) or TRAIN].append(file)
+    keep(found[TEST], [], "a test set", account)
+    held_out = {file.identity for file in found[TEST] + found[VALIDATION]}
+    roles, seen = Roles([], found[VALIDATION]), set()
+    for file in found[TRAIN]:
+        if file.identity in held_out:
+            account.note("left_out", "a link to what is held out", file.name)
+        elif file.has_suffix(*IMAGE_SUFFIXES):  # one image may be in two classes
+            roles.train.append(file)
+        elif file.identity in seen:
+            account.note("left_out", "a second link to one file", file.name)
         else:
-            (roles.validation if role == "validation" else roles.train).append(file)
+            seen.add(file.identity)
+            only_train = role_of(file, beside_train=True) in (None, TRAIN)
+            roles.train.append(replace(file, only_train=only_train))
     return roles
 
 
-def role_of(file: File, in_words: bool) -> str | None:
-    """One of "train", "validation", "test", or None: by a folder's whole name or by the file's.
+def role_of(file: File, beside_train: bool) -> str | None:
+    """By the names of its folders, else by its own.
 
     Args:
-        in_words: one word of the file's name is enough.
+        beside_train: other files are named for training. Among notes, `blood_test.txt` is no test
+            set; beside `wiki.train.txt`, `wiki.test.txt` is.
     """
-    *folders, name = file.name.lower().split("/")
-    for folder in folders:
-        if role := role_of_folder(folder):
-            return role
-    if name.endswith(IMAGE_SUFFIXES):
-        return None
-    words = re.split(r"[^a-z]+", name) if in_words else [name.partition(".")[0]]
-    return next((_ROLES[word] for word in words if word in _ROLES), None)
-
-
-def role_of_folder(name: str) -> str | None:
-    """The role of `train`, `val2017` and the like; `test_tube` has none."""
-    return _ROLES.get(name.lower().rstrip("0123456789"))
+    if any(file.splits) or file.has_suffix(*IMAGE_SUFFIXES):
+        return next(filter(None, file.splits), None)
+    name = file.name.rpartition("/")[2]
+    if file.has_suffix(*_PROSE) and not beside_train:
+        return role_of_stem(name)
+    return role_of_words(name, beside_train)
 
 
 def keep(files: Sequence[File], kept: Sequence[File], reason: str, account: Account) -> list[File]:
@@ -200,22 +220,30 @@ def _root(pattern: str) -> str:
 
 def _on_disk(path: str, setting: str) -> Iterator[File]:
     if os.path.isfile(path):
-        yield File(path, os.path.basename(path), os.path.getsize(path), named=True)
+        real = os.path.realpath(path)
+        yield File(path, os.path.basename(path), os.path.getsize(path), named=True, real=real)
         return
-    is_folder = os.path.isdir(path)
-    root = os.path.join(path, "") if is_folder else _root(path)
+    root = path  # as far as it exists it is no pattern, whatever characters it has
+    while not os.path.isdir(root):
+        root = os.path.dirname(root)
+    pattern, root = os.path.relpath(path, root), os.path.join(root, "")
     seen: set[str] = set()
     try:
-        for match in [path] if is_folder else sorted(glob.glob(path, recursive=True)):
-            for url in _walk(match, seen) if os.path.isdir(match) else [match]:
+        for name in sorted(glob.glob(pattern, root_dir=root, recursive=True)):
+            match = os.path.normpath(root + name)
+            is_folder = os.path.isdir(match)
+            for url, real in (
+                _walk(match, seen) if is_folder else [(match, os.path.realpath(match))]
+            ):
                 is_image = url.lower().endswith(IMAGE_SUFFIXES)  # a million: none is asked its size
                 size = None if is_image else os.path.getsize(url) if os.path.exists(url) else 0
-                yield File(url, url.removeprefix(root), size)
+                yield File(url, url.removeprefix(root), size, real="" if real == url else real)
     except OSError as error:
         raise ValueError(f"{setting}: {error.filename} cannot be listed ({error})") from error
 
 
-def _walk(folder: str, seen: set[str]) -> Iterator[str]:
+def _walk(folder: str, seen: set[str]) -> Iterator[tuple[str, str]]:
+    """The path of each file below it, with links and without."""
     if (real := os.path.realpath(folder)) in seen:  # links may lead in a circle
         return
     seen.add(real)
@@ -224,8 +252,10 @@ def _walk(folder: str, seen: set[str]) -> Iterator[str]:
     for entry in entries:
         if entry.is_dir() and not entry.name.startswith("."):
             yield from _walk(entry.path, seen)
+        elif entry.is_symlink():
+            yield entry.path, os.path.realpath(entry.path)
         else:  # a hidden folder is left out as one
-            yield entry.path
+            yield entry.path, f"{real}/{entry.name}"
 
 
 def _in_store(url: str) -> Iterator[File]:
@@ -234,7 +264,8 @@ def _in_store(url: str) -> Iterator[File]:
     if not is_glob and len(Path(path).suffix) > 1 and not url.endswith("/"):
         info = fetch.file_info(url)
         if info["type"] == "file":
-            yield File(url, path.rpartition("/")[2], info["size"], named=True)
+            real = system.unstrip_protocol(path)
+            yield File(url, path.rpartition("/")[2], info["size"], named=True, real=real)
             return
     root = _root(path) if is_glob else path.rstrip("/") + "/"
     found = fetch.from_store(url, lambda fs, at: fs.glob(at, detail=True)) if is_glob else {}

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import csv
 import io
-import itertools
 import json
 import os
 import re
@@ -17,31 +15,45 @@ from functools import cached_property, partial
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+import xxhash
 
 from dd_lightning.records import Account
 
 from .fetch import PIPE, FetchError, is_url, open_file
-from .files import IMAGE_SUFFIXES, File, keep, role_of_folder
+from .files import IMAGE_SUFFIXES, File, keep
 from .records import (
+    SPLIT,
     BadFile,
     BadSample,
     Chunks,
     Part,
     Record,
+    check_split,
     damage_as,
     decode_text,
     wide_encoding,
 )
+from .splits import TRAIN
+from .tables import table_rows
 
 if TYPE_CHECKING:
     from PIL.Image import Image
 
 TARS = (".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
-TABLES = (".csv", ".tsv")
+TABLES = (".csv", ".tsv", "metadata.jsonl")
+NAMED_TABLES = (".txt", ".jsonl")  # where the user names the file
+OTHER_FORMATS = (
+    ".parquet",
+    ".arrow",
+    ".zip",
+    ".json",
+)  # that images come in, and that are not read
 IMAGE_FIELDS = tuple(suffix[1:] for suffix in IMAGE_SUFFIXES)
 IMAGE_COLUMNS = ("filepath", "file_name", "filename", "image", "image_path", "path", "file")
 CAPTION_COLUMNS = ("title", "caption", "text", "txt")
 MAX_MEMBER_BYTES = 2**28  # of one file in a tar
+COUNTED_IMAGES = 10_000  # of a file; see `_Numbers`
+_HALF_CHARACTER = re.compile("[\ud800-\udc7f\udd00-\udfff]")  # of JSON; the others are stray bytes
 Fields = Mapping[str, bytes]  # of a sample in a tar, by what follows the first dot of their names
 
 
@@ -95,22 +107,26 @@ def decoded(load: Callable[[], Example]) -> Example:
 
 def is_tar(file: File) -> bool:
     """By its name; the output of a command is one, and so is a named file of no other format."""
-    is_other = file.has_suffix(*TABLES, *IMAGE_SUFFIXES) and not file.url.startswith(PIPE)
-    return file.has_suffix(*TARS) or (file.named and not is_other)
+    is_other = is_table(file) or file.has_suffix(*IMAGE_SUFFIXES, *OTHER_FORMATS)
+    return file.url.startswith(PIPE) or file.has_suffix(*TARS) or (file.named and not is_other)
+
+
+def is_table(file: File) -> bool:
+    """By its name."""
+    return file.has_suffix(*TABLES) or (file.named and file.has_suffix(*NAMED_TABLES))
 
 
 def class_of(file: File) -> str | None:
     """The folder of an image file's class: the first one, after `train/`, `val/` or the like. A
     `train/` that holds the images itself is a class, as in CIFAR-100."""
     folders = file.name.split("/")[:-1]
-    if _split_of(file) is not None:
-        return folders[1]
-    return folders[0] if folders and role_of_folder(folders[0]) in (None, "train") else None
+    if _split_of(file) is not None:  # an archive unpacks as `train/train/`
+        return folders[2 if folders[0] == folders[1] and folders[2:] else 1]
+    return folders[0] if folders and file.splits[:1] in ((), (None,), (TRAIN,)) else None
 
 
 def _split_of(file: File) -> str | None:
-    first, *others = file.name.split("/")
-    return role_of_folder(first) if len(others) > 1 else None
+    return file.splits[0] if len(file.splits) > 1 else None
 
 
 def folder_classes(files: Sequence[File]) -> tuple[str, ...]:
@@ -141,21 +157,21 @@ class ImageFormats:
         images = [file for file in files if file.has_suffix(*IMAGE_SUFFIXES)]
         if tars := [file for file in files if is_tar(file)]:
             return keep(files, tars, "no tar", account)
-        if self.classes is None and (tables := [f for f in files if f.has_suffix(*TABLES)]):
+        if self.classes is None and (tables := [f for f in files if is_table(f)]):
             keep(files, tables + images, "no table and no image", account)
             return tables
         if not images:
             raise ValueError(
                 f"{setting} has no images: it holds "
                 f"{', '.join(file.name for file in files[:3]) or 'nothing'}; allowed are tars of "
-                "webdataset, a folder for each class, a .csv or .tsv of paths and captions, or "
-                "images with a .txt beside each"
+                "webdataset, a folder for each class, a .csv, .tsv or metadata.jsonl of paths and "
+                "captions, or images with a .txt beside each"
             )
         if self.classes is None:
             keep(files, images + [f for f in files if f.has_suffix(".txt")], "no image", account)
             return images
         images = keep(files, images, "no image", account)
-        if any(_split_of(file) == "train" for file in images):
+        if any(_split_of(file) == TRAIN for file in images):
             below = [file for file in images if _split_of(file) is not None]
             images = keep(images, below, "in no class of train/ or val/", account)
         if not (found := [file for file in images if class_of(file) is not None]):
@@ -166,9 +182,9 @@ class ImageFormats:
 
     @contextmanager
     def __call__(self, file: File) -> Iterator[Chunks]:
-        if is_tar(file) or file.has_suffix(*TABLES):
+        if is_tar(file) or is_table(file):
             read = self._tar if is_tar(file) else self._table
-            with open_file(file.url) as stream:
+            with open_file(file.url, typed=file.named) as stream:
                 yield Chunks(1, lambda chunk, part: read(file, stream, part))
         else:
             record = self._record(file.name, 0, 1.0, partial(self._from_file, file))
@@ -190,12 +206,10 @@ class ImageFormats:
         return Example(_read(file.url, "no such image"), label=label)
 
     def _tar(self, file: File, stream: IO[bytes], part: Part) -> Iterator[Record]:
-        owns, number, last = part.owns(), -1, None
+        owns, numbers = part.owns(), _Numbers()
         for key, fields in tar_samples(stream):
             image = next((fields[name] for name in IMAGE_FIELDS if name in fields), None)
-            if image is None or image != last:  # an image's captions stay on one side of a split
-                number, last = number + 1, image
-            if owns(number):
+            if owns(numbers.of(key.encode(errors="surrogateescape") if image is None else image)):
                 size, done = sum(map(len, fields.values())), stream.tell() / (file.size or np.inf)
                 load = partial(self._from_fields, image, fields)
                 yield self._record(f"{key} in {file.name}", size, done, load)
@@ -227,23 +241,39 @@ class ImageFormats:
         errors = "surrogateescape" if encoding == "utf-8-sig" else "replace"
         text = io.TextIOWrapper(stream, encoding, errors, newline="")
         try:
-            rows = _rows(text)
+            rows = table_rows(text)
             columns = [name.strip().lower() for name in next(rows, [])]
             image = _column(file, columns, "image_column", self.image_column, IMAGE_COLUMNS)
             caption = _column(file, columns, "caption_column", self.caption_column, CAPTION_COLUMNS)
-            folder = file.url.partition("?")[0].rpartition("/")[0]
-            owns, number, last = part.owns(), -1, None
+            split = columns.index(SPLIT) if SPLIT in columns else None
+            read = partial(_from_row, file, len(columns), image, caption, split)
+            owns, numbers = part.owns(), _Numbers()
             for line, row in enumerate(rows, 2):
+                if not any(str(cell).strip() for cell in row):  # Excel writes such rows as `;;`
+                    continue
                 path = row[image] if image < len(row) else ""
-                if row and path != last:
-                    number, last = number + 1, path
-                if row and owns(number):
-                    load = partial(_from_row, folder, row, image, caption, len(columns))
+                if owns(numbers.of(ascii(path).encode())):
+                    load = partial(read, row)
                     done = stream.tell() / (file.size or np.inf)
                     yield self._record(f"{path} ({file.name} row {line})", 0, done, load)
         finally:
             if not stream.closed:
                 text.detach()  # the stream is its opener's to close
+
+
+class _Numbers:
+    """Numbers the images of a file for `Part.owns`. An image that comes again gets its number
+    again, so all its captions go to one reader and to one side of a split. The first ones are
+    counted, which deals few evenly; the others have their hash, which takes no memory."""
+
+    def __init__(self) -> None:
+        self._counted: dict[int, int] = {}
+
+    def of(self, image: bytes) -> int:
+        key = xxhash.xxh3_64_intdigest(image)
+        if len(self._counted) < COUNTED_IMAGES:
+            return self._counted.setdefault(key, len(self._counted))
+        return self._counted.get(key, key >> 32)
 
 
 class _Header(tarfile.TarInfo):
@@ -330,20 +360,6 @@ def _read(url: str, missing: str) -> bytes:
         raise
 
 
-def _rows(text: IO[str]) -> Iterator[list[str]]:
-    header = text.readline(2**16)
-    delimiter, lines = max("\t,;", key=header.count), itertools.chain([header], text)
-    with damage_as("damaged table", csv.Error):
-        if delimiter != "\t":
-            yield from csv.reader(lines, delimiter=delimiter)
-            return
-        for line in lines:  # one by one: in a TSV a stray quote must not swallow the next rows
-            try:
-                yield next(csv.reader([line], delimiter="\t", strict=True))
-            except csv.Error:
-                yield line.rstrip("\r\n").split("\t")
-
-
 def _column(
     file: File, columns: list[str], setting: str, given: str | None, usual: tuple[str, ...]
 ) -> int:
@@ -356,14 +372,22 @@ def _column(
     )
 
 
-def _from_row(folder: str, row: list[str], image: int, caption: int, columns: int) -> Example:
+def _from_row(
+    file: File, columns: int, image: int, caption: int, split: int | None, row: list[Any]
+) -> Example:
     if len(row) != columns:
         raise BadSample("not as many cells as columns", f"{len(row)}, not {columns}")
-    path = row[image].strip()
+    check_split(file, None if split is None else row[split])
+    if not (isinstance(row[image], str) and isinstance(row[caption], str)):
+        raise BadSample("no string", "a row needs one path and one caption")
+    path, folder = row[image].strip(), file.url.partition("?")[0].rpartition("/")[0]
     if is_url(path) or path.startswith(PIPE) or "\0" in path:  # a table is data: it asks nobody
         raise BadSample("an address, no path", "download the images first, as with img2dataset")
     beside = f"{folder}/{path}"
+    if "\\" in path and not os.path.exists(beside):  # as Windows writes it
+        beside = f"{folder}/" + path.replace("\\", "/")
     if is_url(folder) or (not os.path.isabs(path) and os.path.exists(beside)):
         path = beside
-    text = " ".join(row[caption].split()).encode(errors="surrogateescape")
+    words = _HALF_CHARACTER.sub("?", row[caption]).split()
+    text = " ".join(words).encode(errors="surrogateescape")
     return _captioned(_read(path, "no such image"), text)

@@ -18,9 +18,10 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 from dd_lightning.records import Account
 
-from .fetch import FetchError
+from .fetch import FetchError, open_file
 from .files import File
 from .progress import ProgressLog
+from .splits import TEST, VALIDATION, role_of_word
 
 log = logging.getLogger(__name__)
 MAX_SKIPPED = 0.1  # share of bad samples, and of damaged files, above which reading fails
@@ -28,6 +29,8 @@ TOLERATED = {"samples": 20, "files": 2}  # so few may be bad whatever their shar
 MAX_REMEMBERED = 1_000_000  # bad samples that are not counted again in a later epoch
 MAX_WARNINGS = 10
 NOT_UTF8 = "not UTF-8, read as Windows-1252"
+SPLIT = "split"  # the column that says of each row what it is for
+_LFS = b"version https://git-lfs"  # begins the 130 bytes that a clone has in place of a file
 _GOLDEN = (math.sqrt(5) - 1) / 2
 
 
@@ -41,6 +44,10 @@ class BadSample(Exception):
 
 class BadFile(BadSample):
     """The rest of a chunk cannot be read."""
+
+
+class Unused(BadSample):
+    """A row that is rightly not trained on. It is counted, but any number of them is allowed."""
 
 
 class Part(NamedTuple):
@@ -119,6 +126,7 @@ def open_chunks(opener: Opener, file: File) -> Iterator[Chunks]:
     """
     with ExitStack() as stack:
         try:
+            _check_not_pointer(file)
             chunks = stack.enter_context(opener(file))
         except (BadFile, FileNotFoundError, PermissionError) as error:
             record = _damage(file, error)
@@ -168,7 +176,7 @@ class Inspector:
         Raises:
             ValueError: too much is bad.
         """
-        self._seen["samples"] += 1
+        self._seen["samples"] += not isinstance(loaded, Unused)
         if isinstance(loaded, BadSample):
             self._skip(record.name, loaded)
             return False
@@ -189,7 +197,9 @@ class Inspector:
             self._known.add(key)
         for account in (self.account, self._skipped):
             account.note("skipped", error.reason, name)
-        if len(self._known) <= MAX_WARNINGS:
+        if isinstance(error, Unused):
+            return
+        if sum(self._bad.values()) < MAX_WARNINGS:
             log.warning("data: skipped %s: %s", name, error)
         unit = "files" if isinstance(error, BadFile) else "samples"
         self._bad[unit] += 1
@@ -261,9 +271,22 @@ def _as_cp1252(error: UnicodeError) -> tuple[str, int]:
 codecs.register_error("dd_lightning.cp1252", _as_cp1252)
 
 
+def check_split(file: File, split: object) -> None:
+    """Raises Unused if a row's `split` holds it out of a file that is trained on."""
+    if file.only_train and isinstance(split, str) and role_of_word(split) in (VALIDATION, TEST):
+        raise Unused(f"its {SPLIT} is {split!r}")
+
+
 def fail(error: BadSample) -> NoReturn:
     """The `load` of a record that is known to be bad."""
     raise error
+
+
+def _check_not_pointer(file: File) -> None:
+    if 100 < (file.size or 0) < 200:
+        with open_file(file.url) as stream:
+            if stream.read(len(_LFS)) == _LFS:
+                raise BadFile("only a pointer of Git LFS: run `git lfs pull`")
 
 
 def _damage(file: File, error: Exception) -> Record:

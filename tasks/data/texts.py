@@ -26,16 +26,20 @@ from dd_lightning.records import Account
 from .fetch import FetchError, local_path, open_file
 from .files import File, keep, role_of
 from .records import (
+    SPLIT,
     BadFile,
     BadSample,
     Chunks,
     Part,
     Record,
+    Unused,
+    check_split,
     damage_as,
     decode_text,
     fail,
     wide_encoding,
 )
+from .splits import TRAIN
 
 FORMATS = {
     **dict.fromkeys((".txt", ".md", ".text", ".raw"), "plain"),
@@ -100,11 +104,14 @@ class TextFormats:
         """Those that hold the text. Raises ValueError where none does."""
         usable = [file for file in files if format_of(file) and not self._is_metadata(file)]
         found = keep(files, usable, "no format of text", account)
+        urls = {file.url for file in found}
+        once = [file for file in found if file.named or _unpacked_url(file) not in urls]
+        found = keep(found, once, "lies unpacked beside it", account)
         if any(format_of(file) != "plain" for file in found):
             data = [file for file in found if file.named or not _CARD.search(file.name)]
             found = keep(found, data, "describes the data", account)
         tokens = [file for file in found if format_of(file) == "tokens"]
-        if any(role_of(file, in_words=True) == "train" for file in tokens):
+        if any(role_of(file, beside_train=False) == TRAIN for file in tokens):
             found = keep(found, tokens, "text beside its token files", account)
         elif texts := [file for file in found if file.named or format_of(file) != "tokens"]:
             found = keep(found, texts, "binary file beside text", account)
@@ -119,7 +126,7 @@ class TextFormats:
     @contextmanager
     def __call__(self, file: File) -> Iterator[Chunks]:
         kind, is_packed = format_of(file), file.has_suffix(*COMPRESSIONS)
-        with open_file(file.url, seeks=not is_packed) as stream:
+        with open_file(file.url, seeks=not is_packed, typed=file.named) as stream:
             if kind == "parquet":
                 yield self._parquet(file, stream)
             elif kind == "tokens":
@@ -157,12 +164,12 @@ class TextFormats:
         end, start = (border(stream, whole.start + at, size) for at in (own.stop, own.start))
         stream.seek(start)
         blocks = (stream.read(min(BLOCK_BYTES, end - at)) for at in range(start, end, BLOCK_BYTES))
-        offset = start
+        offset, read = start, partial(self._from_json, file) if is_json else _from_plain
         for content in self._cut(blocks, is_json):
             name = f"{file.name} at byte {offset}" if len(content) < size else file.name
             offset += len(content)
             if not (is_json and content.isspace()):
-                load = partial(self._from_json if is_json else _from_plain, content)
+                load = partial(read, content)
                 yield Record(name, len(content), (offset - start) / (end - start), load)
         if not size:
             yield Record(file.name, 0, 1.0, partial(fail, BadSample("empty")))
@@ -174,18 +181,19 @@ class TextFormats:
         first = next(blocks, b"")
         blocks = itertools.chain([first], blocks)
         is_array = is_json and _is_array(first)
+        read = partial(self._from_json, file) if is_json else _from_plain
         for number, content in enumerate(
             _elements(blocks) if is_array else self._cut(blocks, is_json)
         ):
             if owns(number) and not content.isspace():
-                load = partial(self._from_json if is_json else _from_plain, content)
+                load = partial(read, content)
                 done = stream.tell() / file.size if file.size else 0.0
                 yield Record(f"{file.name} #{number + 1}", len(content), done, load)
 
     def _cut(self, blocks: Iterable[bytes], is_json: bool) -> Iterator[bytes]:
         return _lines(blocks) if is_json else _passages(blocks, self.passage_bytes)
 
-    def _from_json(self, line: bytes) -> Text:
+    def _from_json(self, file: File, line: bytes) -> Text:
         text, repaired = decode_text(line)
         try:
             row = json.loads(text, strict=False)
@@ -194,6 +202,7 @@ class TextFormats:
         if not isinstance(row, dict) or self.field not in row:
             keys = list(row)[:10] if isinstance(row, dict) else "none"
             raise BadSample(f"no key {self.field!r}", f"task.data.text_field; its keys: {keys}")
+        check_split(file, row.get(SPLIT))
         found = _from_value(row[self.field]).content
         assert isinstance(found, str)
         if "\\ud" in text or "\\uD" in text:  # half of a surrogate pair stops a tokenizer
@@ -213,19 +222,21 @@ class TextFormats:
             )
         sizes = [table.metadata.row_group(i).num_rows for i in range(table.num_row_groups)]
         firsts = [0, *itertools.accumulate(sizes)]
+        has_split = SPLIT in table.schema_arrow.names
+        columns = [self.field, SPLIT] if has_split else [self.field]
 
         def read(group: int, part: Part) -> Iterator[Record]:
             own, row = part.of(sizes[group]), 0
             with damage():
-                batches = table.iter_batches(PARQUET_ROWS, [group], [self.field], use_threads=False)
+                batches = table.iter_batches(PARQUET_ROWS, [group], columns, use_threads=False)
                 for batch in batches if own else ():
                     begin, end = max(row, own.start), min(row + len(batch), own.stop)
-                    values = batch.column(0)[begin - row : end - row] if begin < end else ()
-                    for at, value in enumerate(values, begin):
+                    rows = batch.slice(min(begin - row, len(batch)), max(0, end - begin))
+                    splits = rows[SPLIT].to_pylist() if has_split else [None] * len(rows)
+                    for at, value in enumerate(rows[self.field], begin):
                         content = value.as_buffer() if hasattr(value, "as_buffer") else None
-                        load = partial(_from_value, value.as_py()) if content is None else (
-                            partial(_from_cell, content.to_pybytes())
-                        )  # fmt: skip
+                        cell = value.as_py() if content is None else content.to_pybytes()
+                        load = partial(_from_cell, file, cell, splits[at - begin])
                         name, done = f"{file.name} row {firsts[group] + at}", at + 1 - own.start
                         yield Record(name, len(content or ""), done / len(own), load)
                     if (row := row + len(batch)) >= own.stop:
@@ -268,6 +279,10 @@ class TextFormats:
         return np.dtype(_megatron_dtype(file) or self.token_dtype or "uint16"), 0
 
 
+def _unpacked_url(file: File) -> str | None:
+    return os.path.splitext(file.url)[0] if file.has_suffix(*COMPRESSIONS) else None
+
+
 def _megatron_dtype(file: File) -> str | None:
     if not file.url.endswith(".bin"):
         return None
@@ -290,18 +305,24 @@ def _from_plain(content: bytes) -> Text:
     return Text(_from_value(text).content, repaired)
 
 
-def _from_cell(content: bytes) -> Text:
+def _from_cell(file: File, cell: object, split: object) -> Text:
+    check_split(file, split)
+    if not isinstance(cell, bytes):
+        return _from_value(cell)
     try:
-        return _from_value(content.decode())
+        return _from_value(cell.decode())
     except UnicodeDecodeError:
-        return _from_plain(content)
+        return _from_plain(cell)
 
 
 def _from_value(value: object) -> Text:
-    if value is not None and not isinstance(value, str):
-        raise BadSample("no string", type(value).__name__)
-    if not value or value.isspace():
+    if value is None:
         raise BadSample("empty")
+    if not isinstance(value, str):
+        what = "task.data.text_field must name plain text; turn chats or token ids into that first"
+        raise BadSample("no string", f"a {type(value).__name__}: {what}")
+    if not value or value.isspace():  # a third of WikiText's rows
+        raise Unused("empty")
     return Text(value)
 
 

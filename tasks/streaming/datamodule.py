@@ -32,7 +32,7 @@ from .sources import Source, Sources, find_sources
 from .stream import RecordStream
 
 log = logging.getLogger(__name__)
-FORMAT = 1  # of the state in checkpoints; raise when the same position would name another sample
+FORMAT = 2  # of the state in checkpoints; raise when the same position would name another sample
 WRITE_EVERY_S = 10.0  # the account
 MAX_CHECKED = 2000  # documents or images for validation that the account looks at
 MakeFeed = Callable[[RecordStream, Inspector, int | None], Feed]

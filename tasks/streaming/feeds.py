@@ -82,6 +82,8 @@ class Feed:
         for _ in range(exact):
             self._pass_one()
             progress.advance()
+        if count > exact and not self.stream.source.has_sizes:
+            exact += self._pass_file(count - exact)
         if count > exact:
             self.progress *= (self.drawn + count - exact) / self.drawn
             self.drawn += count - exact
@@ -93,6 +95,17 @@ class Feed:
 
     def _pass_one(self) -> None:
         self.take()
+
+    def _pass_file(self, most: int) -> int:
+        """Pass the rest of a file; how many samples that were. Where sizes are unknown, only whole
+        files tell how far a reader has come."""
+        file = self._position[:2]
+        for passed in range(most):
+            if self._position[:2] != file:
+                self.progress = self.stream.progress_before(*self._position[:2])
+                return passed
+            self._pass_one()
+        return most
 
     def _move(self, position: Position) -> None:
         self.close()

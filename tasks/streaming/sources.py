@@ -59,10 +59,15 @@ class Source:
         return cls(", ".join(map(shown, component.paths)), tuple(ordered), component.weight)
 
     @cached_property
+    def has_sizes(self) -> bool:
+        """Whether all are known: those of single images and of a `pipe:` are not."""
+        return all(file.size is not None for file in self.files)
+
+    @cached_property
     def borders(self) -> np.ndarray:
         """`[files + 1]`: where each file begins, and the last ends. Without sizes, each has 1."""
-        known = all(file.size is not None for file in self.files)
-        return np.cumsum([0, *(max(1, file.size or 0) if known else 1 for file in self.files)])
+        sizes = (max(1, file.size or 0) if self.has_sizes else 1 for file in self.files)
+        return np.cumsum([0, *sizes])
 
     @cached_property
     def identity(self) -> str:
@@ -72,7 +77,7 @@ class Source:
 
     def split(self) -> tuple[Source, Source]:
         """What is trained on, and the end of the line, which is held out."""
-        if all(file.size is not None for file in self.files):
+        if self.has_sizes:
             most = HELD_OUT_BYTES
         else:
             most = HELD_OUT_IMAGES if self.files[0].has_suffix(*IMAGE_SUFFIXES) else 1
@@ -97,11 +102,11 @@ def find_sources(train: Any, validation: Any, formats: Formats, account: Account
         ValueError: a path is wrong, or holds nothing that `formats` reads.
     """
     given = find_validation(validation, "validation", formats, account) if validation else []
-    taken = {_real(file) for source in given for file in source.files}
+    taken = {file.identity for source in given for file in source.files}
     found, held_out = Sources([], list(given)), []
     for component in read_mixture(train, "task.data.train"):
         roles = by_role(_listed(component, "train", formats, account), account)
-        files = [file for file in roles.train if not taken or _real(file) not in taken]
+        files = [file for file in roles.train if file.identity not in taken]
         if not files:
             raise ValueError(
                 f"task.data.train is {', '.join(map(shown, component.paths))}, all of whose files "
@@ -110,7 +115,7 @@ def find_sources(train: Any, validation: Any, formats: Formats, account: Account
         source = Source.of(component, with_sizes(files))
         account.sources.insert(len(found.train), _describe("train", source))
         if given:
-            used = [file for file in roles.validation if _real(file) in taken]
+            used = [file for file in roles.validation if file.identity in taken]
             keep(roles.validation, used, "a validation set beside the one that is named", account)
         elif roles.validation:
             found.validation.append(Source.of(component, with_sizes(roles.validation)))
@@ -121,6 +126,7 @@ def find_sources(train: Any, validation: Any, formats: Formats, account: Account
             found.validation.append(end)
             held_out.append(f"{float(100 * (1 - end.part.start)):.2g}% of {source.name}")
         found.train.append(source)
+    _check_apart(found)
     account.held_out = "; ".join(held_out) or "the files of task.data.validation"
     return found
 
@@ -159,6 +165,7 @@ def class_names(train: Any, classes: Any = None, role: str = "train") -> tuple[s
     Raises:
         ValueError: there are fewer than two, or `classes` does not fit the folders.
     """
+    listed = Account()
     if isinstance(classes, str | os.PathLike):
         try:
             lines = decode_text(Path(classes).expanduser().read_bytes())[0].split("\n")
@@ -170,7 +177,7 @@ def class_names(train: Any, classes: Any = None, role: str = "train") -> tuple[s
     else:
         files = []
         for component in read_mixture(train, f"task.data.{role}"):
-            roles = by_role(_listed(component, role, ImageFormats(()), Account()), Account())
+            roles = by_role(_listed(component, role, ImageFormats(()), listed), listed)
             files += roles.train if role == "train" else roles.validation or roles.train
         names = folder_classes(files)
         if names and classes not in (None, len(names)):
@@ -182,7 +189,9 @@ def class_names(train: Any, classes: Any = None, role: str = "train") -> tuple[s
     if len(names) < 2:
         raise ValueError(
             f"task.data.{role} has the classes {list(names)}, needed are two or more: a folder for "
-            "each, or of tars task.data.classes as their number, a list of names or a file of names"
+            "each, right below it or below its train/; or of tars task.data.classes as their "
+            "number, a list of names or a file of names"
+            + "".join(f"; {line}" for line in listed.lines_of("left_out"))
         )
     return names
 
@@ -196,10 +205,20 @@ def _describe(role: str, source: Source) -> dict[str, object]:
     return describe(role, source.name, source.files, source.weight)
 
 
-def _real(file: File) -> str:
-    """The same for two ways to one file; images are too many to follow each one's links."""
-    is_followed = os.path.isabs(file.url) and not file.has_suffix(*IMAGE_SUFFIXES)
-    return os.path.realpath(file.url) if is_followed else file.url
+def _check_apart(sources: Sources) -> None:
+    """Raises ValueError where one component of a mixture trains on what another validates on."""
+    if len(sources.train) < 2:
+        return
+    for held_out in sources.validation:
+        taken = {file.identity for file in held_out.files}
+        for source in sources.train:
+            shared = (file for file in source.files if file.identity in taken)
+            if source.files is not held_out.files and (file := next(shared, None)):
+                raise ValueError(
+                    f"task.data.train has {file.name} both in {source.name} and in "
+                    f"{held_out.name}, so one would train on what the other holds out: name each "
+                    "file once, or give task.data.validation"
+                )
 
 
 def _hash(text: str) -> int:

@@ -96,11 +96,16 @@ class RecordStream:
             found = next((item.position for item in stored if item.progress >= progress), None)
         return found or Position(epoch + 1)
 
+    def progress_before(self, epoch: int, file: int) -> float:
+        """The epochs that have been read when this file of an epoch's order begins."""
+        order = self._order(len(self.files), _FILES, epoch)
+        return epoch + float(self._shares[order[:file]].sum())
+
     def _stored(self, start: Position, wanted: float = 0.0) -> Generator[Item, None, None]:
         """The rest of an epoch before shuffling, without chunks that end before `wanted`."""
         epoch, first_file, first_chunk, first_record, _ = start
         order = self._order(len(self.files), _FILES, epoch)
-        progress = epoch + float(self._shares[order[:first_file]].sum())
+        progress = self.progress_before(epoch, first_file)
         for file in range(first_file, len(order)):
             number, share = int(self.files[order[file]]), float(self._shares[order[file]])
             with open_chunks(self._opener, self.source.files[number]) as opened:

@@ -8,8 +8,9 @@ from dataclasses import replace
 import numpy as np
 
 from dd_lightning.records import Account
-from dd_lightning.tasks.data.files import File, role_of_folder
+from dd_lightning.tasks.data.files import File
 from dd_lightning.tasks.data.own import OwnFiles
+from dd_lightning.tasks.data.splits import role_of_folder
 from dd_lightning.tasks.data.texts import CHUNK_BYTES, TextFormats
 
 from .corpus import IDS, SEPARATOR, TOP, Document, by_digest, is_validation
