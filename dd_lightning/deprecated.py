@@ -1,11 +1,11 @@
 """Names of 0.1.0 that have moved or gone. They work, and using one gives a DeprecationWarning.
 
-`import dd_lightning` loads this module, so it imports
-torch only inside its functions.
+`import dd_lightning` loads this module, so it imports torch only inside its functions.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import importlib
 import importlib.util
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from torch import Tensor, dtype, nn
 
 F = TypeVar("F", bound=Callable[..., Any])
+C = TypeVar("C", bound=type)
 MOVED_TO_LAB = ("chaos", "launch", "network", "report", "simulate")
 RENAMED = {"Path": "LinkPath"}  # in `network`
 
@@ -124,6 +125,37 @@ def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
         return cast(F, either)
 
     return decorate
+
+
+# --- Members that classes had ---------------------------------------------------------------------
+
+
+def with_options_as_attributes(strategy: C) -> C:
+    """Lets the strategy's arguments be read and set as its attributes."""
+
+    def forward(name: str) -> property:
+        def read(self: Any) -> Any:
+            _warn(f"strategy.{name}", f"use `strategy.options.{name}`", stacklevel=3)
+            return getattr(self.options, name)
+
+        def write(self: Any, value: Any) -> None:
+            _warn(f"setting strategy.{name}", "give it to the constructor", stacklevel=3)
+            self.options = dataclasses.replace(self.options, **{name: value})
+
+        return property(read, write)
+
+    for name in ("tokens", "connect_timeout_s", "takeover", "data_slot"):
+        setattr(strategy, name, forward(name))
+    return strategy
+
+
+class TextPrepare(ModuleType):
+    """The module `tasks.text.prepare`, whose name was also that of a function of its package."""
+
+    def __call__(self, data_config: Mapping[str, Any]) -> Any:
+        _warn("tasks.text.prepare()", "use `TextData(...).prepare()`", stacklevel=3)
+        names = {field.name for field in dataclasses.fields(self.TextData)} & set(data_config)
+        return self.TextData(**{name: data_config[name] for name in names}).prepare()
 
 
 # --- Names that `dd_lightning.algorithm` had ------------------------------------------------------

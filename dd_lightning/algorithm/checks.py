@@ -17,26 +17,63 @@ from typing import Any
 # --------------------------------------------------------------------- what settings may name
 
 
+class ImportPath(str):
+    """The dotted path of a class or function, which is imported when it is first used.
+
+    It also stands in for the class: calling it makes the object (of a function, returns it), and
+    attributes, `==`, `isinstance` and inheriting from it work as with the class.
+    """
+
+    def load(self) -> Any:
+        """Import the class or function."""
+        module, _, name = self.rpartition(".")
+        return getattr(importlib.import_module(module), name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        found = self.load()
+        return found(*args, **kwargs) if isinstance(found, type) or args or kwargs else found
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") and name not in ("__name__", "__qualname__", "__bases__"):
+            raise AttributeError(name)  # copy and pickle ask, and are to see a string
+        return getattr(self.load(), name)
+
+    def __eq__(self, other: object) -> bool:
+        return self.load() is other if isinstance(other, type) else str(self) == other
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = str.__hash__
+
+    def __instancecheck__(self, instance: object) -> bool:
+        found = self.load()
+        return instance is found or (isinstance(found, type) and isinstance(instance, found))
+
+    def __mro_entries__(self, bases: object) -> tuple[type, ...]:
+        return (self.load(),)
+
+
 WEIGHTS = ("tokens", "uniform")  # `algorithm.weights`
 # the default of `algorithm.average_tensors` in version 0.1, whose stored runs still have it
 DEFAULT_AVERAGE_PATTERN = r"(^|\.)(lm_head|head|unembed|output)\.weight$"
-# classes, or functions, by name: their dotted paths
-MERGE_RULES = {
-    "rda": "dd_lightning.algorithm.merge.RadialDirectional",
-    "average": "dd_lightning.algorithm.merge.Average",
-    "isotropic": "dd_lightning.algorithm.merge.Isotropic",
+# by name; what a program adds may be a class or a plain dotted path
+MERGE_RULES: dict[str, Any] = {
+    "rda": ImportPath("dd_lightning.algorithm.merge.RadialDirectional"),
+    "average": ImportPath("dd_lightning.algorithm.merge.Average"),
+    "isotropic": ImportPath("dd_lightning.algorithm.merge.Isotropic"),
 }
-CODECS = {
-    "none": "dd_lightning.algorithm.codecs.NoCodec",
-    "bf16": "dd_lightning.algorithm.codecs.BFloat16Codec",
-    "int8": "dd_lightning.algorithm.codecs.Int8Codec",
-    "int4": "dd_lightning.algorithm.codecs.Int4Codec",
+CODECS: dict[str, Any] = {
+    "none": ImportPath("dd_lightning.algorithm.codecs.NoCodec"),
+    "bf16": ImportPath("dd_lightning.algorithm.codecs.BFloat16Codec"),
+    "int8": ImportPath("dd_lightning.algorithm.codecs.Int8Codec"),
+    "int4": ImportPath("dd_lightning.algorithm.codecs.Int4Codec"),
 }
-FRAGMENTERS = {
-    "balanced": "dd_lightning.algorithm.fragments.balanced_fragments",
-    "layer": "dd_lightning.algorithm.fragments.layer_fragments",
-    "strided": "dd_lightning.algorithm.fragments.strided_fragments",
-    "tensor": "dd_lightning.algorithm.fragments.tensor_fragments",
+FRAGMENTERS: dict[str, Any] = {
+    "balanced": ImportPath("dd_lightning.algorithm.fragments.balanced_fragments"),
+    "layer": ImportPath("dd_lightning.algorithm.fragments.layer_fragments"),
+    "strided": ImportPath("dd_lightning.algorithm.fragments.strided_fragments"),
+    "tensor": ImportPath("dd_lightning.algorithm.fragments.tensor_fragments"),
 }
 
 
@@ -102,7 +139,7 @@ def check_choice(name: str, value: str, allowed: Collection[str], fix: str = "")
 # --------------------------------------------------------------------- objects
 
 
-def check_kind(kind: str, spec: Any, registry: Mapping[str, str]) -> None:
+def check_kind(kind: str, spec: Any, registry: Mapping[str, Any]) -> None:
     """Raise the ValueError of `resolve`; of a name, without importing what it stands for."""
     if not isinstance(spec, str):
         resolve(kind, spec, registry)
@@ -114,7 +151,7 @@ def check_kind(kind: str, spec: Any, registry: Mapping[str, str]) -> None:
         raise refuse(kind, spec, " | ".join(registry), fix)
 
 
-def resolve(kind: str, spec: Any, registry: Mapping[str, str]) -> Any:
+def resolve(kind: str, spec: Any, registry: Mapping[str, Any]) -> Any:
     """Return the object that a setting means.
 
     Args:
@@ -129,12 +166,12 @@ def resolve(kind: str, spec: Any, registry: Mapping[str, str]) -> Any:
     """
     if isinstance(spec, str):
         check_kind(kind, spec, registry)
-        module, _, name = registry[spec].rpartition(".")
-        found = getattr(importlib.import_module(module), name)
-        return found() if isinstance(found, type) else found
+        entry = registry[spec]
+        return (ImportPath(entry) if isinstance(entry, str) else entry)()
     # checked before a class is called: settings also arrive over the wire, and a class such as
     # subprocess.Popen must not be started because a message names it
-    methods = ("encode", "decode", "num_bytes") if registry is CODECS else ("__call__",)
+    is_codec = registry is CODECS or kind.endswith("codec")
+    methods = ("encode", "decode", "num_bytes") if is_codec else ("__call__",)
     if isinstance(spec, Mapping):
         if "_target_" not in spec:
             fix = f"Write {kind}: {{_target_: your_package.YourClass}}, or a plain name."
@@ -146,7 +183,7 @@ def resolve(kind: str, spec: Any, registry: Mapping[str, str]) -> Any:
     elif isinstance(spec, type) or not _defines(type(spec), methods):
         allowed = f"{' | '.join(registry)}, a mapping with _target_, or an object with "
         raise refuse(kind, spec, allowed + ", ".join(methods))
-    if registry is CODECS and getattr(spec, "makes_up", False) and not hasattr(spec, "open"):
+    if is_codec and getattr(spec, "makes_up", False) and not hasattr(spec, "open"):
         raise ValueError(
             f"{kind} {type(spec).__name__} has makes_up = True and no method `open`, which error "
             "feedback needs. Add `open` (see dd_lightning.algorithm.InPieces), or remove makes_up."

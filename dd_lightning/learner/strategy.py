@@ -8,6 +8,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Self
 
+from dd_lightning.deprecated import with_options_as_attributes
 from dd_lightning.learner.fabric import FabricStrategy, is_of_fabric
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.inner import inner_strategy, over
@@ -59,6 +60,7 @@ def _bare(named: type[CombinedStrategy], inner: type[Strategy]) -> Any:
     return object.__new__(_combined(named, inner))
 
 
+@with_options_as_attributes
 class DecoupledDiLoCoStrategy(CombinedStrategy):
     """Trains this Trainer's model as one learner of a Decoupled DiLoCo run.
 

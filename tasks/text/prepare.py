@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -13,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from dd_lightning.deprecated import TextPrepare
 from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Groups,
@@ -211,3 +213,6 @@ def _check_ids(data: TextData, documents: Sequence[Document]) -> None:
 def read_data(settings: Mapping[str, Any]) -> TextData:
     """Of `task.data`, which is checked. Raises ValueError as the datamodule."""
     return read_settings(TextData, settings)
+
+
+sys.modules[__name__].__class__ = TextPrepare

@@ -1,7 +1,9 @@
 """What each release offered is still there: names, their parameters, flags, Hydra's keys."""
 
+import copy
 import importlib
 import json
+import pickle
 from pathlib import Path
 
 import pytest
@@ -51,7 +53,9 @@ def lost_names(names):
             else:
                 if old is None or (name, old) in CONVERTED:
                     continue
-                if why := breaks(old, surface.parameters(new) or "**"):
+                if not callable(new):
+                    yield f"{package}.{name} can no longer be called"
+                elif why := breaks(old, surface.parameters(new) or "**"):
                     yield f"{package}.{name} {why}"
 
 
@@ -150,3 +154,56 @@ def test_arguments_of_the_first_release_work():
         check_outer(spec={"lr": -1})
     sent = [{"m": torch.tensor([x]), "v": torch.zeros(1)} for x in (-1.0, 1.0)]
     assert merge_buffers(sent, [1, 1], pairs=[("m", "v")])["v"].item() == 1
+
+
+def test_the_registries_hold_classes_as_in_the_first_release(monkeypatch):
+    from dd_lightning import algorithm as old
+
+    assert old.CODECS["bf16"].encodes == "delta" and old.CODECS["none"].__name__ == "NoCodec"
+    assert old.CODECS["none"] == old.NoCodec != old.CODECS["bf16"]
+    assert bytes(old.CODECS["none"]().encode(torch.ones(1))) == b"\x00\x00\x80\x3f"
+    assert old.MERGE_RULES["rda"](min_numel=4) == old.RadialDirectional(4)
+    assert old.FRAGMENTERS["tensor"]()({"a": 1, "b": 1}, 2) == [["a"], ["b"]]
+
+    class Mine(old.CODECS["none"]):
+        pass
+
+    monkeypatch.setitem(old.CODECS, "mine", Mine)
+    made = old.resolve("codec", "mine", old.CODECS)
+    assert type(made) is Mine and isinstance(made, old.CODECS["none"])
+    assert not isinstance(made, old.CODECS["bf16"])
+    assert old.resolve("codec", made, {"mine": Mine}) is made
+
+
+def test_the_registries_hold_import_paths_as_in_the_second_release(monkeypatch):
+    from dd_lightning import algorithm as old
+
+    path = "dd_lightning.algorithm.merge.Average"
+    entry = old.MERGE_RULES["average"]
+    assert entry == path == json.loads(json.dumps(entry)) and entry in {path}
+    assert copy.deepcopy(entry) == pickle.loads(pickle.dumps(entry)) == path
+    assert old.import_class("merge", entry) is old.Average
+    monkeypatch.setitem(old.MERGE_RULES, "mine", path)
+    assert old.resolve("merge", "mine", old.MERGE_RULES) == old.Average()
+
+
+def test_the_strategys_arguments_are_its_attributes():
+    from dd_lightning import DecoupledDiLoCoStrategy
+
+    given = {"tokens": len, "connect_timeout": 5, "takeover": True, "data_slot": 3}
+    strategy = DecoupledDiLoCoStrategy("tcp://127.0.0.1:29400", "a", **given)
+    assert (strategy.tokens, strategy.connect_timeout_s, strategy.takeover) == (len, 5, True)
+    strategy.data_slot += 1
+    assert strategy.options.data_slot == 4
+
+
+def test_text_is_prepared_by_the_function_of_the_first_release(tmp_path):
+    from dd_lightning.tasks.data import read_manifest
+    from dd_lightning.tasks.text import prepare
+
+    (tmp_path / "text").mkdir()
+    for number in range(40):
+        (tmp_path / f"text/{number}.txt").write_text(f"Document {number}. " * 20)
+    where = {"source": "folder", "path": str(tmp_path / "text"), "cache_dir": str(tmp_path)}
+    folder = prepare(where | {"num_shards": 2, "sequence_length": 16, "batch_size": 4})
+    assert len(read_manifest(folder).train) == 2
