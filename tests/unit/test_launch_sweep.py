@@ -11,6 +11,7 @@ from hydra.core.global_hydra import GlobalHydra
 from dd_lightning.lab.commands import launch as app
 from dd_lightning.lab.launch import find_or_take, fingerprint, own_folder, sweep, take
 from dd_lightning.lab.report import JOB, StudyPlan, check_objective, objective_of, read_study
+from dd_lightning.records import runs_in
 from tests.sweeps import MadeUpRuns, stamps, summaries
 
 pytestmark = pytest.mark.unit
@@ -102,6 +103,33 @@ def test_optuna_is_given_objectives_of_skipped_jobs_too(launch, runs, tmp_path):
     assert again == first and len(runs.played) == 2 and said.count("skipped: ") == 2
 
 
+def test_a_sweep_of_0_1_0_keeps_its_finished_jobs_and_loses_nothing(launch, runs, tmp_path, capsys):
+    runs.fails_at = {2}
+    with pytest.raises(SystemExit):
+        launch("seed=1,2")
+    folder = tmp_path / "sweep"
+    for job in (folder / "0", folder / "1"):  # as 0.1.0 left them: other defaults, and no version
+        values = yaml.safe_load((job / "config.yaml").read_text())
+        values["algorithm"]["outer"]["lr"] = 0.7
+        (job / "config.yaml").write_text(yaml.safe_dump(values))
+        mark = {"sha256": fingerprint(values), "overrides": [f"seed={values['seed']}"]}
+        (job / JOB).write_text(json.dumps(mark))
+    finished, failed = stamps(folder), (folder / "1" / "tape.jsonl").read_bytes()
+    capsys.readouterr()
+    with pytest.raises(SystemExit):
+        launch("seed=1,2")
+    assert "0 is kept as 0.1.0 ran it, with algorithm.outer.lr=0.7 (now auto)." in (
+        capsys.readouterr().err
+    )
+    runs.fails_at = set()
+    launch("seed=1,2,3", "launcher.resume=last")
+    assert [job[:2] for job in runs.played[2:]] == [("1", 2), ("1", 2), ("2", 3)]
+    assert stamps(folder)["0"] == finished["0"]
+    assert (folder / "1" / "0.1.0" / "unfinished-tape.jsonl").read_bytes() == failed
+    assert [run.name for run in runs_in(folder)] == ["0", "1", "2"]
+    assert find_or_take(folder, 0, "of a file that was edited since", ["seed=1"]) == "3"
+
+
 def test_a_subdir_that_two_jobs_share_is_refused(launch, runs, capsys):
     with pytest.raises(SystemExit) as ended:
         launch("seed=1,2", "hydra.sweep.subdir=all")
@@ -121,7 +149,7 @@ def test_a_fingerprint_is_of_what_is_run():
 
 def test_a_folder_is_one_job_s(tmp_path):
     assert take(tmp_path / "0", "a", ["seed=1"]) and take(tmp_path / "0", "a", [])
-    assert not take(tmp_path / "0", "b", [])
+    assert not take(tmp_path / "0", "b", []) and not take(tmp_path / "0", "b", ["seed=1"])
     assert find_or_take(tmp_path, 0, "b", []) == "1"
     assert find_or_take(tmp_path, 7, "a", []) == "0"
     (tmp_path / "7").mkdir()

@@ -4,6 +4,9 @@ A job of a sweep is its resolved configuration, not its number: `job.json` in a 
 says whose it is. So the same command with the same `hydra.sweep.dir`, also with values added, skips
 what has finished. A job that failed or was cut short is played anew in an emptied folder; with
 `launcher.resume=last` it continues from its checkpoints instead.
+
+The defaults of 0.1.0 were others, so its jobs are known by their overrides, and nothing of them is
+deleted.
 """
 
 from __future__ import annotations
@@ -28,12 +31,14 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.extension import CHANGEABLE, is_extended, with_changes
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
 from dd_lightning.lab.launch.settings import LAST
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.report import JOB
 from dd_lightning.records import SUMMARY, TAPE
+from dd_lightning.version import __version__
 
 
 def read_status(folder: Path) -> str | None:
@@ -106,6 +111,8 @@ def put_aside(folder: Path, cut: str) -> None:
 
 NO_PART = ("resume", "wait", "mirror", "metrics")  # of `launcher`: they change no run
 RESOLVER = "job_folder"  # conf/config.yaml asks it for hydra.sweep.subdir
+ADOPTED = "job.sha256"  # beside a mark of 0.1.0: the fingerprint that its job has today
+EARLIER = "0.1.0"  # in the folder of a job that is played anew: what that version left
 
 
 def fingerprint(values: Mapping[str, Any]) -> str:
@@ -145,7 +152,9 @@ def find_or_take(sweep: Path, number: int, sha256: str, overrides: Collection[st
 
     Safe where jobs start at the same time.
     """
-    own = [mark.parent for mark in sorted(sweep.glob(f"*/{JOB}")) if _owner(mark) == sha256]
+    marks = sorted(sweep.glob(f"*/{JOB}"))
+    own = [mark.parent for mark in marks if _owner(mark) == sha256]
+    own = own or [mark.parent for mark in marks if _can_adopt(mark, overrides)]
     if own:  # several where two that are the same began at once
         return max(own, key=lambda folder: read_status(folder) == "finished").name
     for candidate in itertools.count(number):
@@ -161,18 +170,59 @@ def take(folder: Path, sha256: str, overrides: Collection[str]) -> bool:
     mark = folder / JOB
     if not mark.exists():
         written = folder / f".{JOB}.{os.getpid()}"
-        written.write_text(json.dumps({"sha256": sha256, "overrides": list(overrides)}, indent=1))
+        job = {"sha256": sha256, "overrides": list(overrides), "version": __version__}
+        written.write_text(json.dumps(job, indent=1))
         try:
             os.link(written, mark)  # whole at once, and only one can
         except FileExistsError:
             pass
         finally:
             written.unlink()
-    return _owner(mark) == sha256
+    return _owner(mark) == sha256 or _can_adopt(mark, overrides)
 
 
 def _owner(mark: Path) -> str:
-    return str(json.loads(mark.read_text())["sha256"])
+    adopted = mark.with_name(ADOPTED)
+    return adopted.read_text() if adopted.exists() else str(json.loads(mark.read_text())["sha256"])
+
+
+def _is_earlier(mark: Path) -> bool:
+    return mark.exists() and "version" not in json.loads(mark.read_text())
+
+
+def _can_adopt(mark: Path, overrides: Collection[str]) -> bool:
+    """Whether 0.1.0 made the mark for these overrides, and no job of today has the folder."""
+
+    def of_run(words: Iterable[str]) -> list[str]:
+        beside = tuple(f"launcher.{key}=" for key in NO_PART)
+        return sorted(word for word in words if not word.lstrip("+").startswith(beside))
+
+    if not _is_earlier(mark) or mark.with_name(ADOPTED).exists():
+        return False
+    return of_run(json.loads(mark.read_text())["overrides"]) == of_run(overrides)
+
+
+def _adopt(folder: Path, values: Mapping[str, Any]) -> None:
+    """Give a folder of 0.1.0 to today's job; warns that a finished one is not quite that job."""
+    write_atomically(folder / ADOPTED, fingerprint(values))
+    if read_status(folder) == "finished":
+        stored = yaml.safe_load((folder / CONFIG).read_text())
+        changed = ", ".join(_changed(stored, values)) or "the same settings"
+        print(
+            f"warning: {folder} is kept as 0.1.0 ran it, with {changed}. Jobs that run now may not "
+            "be comparable with it; another hydra.sweep.dir runs all anew.",
+            file=sys.stderr,
+            flush=True,
+        )
+
+
+def _changed(then: Mapping[str, Any], now: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    for key, old in then.items():
+        new = now.get(key, old)
+        if isinstance(old, Mapping) and isinstance(new, Mapping):
+            yield from _changed(old, new, f"{prefix}{key}.")
+        elif old != new and not (prefix == "launcher." and key in NO_PART):
+            yield f"{prefix}{key}={old} (now {new})"
 
 
 # -------------------------------------------------------------------------------------------------
@@ -203,6 +253,8 @@ def own_folder(
         except BlockingIOError:
             print(f"waiting: another process plays {folder}", flush=True)
             fcntl.flock(mark, fcntl.LOCK_EX)
+        if _can_adopt(folder / JOB, overrides):
+            _adopt(folder, values)
         yield
 
 
@@ -219,6 +271,7 @@ COMMANDS = {  # a word of the command line of each process that writes to a run'
 def empty_folder(folder: Path, keep: Collection[str]) -> None:
     """Remove what an earlier start of a job left, but for the mark and the names in `keep`.
 
+    What 0.1.0 left is moved to `EARLIER` instead, and stays there.
     Processes that a killed launcher left behind still write for a moment, and are waited for.
 
     Raises:
@@ -232,9 +285,18 @@ def empty_folder(folder: Path, keep: Collection[str]) -> None:
                 "running; allowed: a folder that nobody writes to. End them first."
             )
         time.sleep(POLL_S)
-    for path in folder.iterdir():
-        if path.name in (JOB, *keep):
-            continue
+    left = [path for path in folder.iterdir() if path.name not in (JOB, ADOPTED, EARLIER, *keep)]
+    if _is_earlier(folder / JOB) and not (folder / EARLIER).exists():
+        moving = folder / f".{EARLIER}"  # a move that is cut short is finished the next time
+        moving.mkdir(exist_ok=True)
+        for path in set(left) - {moving}:
+            name = f"unfinished-{TAPE}" if path.name == TAPE else path.name  # no run of the sweep
+            path.rename(moving / name)
+        moving.rename(folder / EARLIER)
+        if left:
+            print(f"what 0.1.0 left of this job is kept in {folder / EARLIER}", flush=True)
+        return
+    for path in left:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
