@@ -1,4 +1,4 @@
-"""`dd-lightning checkpoint tcp://HOST:PORT|RUN_DIR`: a consistent cut of a running run."""
+"""`dd-lightning checkpoint tcp://HOST:PORT|RUN_DIR`: a distributed checkpoint of a run."""
 
 from __future__ import annotations
 

@@ -47,7 +47,9 @@ def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
     """What every command that asks a syncer takes."""
     about = "tcp://HOST:PORT as the syncer prints it (of several with commas), or the run's folder"
     parser.add_argument("target", help=about)
-    about = "an operator's key file, where the run has keys; default: that in the run folder"
+    about = (
+        "an operator's key file, where the run has keys; default: the launcher's, in the run folder"
+    )
     parser.add_argument("--key", metavar="FILE", help=about)
     parser.add_argument("--timeout", type=float, default=timeout_s, help="seconds for an answer")
 
@@ -201,10 +203,12 @@ def _unreachable(address: str, error: OSError) -> str:
     cause = _one_line(error)
     if isinstance(error, Declined):
         return cause
+    if "asks for a key" in cause:
+        return f"the syncer at {address} asks for a key: set --key to an operator's key file."
     return (
         f"no answer of a syncer at {address} ({cause}). It may have ended or be starting, or the "
-        "address is not the one that it printed (RUN/syncer/ports.json has it); what a run that "
-        "ended was, `dd-lightning report RUN` tells."
+        "address is not the one that it printed (RUN/syncer/ports.json has it). For a run that has "
+        "ended, see `dd-lightning report RUN`."
     )
 
 

@@ -138,6 +138,16 @@ def test_stop_ends_the_run_and_lets_its_learners_go(run) -> None:
 
 
 @pytest.mark.slow
+def test_a_syncer_that_wants_a_key_is_not_said_to_have_ended(monkeypatch, capsys) -> None:
+    def lookup(*_):
+        raise ConnectionError("closed during the greeting. The syncer there asks for a key: set it")
+
+    monkeypatch.setattr("dd_lightning.commands.status.lookup", lookup)
+    assert status.main(["tcp://127.0.0.1:29400"]) == 1
+    said = "the syncer at tcp://127.0.0.1:29400 asks for a key: set --key to an operator's key file"
+    assert capsys.readouterr().err == f"{said}.\n"
+
+
 def test_a_watch_says_that_the_syncer_is_away_and_goes_on(run) -> None:
     folder, start = run
     syncer = start()
