@@ -38,10 +38,16 @@ DETAILED = {  # files whose keys are listed, and what stands before a key when i
 }
 HEAD = """# Configuration reference
 
-Generated from `conf/` and the code (`python scripts/configuration_reference.py`); a test
-holds it to them. Keys are set as `key=value` behind `dd-lightning launch`, groups as
-`group=choice`; `dd-lightning launch --cfg job` prints what a run would take.
+Keys are set as `key=value` behind `dd-lightning launch`, groups as `group=choice`;
+`dd-lightning launch --cfg job` prints what a run would take. The default `algorithm=auto` is
+`paper` with [some values chosen for the run](algorithm.md#presets). A key is explained where it
+first appears. `scripts/configuration_reference.py` generates this page.
 """
+FAMILIES = {  # of files whose common keys are listed once
+    "launchers for clusters": ("launcher/slurm", "launcher/ray"),
+    "pretraining tasks": ("task/causal_lm", "task/classifier", "task/clip", "task/vlm"),
+    "small tasks": ("task/text", "task/vision", "task/vision_language"),
+}
 NOT_KEYS = ("defaults", "hydra")
 
 
@@ -66,24 +72,66 @@ def configuration_reference(conf: Path) -> str:
     """The page as Markdown, from the folder with `config.yaml` and the groups."""
     parts = [HEAD]
     tasks = {f"task/{path.stem}": "task." for path in sorted((conf / "task").glob("*.yaml"))}
-    for name, prefix in (DETAILED | tasks).items():
-        parts.append(_key_table(conf / f"{name}.yaml", name, prefix))
+    keys = {name: _explained(conf, name, prefix) for name, prefix in (DETAILED | tasks).items()}
+    family_of = {name: family for family, names in FAMILIES.items() for name in names}
+    common = {
+        family: [key for key in keys[first] if all(key in keys[name] for name in others)]
+        for family, (first, *others) in FAMILIES.items()
+    }
+    told: set[tuple[str, str]] = set()
+    for name, own in keys.items():
+        about = _head_comment(conf / f"{name}.yaml")
+        if family := family_of.get(name):
+            if name == FAMILIES[family][0]:
+                members = ", ".join(f"`{one.replace('/', '=')}`" for one in FAMILIES[family])
+                parts.append(_section(f"All {family}", f"{members}:", common[family], told))
+            own = [key for key in own if key not in common[family]]
+            about += f" [More keys](#all-{family.replace(' ', '-')})."
+        parts.append(_section(f"{name}.yaml", about, own, told))
     parts.append("## Choices of the groups\n")
     for group in sorted({path.parent for path in conf.glob("*/*.yaml")}):
+        if [path.stem for path in group.glob("*.yaml")] == ["default"]:
+            continue
         rows = [f"### {group.name}\n", "| choice | |", "|---|---|"]
         for path in sorted(group.glob("*.yaml")):
-            rows.append(f"| `{path.stem}` | {_cell(_head_comment(path))} |")
+            about = _choice(path)
+            if f"{group.name}/{path.stem}" in keys:
+                about = f"[above](#{group.name}{path.stem}yaml)"
+            rows.append(f"| `{path.stem}` | {_cell(about)} |")
         parts.append("\n".join(rows) + "\n")
     return "\n".join(parts).rstrip() + "\n"
 
 
-def _key_table(path: Path, name: str, prefix: str) -> str:
-    meanings = {key: about["meaning"] for key, about in timeouts().items()}
-    rows = ["| key | default | |", "|---|---|---|"]
-    for key in keys_of(path):
-        meaning = meanings.get(key.name, "") if prefix == "timeouts." else key.meaning
-        rows.append(f"| `{prefix}{key.name}` | `{_cell(key.default)}` | {_cell(meaning)} |")
-    return f"## {name}.yaml\n\n{_head_comment(path)}\n\n" + "\n".join(rows) + "\n"
+def _explained(conf: Path, name: str, prefix: str) -> list[Key]:
+    """The keys of a file, by the names with which they are set."""
+    meanings = {f"timeouts.{key}": about["meaning"] for key, about in timeouts().items()}
+    return [
+        Key(prefix + key.name, key.default, meanings.get(prefix + key.name, key.meaning))
+        for key in keys_of(conf / f"{name}.yaml")
+    ]
+
+
+def _section(title: str, about: str, keys: list[Key], told: set[tuple[str, str]]) -> str:
+    """A table of the keys whose explanation is not in `told` yet, and a line of the others."""
+    rows = [f"## {title}\n\n{about}\n", "| key | default | |", "|---|---|---|"]
+    plain = []
+    for key in keys:
+        if key.meaning and (key.name, key.meaning) not in told:
+            told.add((key.name, key.meaning))
+            rows.append(f"| `{key.name}` | `{_cell(key.default)}` | {_cell(key.meaning)} |")
+        else:
+            plain.append(f"`{key.name}={key.default}`")
+    if plain:
+        rows.append(f"\nAlso {', '.join(plain)}.")
+    return "\n".join(rows) + "\n"
+
+
+def _choice(path: Path) -> str:
+    """What a choice is, without the command that only names it."""
+    about, command = _head_comment(path), f"dd-lightning launch {path.parent.name}={path.stem} "
+    if about.startswith(command):
+        return re.sub(r"^(\S+=\S+)", r"Needs `\1`.", about.removeprefix(command).strip())
+    return about
 
 
 def _head_comment(path: Path) -> str:

@@ -26,6 +26,15 @@ def test_every_key_of_ours_is_explained(name):
     assert not bare
 
 
+def test_a_key_that_tasks_share_stands_once_and_none_is_lost():
+    page = (ROOT / "docs" / "configuration.md").read_text()
+    assert page.count("`task.module.peak_tflops`") == 1
+    for file in (ROOT / "conf" / "task").glob("*.yaml"):
+        for key in keys_of(file):
+            name = f"`task.{key.name}"
+            assert f"{name}` | `{key.default}`" in page or f"{name}={key.default}`" in page
+
+
 def test_comments_are_found_beside_above_and_below(tmp_path):
     file = tmp_path / "one.yaml"
     file.write_text(
