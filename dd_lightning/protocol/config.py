@@ -96,6 +96,9 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     max_stale: int = 20  # merges behind after which a returning learner takes Θ at once
 
     def __post_init__(self) -> None:
+        for spec in (self.merge, self.codec, self.fragmentation):
+            if isinstance(spec, dict) and isinstance(spec.get("_target_"), str):
+                spec["_target_"] = str(spec["_target_"])  # msgspec encodes no `ImportPath`
         for name, least in (("fragments", 1), ("sync_every", 2), ("overlap", 0), ("max_stale", 1)):
             if getattr(self, name) < least:
                 _fail(f"algorithm.{name}", getattr(self, name), f"an integer >= {least}")

@@ -176,12 +176,15 @@ def test_the_registries_hold_classes_as_in_the_first_release(monkeypatch):
 
 
 def test_the_registries_hold_import_paths_as_in_the_second_release(monkeypatch):
+    from dd_lightning import SyncerConfig
     from dd_lightning import algorithm as old
 
     path = "dd_lightning.algorithm.merge.Average"
     entry = old.MERGE_RULES["average"]
     assert entry == path == json.loads(json.dumps(entry)) and entry in {path}
     assert copy.deepcopy(entry) == pickle.loads(pickle.dumps(entry)) == path
+    settings = {"learners": 1, "algorithm": {"merge": {"_target_": entry}}}
+    assert SyncerConfig.load(settings).to_dict()["algorithm"]["merge"] == {"_target_": path}
     assert old.import_class("merge", entry) is old.Average
     monkeypatch.setitem(old.MERGE_RULES, "mine", path)
     assert old.resolve("merge", "mine", old.MERGE_RULES) == old.Average()
