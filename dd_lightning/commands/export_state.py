@@ -44,7 +44,8 @@ class TrainedState:
         }
         required = {name for name in tensors if kinds[name] != "buffer"}
         for name, one in records.items():
-            is_in_layout = one.fate in (Fate.MERGED, Fate.CONSTANT) or one.why == Why.CHANGES
+            is_averaged = one.fate == Fate.AVERAGED and one.why in ("", Why.CHANGES)
+            is_in_layout = is_averaged or one.fate in (Fate.MERGED, Fate.CONSTANT)
             if is_in_layout and name in tensors:
                 if one.dtype.startswith("complex"):
                     tensors[name] = torch.view_as_complex(tensors[name])

@@ -77,6 +77,7 @@ class Attachment:
         self._core: LearnerCore | None = None  # once admitted
         self._own: dict[int, Mapping[str, Tensor]] | None = None  # while Θ is in their place
         self._part = part
+        self._has_given_up = False  # the module has other weights than those that were trained
         self.other_state: OtherState | None = None  # of the first syncer, from the load on
         self._extra_sent: dict[int, tuple[RoundKey, Snapshot]] = {}  # by fragment
         self._extra_came: dict[int, tuple[Extra, ...]] = {}  # with fragments that are not applied
@@ -242,11 +243,26 @@ class Attachment:
         for fragment, tensors in theta.items():
             self.values.write(fragment, tensors)
 
+    def give_up_work(self) -> None:
+        """After the last step: nothing more is read from the module. The syncer books the loss."""
+        self._has_given_up = True
+        for state in self.core.fragments:
+            state.steps = state.tokens = 0
+
+    @property
+    def knows_theta(self) -> bool:
+        """Whether `theta` can tell: not where only the module had them, and no longer does."""
+        return not self._has_given_up or all(map(self._came_last, range(self.core.num_fragments)))
+
+    def _came_last(self, fragment: int) -> Mapping[str, Tensor] | None:
+        kept = self.core.fragments[fragment].anchor if self._has_given_up else None
+        return self.core.came_last.get(fragment) or kept
+
     def theta(self) -> dict[str, Tensor]:
         """After the last step: the global weights, large tensors in parts."""
         found: dict[str, Tensor] = {}
         for fragment in range(self.core.num_fragments):
-            came = self.core.came_last.get(fragment)  # if none did, the module has what came before
+            came = self._came_last(fragment)  # if none did, the module has what came before
             found |= came or self.values.read_whole(fragment)
         return found
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import operator
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -108,6 +108,28 @@ class Entries:
                         continue
                     is_pinned = is_sharded(tensor) or hasattr(tensor, "_fsdp_flattened")
                     yield name, Entry(table, key, table is owner._parameters, tensor, is_pinned)
+
+
+def stepped_by(optimizers: Iterable[Any], module: nn.Module) -> list[Tensor]:
+    """The module's parameters that these optimizers train. Where they step on other tensors, such
+    as master weights, or on none, all that require a gradient may be."""
+    held, own = _held_by(optimizers), list(module.parameters())
+    if held and held.keys() <= set(map(id, own)):
+        own = [one for one in own if id(one) in held]
+    return [one for one in own if one.requires_grad and not nn.parameter.is_lazy(one)]
+
+
+def stepped_outside(optimizers: Iterable[Any], module: nn.Module) -> list[Tensor]:
+    """What these optimizers train besides all of the module's parameters, so that it is no master
+    copy of one."""
+    held, own = _held_by(optimizers), {id(one): one for one in module.parameters()}
+    if any(one.requires_grad and key not in held for key, one in own.items()):
+        return []
+    return [one for key, one in held.items() if key not in own and one.requires_grad]
+
+
+def _held_by(optimizers: Iterable[Any]) -> dict[int, Tensor]:
+    return {id(p): p for one in optimizers for group in one.param_groups for p in group["params"]}
 
 
 def is_plain(tensor: Tensor) -> bool:

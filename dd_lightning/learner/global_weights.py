@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from typing import Any
 
 import msgspec
@@ -25,6 +25,7 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
         ValueError: the module does not fit, or its ranks cannot be reached.
     """
     if group is None:
+        _require(weights)
         load_theta(module, weights)
         return
     is_flat = any(flat_shard(parameter) is not None for parameter in module.parameters())
@@ -38,7 +39,8 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
     named = (*module.named_parameters(), *module.named_buffers())
     sharded = {canonical_name(name): tensor for name, tensor in named if is_dtensor(tensor)}
     whole = {}
-    for one in _records(weights, group):
+    _require(records := _records(weights, group))
+    for one in records:
         name, shape, dtype = one.name, one.shape, dtype_of(one)
         value = weights[name] if group.leads else torch.empty(shape, dtype=dtype, device="cpu")
         group.broadcast(value)
@@ -47,6 +49,14 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
         else:
             whole[name] = value
     load_theta(module, whole)
+
+
+def _require(weights: Sized) -> None:
+    if not len(weights):
+        raise ValueError(
+            "load_global: this learner's weights were replaced before it had finished, and it has "
+            "no copy of the global ones. `dd-lightning export RUN` reads those of any run."
+        )
 
 
 def _records(weights: Mapping[str, Tensor], group: Group) -> list[Extra]:

@@ -85,9 +85,9 @@ class LeadingSession(LearnerSession):
         with self._group.section(self._result):
             super().swap_theta()
 
-    def finish(self, reason: str) -> None:
+    def finish(self, reason: str, withholds: bool = False) -> None:
         with self._group.section(self._result):
-            super().finish(reason)
+            super().finish(reason, withholds)
 
     def state(self) -> dict[str, Any]:
         """With the random states of the other ranks; each calls it."""
@@ -195,7 +195,7 @@ class FollowingSession:
     def swap_theta(self) -> None:
         self._follow()
 
-    def finish(self, reason: str) -> None:
+    def finish(self, reason: str, withholds: bool = False) -> None:
         self._follow()
 
     def close(self, reason: str) -> None:

@@ -212,7 +212,9 @@ class LearnerHooks(Strategy):
             is_trainer=True,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
-        learner = self._learner = Learner(module, (), max_steps=max_steps, scaler=scaler, door=door)
+        learner = self._learner = Learner(
+            module, self.optimizers, max_steps=max_steps, scaler=scaler, door=door
+        )
         learner.restored, learner.has_checkpoint = self._restored or {}, self._restored is not None
         learner.join()
         for callback in trainer.callbacks:
@@ -352,7 +354,9 @@ class LearnerHooks(Strategy):
             return super().optimizer_step(optimizer, closure, model, **kwargs)
         if not self._automatic:
             session.copies.settle()
-            return super().optimizer_step(optimizer, closure, model, **kwargs)
+            output = super().optimizer_step(optimizer, closure, model, **kwargs)
+            self._joined.trail.stepped()
+            return output
 
         def with_copies_finished() -> Any:
             output = closure()  # forward and backward, beside which copies go on
@@ -426,7 +430,7 @@ class LearnerHooks(Strategy):
         if learner.has_finished:
             return
         self._start()
-        if not self._automatic:
+        if not self._automatic and not learner.holds_other_weights():
             self._boundary()
         learner.finish(self._trainer.should_stop)
 

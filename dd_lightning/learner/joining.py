@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
@@ -54,6 +54,7 @@ class Joining:
     Args:
         restored: the learner's part of the checkpoint that was loaded; empty without one.
         wants_state: whether another learner's optimizer state is welcome.
+        optimizers: as far as they are made.
     """
 
     module: nn.Module
@@ -63,6 +64,7 @@ class Joining:
     max_steps: int | None
     wants_state: bool
     takeover: bool
+    optimizers: Sequence[Any] = ()
 
     def open(self) -> Session:
         """A session that the syncer has admitted.
@@ -104,8 +106,8 @@ class Joining:
     def _make_values(self, is_first: bool = True) -> Any:
         """For one syncer: ModelValues, of a group GroupValues."""
         if self.group is None:
-            return ModelValues(self.module)
-        return GroupValues(self.module, self.group, self.door.root, is_first)
+            return ModelValues(self.module, self.optimizers)
+        return GroupValues(self.module, self.group, self.door.root, is_first, self.optimizers)
 
     def _attach(
         self, address: str, join: Join, values: ModelValues, part: Mapping[str, Any] | None

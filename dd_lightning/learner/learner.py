@@ -25,17 +25,19 @@ from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
+from dd_lightning.learner.entries import stepped_by, stepped_outside
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.global_weights import load_shared
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.joining import Door, Joining, Session
+from dd_lightning.learner.last_weights import NOT_UPLOADED, SWAPPED, Trail, Uploaded
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.randomness import RandomStreams
 from dd_lightning.learner.refits import FINISHED, NEW_MODEL, Finished
 from dd_lightning.learner.shards import is_dtensor, reshard
 from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated
-from dd_lightning.protocol import STOPPED_EARLY, FirstBatches, Welcome
+from dd_lightning.protocol import STOPPED_EARLY, FirstBatches, Welcome, some_names
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.version import __version__
 
@@ -110,6 +112,7 @@ class Learner:
         self.group: Group | None = None  # the ranks of this learner, where it has a process group
         self.counter: StepCounter | None = None  # from `start` to `leave`
         self.streams = RandomStreams()
+        self.trail = Trail(())  # of the trained weights, from `start` on
         self.restored: dict[str, Any] = {}  # this learner's part of the checkpoint that was loaded
         self.has_checkpoint = False  # one was loaded, with such a part or without
         self.has_finished = False
@@ -124,6 +127,7 @@ class Learner:
         self._watch: RemovableHandle | None = None
         self._skipped = 0
         self._global: Mapping[str, Tensor] = {}  # the global weights at the end, on rank 0
+        self._uploaded: Uploaded | None = None  # from `finish` to `leave`, on rank 0
         self._last_state: dict[str, Any] = {}
 
     # ------------------------------------------------------------------ a loop of one's own
@@ -260,6 +264,7 @@ class Learner:
         target = self._module if module is None else self._named(unwrapped(module))
         load_shared(target, self._global, self.group)
         self._remember(target)
+        self._uploaded = None
 
     # ------------------------------------------------------------------ beginning
 
@@ -287,6 +292,7 @@ class Learner:
             self.max_steps,
             wants_state=not (self.has_checkpoint or trains_on),
             takeover=takeover or options.takeover,
+            optimizers=self.optimizers,
         )
         try:
             session = self.session = joining.open()
@@ -348,6 +354,8 @@ class Learner:
             session.exchange(InnerState(module, optimizers))
         else:
             session.exchange(GroupInnerState(module, optimizers, self.group))
+        self._warn_of_outsiders(optimizers)
+        self.trail = Trail(stepped_by(optimizers, module))
         self.counter = StepCounter(
             TokenCounter(self._bare, door.options.tokens),
             optimizers,
@@ -374,6 +382,15 @@ class Learner:
         if not is_same:
             name = self.door.options.identity.learner
             raise CannotTakePart(NEW_MODEL.format(learner=name, run=self.welcome.run_id))
+
+    def _warn_of_outsiders(self, optimizers: Sequence[Optimizer]) -> None:
+        if outside := stepped_outside(optimizers, self._module):
+            log.warning(
+                "the optimizer trains parameters that are not in the model (shapes: %s), so they "
+                "are neither merged nor exported: make them part of it, as a submodule or in an "
+                "nn.ModuleList with it",
+                some_names(str(list(one.shape)) for one in outside),
+            )
 
     def _advance_schedulers(self, steps: int) -> None:
         for scheduler in self.schedulers if steps and not self.has_checkpoint else ():
@@ -423,7 +440,9 @@ class Learner:
             self._skipped = 0
             is_last = self.is_done_at(session.steps + 1)
             tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
+            self.trail.stepped()
             session.step(tokens if door.counts_tokens else 0, loss)
+            self.trail.merged()
             self._after_step(session)
         else:
             session.poll()
@@ -493,7 +512,8 @@ class Learner:
     # ------------------------------------------------------------------ end
 
     def finish(self, has_stopped: bool | None = None) -> None:
-        """Hand in the work that is not merged yet, unless that is done.
+        """Hand in the work that is not merged yet, unless that is done. Weights that have taken the
+        place of the trained ones are not handed in.
 
         Args:
             has_stopped: the loop ends before its schedule does, so others need not end with it.
@@ -510,10 +530,21 @@ class Learner:
         if has_stopped is None:
             has_stopped = self.max_steps is not None
         is_early = has_stopped and not self.is_done_at(session.steps)
-        session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"))
+        leads = self.group is None or self.group.leads
+        if (withholds := self.holds_other_weights()) and leads:
+            log.warning(SWAPPED)
+        session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
         self._global, self.has_finished = session.theta, True
         FINISHED[self.door.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
         self._remember(self._module)
+        self._uploaded = Uploaded(self._module) if leads else None
+
+    def holds_other_weights(self) -> bool:
+        """Whether the weights were replaced since the last step. All ranks call it."""
+        if self.group is None:
+            return self.trail.is_left
+        reshard(self.door.root or self._module)
+        return any(row[0] for row in self.group.all_gather([self.trail.is_left]))
 
     def end(self, error: BaseException | None = None) -> None:
         """`finish` unless an error has ended the loop, then `leave`."""
@@ -544,6 +575,9 @@ class Learner:
                 error.code = MOVED_CODE
         elif self.has_finished:
             self._remember(self._module)
+            if self._uploaded is not None and (changed := self._uploaded.changed()):
+                log.warning(NOT_UPLOADED, some_names(changed))
+        self.trail, self._uploaded = Trail(()), None
         self._last_state = self.position()
         for hook in (*self._hooks, *([self._watch] if self._watch else [])):
             hook.remove()

@@ -100,9 +100,12 @@ class OtherState:
             else:
                 digest = digest_text(self._digests[name])
                 found.append(replace(self._record(name, Fate.CONSTANT), digest=digest))
+        averaged = self._values.without_outer_step
         for name in sorted(self._covered.difference(self._constants)):
             tensor = self._entries.find(name)
-            if tensor is not None and tensor.dtype in (torch.float64, torch.complex128):
+            if tensor is not None and name in averaged:
+                found.append(self._record(name, Fate.AVERAGED))
+            elif tensor is not None and tensor.dtype in (torch.float64, torch.complex128):
                 is_trained = self._entries.by_name[name].is_parameter
                 found.append(self._record(name, Fate.MERGED, Why.FLOAT64 if is_trained else ""))
             elif tensor is not None and tensor.is_complex():
@@ -303,7 +306,9 @@ class OtherState:
             for one in found
             if one.dtype
             and one.fate not in (Fate.MERGED, Fate.DESCRIBED)
-            and one.why != Why.CHANGES
+            and (
+                one.fate != Fate.AVERAGED or one.why not in ("", Why.CHANGES)
+            )  # else in the layout
             if one.sparse or is_plain(self._tensor(one.name))
         ]
         sent = []

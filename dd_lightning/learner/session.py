@@ -70,7 +70,7 @@ class LearnerSession:
         self.boundary_s: float | None = None  # what the last boundary took, waits not counted
         self.data_position = first.join.data_position  # micro-batches drawn, over all lives
         self.reset_inner = False  # the inner optimizer is to forget its state
-        self.theta: dict[str, Tensor] = {}  # the global weights, once this learner has finished
+        self.theta: dict[str, Tensor] = {}  # the global weights, once finished, if they are known
         self._first = first
         self._others: Callable[[Attachment], list[Attachment]] | None = others
         self._inner: InnerExchange | None = None
@@ -337,12 +337,20 @@ class LearnerSession:
 
     # ------------------------------------------------------------------ end
 
-    def finish(self, reason: str) -> None:
+    def finish(self, reason: str, withholds: bool = False) -> None:
         """Hand in what no merge has yet; until `timeouts.flush` after the last that left, or after
         the syncer has last said that it has no room for the rest yet.
+
+        Args:
+            withholds: the module no longer has the trained weights, so that work is lost.
         """
         reach("learner.finished")
-        self._other_state.finish()
+        if withholds:
+            for one in self.syncers:
+                one.give_up_work()
+            self._report()
+        else:
+            self._other_state.finish()
         for one in self.syncers:
             one.core.finish()
         self._take_deliveries()
@@ -369,6 +377,8 @@ class LearnerSession:
             self._wait_and_answer(waits_for, deadline)
             said = self._say_finished(reason, said)
 
+        if not all(one.knows_theta for one in self.syncers):
+            return
         names: list[str] = []
         for one in self.syncers:
             self.theta |= one.theta()

@@ -29,7 +29,7 @@ from dd_lightning.algorithm import (
     shape_of,
     split_name,
 )
-from dd_lightning.learner.entries import Entries, is_plain
+from dd_lightning.learner.entries import Entries, is_plain, stepped_by
 from dd_lightning.learner.group import Group, Op, Order
 from dd_lightning.learner.masters import MasterCopies, UndoCheck
 from dd_lightning.learner.shards import (
@@ -74,6 +74,10 @@ class ModelValues:
     the run began are read from the moment on that this learner trains or changes them. All are
     found by name, so the module may replace them. Complex ones count as pairs of real numbers.
 
+    Args:
+        optimizers: a parameter that none of them holds, as an `AveragedModel`'s, is announced as
+            frozen: it travels, but gets no outer step.
+
     Attributes:
         left: tensors of the layout that are no longer merged there, with the reason.
 
@@ -81,12 +85,13 @@ class ModelValues:
         ValueError: no trainable parameter, or one of a dtype that cannot travel.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, optimizers: Sequence[Optimizer] = ()) -> None:
         self.entries = Entries(module)
         self.left: dict[str, str] = {}
         self._tensors: dict[str, Tensor] = {}  # parameters, as they were found last
         self._stand_ins: dict[str, Tensor] = {}  # for tensors that no longer fit the layout
         self._frozen: set[str] = set()  # when the run began, and never trained here
+        self._at_first_frozen: set[str] = set()  # whole tensors, of the whole layout
         self._came: set[str] = set()  # from the syncer
         self._fragments: tuple[tuple[str, ...], ...] = ()
         self._original: dict[str, Tensor] = {}  # buffers that have not changed yet
@@ -98,6 +103,10 @@ class ModelValues:
         self._masters, self._undo = MasterCopies((), ()), UndoCheck((), self._held, 0)
         kinds = dict.fromkeys(head_names(module), "head")
         kinds |= dict.fromkeys(embedding_names(module), "embedding")
+        if stepped := {id(one) for one in stepped_by(optimizers, module)}:
+            named = module.named_parameters()
+            idle = (name for name, one in named if one.requires_grad and id(one) not in stepped)
+            kinds |= dict.fromkeys(map(canonical_name, idle), "frozen")
         self.infos = (*self._parameters(kinds), *self._buffers(module))
         devices = {tensor.device for tensor in self._tensors.values()}
         self._device = next((one for one in devices if one.type != "cpu"), torch.device("cpu"))
@@ -203,6 +212,7 @@ class ModelValues:
         """
         self._fragments = tuple(tuple(names) for names in fragments)
         self._frozen, self._always_averaged = set(frozen), always_averaged
+        self._at_first_frozen = {split_name(name)[0] for name in frozen}
         for info in buffers:
             self._shapes[info.name] = info.shape
             self._stand_ins[info.name] = torch.zeros(info.shape, dtype=torch.float32)
@@ -261,6 +271,11 @@ class ModelValues:
     def constants(self) -> set[str]:
         """Parameters of the whole layout that are frozen, and have not changed here."""
         return {split_name(name)[0] for name in self._frozen if not self._held(name).requires_grad}
+
+    @property
+    def without_outer_step(self) -> set[str]:
+        """Parameters that the run counts as frozen, although they require a gradient here."""
+        return {name for name in self._at_first_frozen if self._held(name).requires_grad}
 
     def began_to_change(self, names: Collection[str]) -> None:
         """These travel from now on, if they are frozen parameters of the layout."""
@@ -550,11 +565,12 @@ class GroupValues(ModelValues):
         group: Group,
         root: nn.Module | None = None,
         is_first: bool = True,
+        optimizers: Sequence[Optimizer] = (),
     ) -> None:
         self._group, self._root = group, module if root is None else root
         if is_first:
             mark(self._root, group)
-        super().__init__(module)
+        super().__init__(module, optimizers)
 
     def _in_place(self, names: Sequence[str]) -> dict[str, Tensor]:
         if any(is_sharded(self._whole(name)) for name in names):

@@ -1,0 +1,108 @@
+"""Keeps apart the weights that were trained and those that a script puts in their place at the end.
+
+Scripts restore a best checkpoint or swap in an average when they stop. Before the last upload that
+would be merged as if training had led there (`Trail`); after it, the export lacks it (`Uploaded`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor, nn
+
+from dd_lightning.learner.entries import Entries, is_plain
+from dd_lightning.learner.shards import is_dtensor, local_part
+from dd_lightning.learner.watch import SAMPLE, sample_of
+
+FOLLOWED = 3  # parameters, spread over the model
+MOST_STEPS = 8  # weights within so many steps' length of the trained ones count as those
+LEAST_ROUNDING = 1e-5  # relative, of weights that were swapped out and computed back
+SWAPPED = (
+    "the model's weights were replaced after its last step (by a best checkpoint or an average?), "
+    "so this learner's steps since its last uploads are left out of the run. To keep them, replace "
+    "the weights later: in `on_train_end`, after the `with` block, or after `learner.end()`."
+)
+NOT_UPLOADED = (
+    "%s changed after this learner's last upload: `dd-lightning export` and `load_global` give "
+    "the trained model, without this change. To keep it, save this learner's model."
+)
+
+
+class Trail:
+    """Follows a few elements of this rank's trained parameters from step to step.
+
+    Only `is_left` waits for the device.
+    """
+
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        dense = [one for one in parameters if is_plain(one) and local_part(one).numel()]
+        large = [one for one in dense if local_part(one).numel() >= SAMPLE] or dense
+        large = [one for one in large if one.device == large[0].device]
+        self._parameters = large[:: -(-len(large) // FOLLOWED) or 1]
+        self._shapes = self._present_shapes()
+        self._addresses: list[int] = []
+        self._views: list[Tensor] = []
+        self._now = self._sample()
+        self._step: tuple[Tensor, Tensor] | None = None  # before the last one, and after it
+
+    def stepped(self) -> None:
+        """An optimizer has made a step."""
+        before, self._now = self._now, self._sample()
+        self._step = before, self._now
+
+    def merged(self) -> None:
+        """Merges may have been applied."""
+        self._now = self._sample()
+
+    @property
+    def is_left(self) -> bool:
+        """Whether the weights have moved since then, much further than the last step took them."""
+        if self._step is None or self._shapes != self._present_shapes():
+            return False
+        samples = [*self._step, self._now, self._sample()]
+        if len({one.shape for one in samples}) > 1:
+            return False
+        rounding = max(LEAST_ROUNDING, *(torch.finfo(one.dtype).eps for one in samples))
+        before, after, trained, now = (one.to("cpu", torch.float32) for one in samples)
+        near = MOST_STEPS * (after - before).norm() + rounding * trained.norm()
+        return bool((now - trained).norm() > near)
+
+    def _present_shapes(self) -> list[tuple[torch.Size, tuple[int, ...]]]:
+        return [(part.shape, part.stride()) for part in map(local_part, self._parameters)]
+
+    def _sample(self) -> Tensor:
+        parts = [local_part(one) if is_dtensor(one) else one for one in self._parameters]
+        if (addresses := [one.data_ptr() for one in parts]) != self._addresses:
+            self._addresses, self._views = addresses, [sample_of(one, SAMPLE) for one in parts]
+        return torch.cat(self._views) if self._views else torch.zeros(0, device="cpu")
+
+
+class Uploaded:
+    """A few elements of every tensor of a module, as they were at its last upload."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._entries = Entries(module)
+        self._samples = self._sample()
+
+    def changed(self) -> list[str]:
+        """Names of the tensors that have other values by now, or are new."""
+        self._entries.refresh()
+        return [name for name, now in self._sample().items() if self._differs(name, now)]
+
+    def _differs(self, name: str, now: tuple[torch.Size, Tensor]) -> bool:
+        if name not in self._samples:
+            return True
+        shape, before = self._samples[name]
+        if shape != now[0] or before.shape != now[1].shape:  # FSDP may have it whole just now
+            return not self._entries.by_name[name].is_pinned
+        rounded = (one.to(torch.bfloat16).nan_to_num() for one in (before, now[1]))
+        return not torch.equal(*rounded)
+
+    def _sample(self) -> dict[str, tuple[torch.Size, Tensor]]:
+        tensors = {name: self._entries.find(name) for name in list(self._entries.by_name)}
+        return {
+            name: (local_part(one).shape, sample_of(one, SAMPLE).to("cpu", copy=True))
+            for name, one in tensors.items()
+            if one is not None and is_plain(one) and not one.is_meta
+        }
