@@ -52,6 +52,7 @@ def value(random: random.Random, hint: Any) -> Any:
         int: INTEGERS,
         float: FLOATS,
         str: TEXTS,
+        bytes: (b"", b"\0", bytes(range(256))),
         bool: (False, True),
         type(None): (None,),
     }
