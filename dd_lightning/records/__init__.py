@@ -16,5 +16,6 @@ __getattr__, __dir__, __all__ = lazy_loader.attach(
             "PAGE", "SCHEMA", "SUMMARY", "TAPE", "TapeError", "TapeWriter", "clean", "finite",
             "last_second", "read_evaluations",
             "read_events", "read_tape", "runs_in"],
+        "utilization": ["write_mfu"],
     },
 )  # fmt: skip

@@ -20,7 +20,7 @@ import time
 import uuid
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -30,6 +30,7 @@ from dd_lightning.extras import how_to_install
 from dd_lightning.files import write_atomically
 from dd_lightning.records.points import Context, Point, Points, describe, hparams_of, tags_of
 from dd_lightning.records.tape import EVALUATIONS, Event, read_evaluations
+from dd_lightning.records.utilization import read_mfu
 
 log = logging.getLogger(__name__)
 
@@ -231,12 +232,22 @@ class RunLog:
             if evaluation in self._evaluated:
                 return
         if points := self._points_of(event):
+            points += self._mfu_beside(points)
             writer.write_points(points, event.get("checkpoint_t_s") or event["t_s"])
         if text := describe(event):
             writer.write_note(event["event"], event["t_s"], f"{event['t_s']:.1f} s: {text}")
         if evaluation is not None:
             self._evaluated.add(evaluation)
             self._save_state()
+
+    def _mfu_beside(self, points: Sequence[Point]) -> list[Point]:
+        """With each learner's speed its newest MFU, if it has its folder in the run's."""
+        found = []
+        for point in points:
+            if point.name == "tokens_per_s":
+                mfu = read_mfu(self._info.folder / "learners" / str(point.context["learner"]))
+                found += [] if mfu is None else [replace(point, name="mfu", value=mfu)]
+        return found
 
     def _write_new_evaluations(self, writer: Any) -> None:
         """Show evaluations while the run lasts; they get onto the tape only when it has ended."""

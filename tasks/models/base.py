@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections import defaultdict
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import lightning.pytorch as pl
@@ -13,6 +14,7 @@ from lightning.pytorch.strategies import FSDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 
+from dd_lightning.records import write_mfu
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimizer_of
 
 from . import blocks
@@ -141,7 +143,11 @@ class PretrainingModule(pl.LightningModule):
         every = trainer.log_every_n_steps  # type: ignore[attr-defined]
         has_stepped = (batch_index + 1) % trainer.accumulate_grad_batches == 0
         if has_stepped and every and trainer.global_step % every == 0:
-            self.log_dict(self._speed.report(trainer.world_size), batch_size=1)
+            rates = self._speed.report(trainer.world_size)
+            self.log_dict(rates, batch_size=1)
+            is_learner = hasattr(trainer.strategy, "identity")
+            if "mfu" in rates and is_learner and trainer.is_global_zero:
+                write_mfu(Path(trainer.default_root_dir), rates["mfu"])
 
     # --- Validation -------------------------------------------------------------------------------
 

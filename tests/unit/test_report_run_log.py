@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dd_lightning.records import LOGGER_KINDS, RunLog, check_loggers
+from dd_lightning.records import LOGGER_KINDS, RunLog, check_loggers, write_mfu
 from dd_lightning.records.loggers import RunInfo
 from dd_lightning.records.points import Point
 from tests.tapes import Tape
@@ -131,6 +131,21 @@ def test_a_restarted_syncer_counts_on_from_the_tape(
     log.close(WAIT_S)
     assert writer.values("tokens_per_s") == [1000.0]
     assert writer.values("bytes_up") == [570, 570]  # of the learner, of all
+
+
+def test_a_learners_mfu_is_shown_beside_its_speed(tmp_path: Path) -> None:
+    write_mfu(tmp_path / "learners" / "0", 0.25)
+    writer = Kept()
+    log = opened(writer, tmp_path)
+    tape = Tape()
+    for step in (1, 5):
+        for learner in "01":
+            tape.stats(float(step), learner, step, 100 * step)
+    for event in tape.events:
+        log.event(event)
+    log.close(WAIT_S)
+    found = [(p.value, p.step, p.context) for p in writer.seen if p.name == "mfu"]
+    assert found == [(0.25, 5, {"learner": "0"})]
 
 
 def test_evaluations_are_taken_from_the_evaluators_file_while_the_run_lasts(tmp_path: Path) -> None:
