@@ -46,6 +46,9 @@ def value(random: random.Random, hint: Any) -> Any:
             count = random.randrange(LONGEST + 1)
             return tuple(value(random, arguments[0]) for _ in range(count))
         return tuple(value(random, argument) for argument in arguments)
+    if origin is dict:
+        count = random.randrange(LONGEST + 1)
+        return {random.choice(TEXTS): random.choice(INTEGERS + TEXTS) for _ in range(count)}
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return struct(random, hint)
     plain = {

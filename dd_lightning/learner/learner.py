@@ -37,7 +37,16 @@ from dd_lightning.learner.randomness import RandomStreams
 from dd_lightning.learner.refits import FINISHED, NEW_MODEL, Finished
 from dd_lightning.learner.shards import is_dtensor, reshard
 from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated
-from dd_lightning.protocol import STOPPED_EARLY, FirstBatches, Welcome, some_names
+from dd_lightning.learner.unsaved import unsaved_buffers
+from dd_lightning.protocol import (
+    MOST_REMARK_CHARACTERS,
+    STOPPED_EARLY,
+    FirstBatches,
+    Message,
+    Remark,
+    Welcome,
+    some_names,
+)
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.version import __version__
 
@@ -355,6 +364,8 @@ class Learner:
         else:
             session.exchange(GroupInnerState(module, optimizers, self.group))
         self._warn_of_outsiders(optimizers)
+        if session.syncers and self._earlier is None:  # else training may have changed them
+            self._say(unsaved_buffers(module, session.config.algorithm))
         self.trail = Trail(stepped_by(optimizers, module))
         self.counter = StepCounter(
             TokenCounter(self._bare, door.options.tokens),
@@ -385,11 +396,11 @@ class Learner:
 
     def _warn_of_outsiders(self, optimizers: Sequence[Optimizer]) -> None:
         if outside := stepped_outside(optimizers, self._module):
-            log.warning(
-                "the optimizer trains parameters that are not in the model (shapes: %s), so they "
-                "are neither merged nor exported: make them part of it, as a submodule or in an "
-                "nn.ModuleList with it",
-                some_names(str(list(one.shape)) for one in outside),
+            shapes = some_names(str(list(one.shape)) for one in outside)
+            self._warn(
+                f"the optimizer trains parameters that are not in the model (shapes: {shapes}), so "
+                "they are neither merged nor exported: make them part of it, as a submodule or in "
+                "an nn.ModuleList with it"
             )
 
     def _advance_schedulers(self, steps: int) -> None:
@@ -458,7 +469,7 @@ class Learner:
 
     def _after_step(self, session: Session) -> None:
         if not self._digest.is_over:
-            self._report_batches(session)
+            self._report_batches()
         if self.door.is_trainer:
             return
         self.streams.make_own()
@@ -470,10 +481,9 @@ class Learner:
         for observer in self._observers:
             observer()
 
-    def _report_batches(self, session: Session) -> None:
-        digest = self._digest.take()
-        for syncer in session.syncers[:1] if digest else ():
-            syncer.say(FirstBatches(generation=0, digest=digest))
+    def _report_batches(self) -> None:
+        if digest := self._digest.take():
+            self._say(FirstBatches(generation=0, digest=digest))
         if self._digest.is_over and self._watch is not None:
             self._watch.remove()
 
@@ -532,7 +542,7 @@ class Learner:
         is_early = has_stopped and not self.is_done_at(session.steps)
         leads = self.group is None or self.group.leads
         if (withholds := self.holds_other_weights()) and leads:
-            log.warning(SWAPPED)
+            self._warn(SWAPPED)
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
         self._global, self.has_finished = session.theta, True
         FINISHED[self.door.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
@@ -576,7 +586,7 @@ class Learner:
         elif self.has_finished:
             self._remember(self._module)
             if self._uploaded is not None and (changed := self._uploaded.changed()):
-                log.warning(NOT_UPLOADED, some_names(changed))
+                log.warning(NOT_UPLOADED, some_names(changed))  # the syncer has let it go
         self.trail, self._uploaded = Trail(()), None
         self._last_state = self.position()
         for hook in (*self._hooks, *([self._watch] if self._watch else [])):
@@ -623,6 +633,16 @@ class Learner:
     def _joined(self) -> Session:
         assert self.session is not None  # between `join` and `leave`
         return self.session
+
+    def _say(self, message: Message) -> None:
+        """To the first syncer; of a group, only rank 0 does."""
+        for syncer in self._joined.syncers[:1]:
+            syncer.say(message)
+
+    def _warn(self, text: str) -> None:
+        """In this learner's log, and among the run's warnings."""
+        log.warning("%s", text)
+        self._say(Remark(generation=0, text=text[:MOST_REMARK_CHARACTERS]))
 
     def _named(self, module: nn.Module) -> nn.Module:
         for name in reversed(self.door.options.prefix.split(".")):

@@ -297,6 +297,21 @@ class FirstBatches(OfGeneration):
     digest: Annotated[str, msgspec.Meta(max_length=64)]
 
 
+MOST_REMARK_CHARACTERS, MOST_UNSAVED = 1000, 256
+
+
+class Remark(OfGeneration):
+    """A learner's warning about its model, for the operator, who may never read its log."""
+
+    text: Annotated[str, msgspec.Meta(max_length=MOST_REMARK_CHARACTERS)]
+
+
+class UnsavedBuffers(OfGeneration):
+    """Name, shape and digest of each buffer that no `state_dict` has, before the first step."""
+
+    buffers: Annotated[tuple[tuple[str, str, str], ...], msgspec.Meta(max_length=MOST_UNSAVED)]
+
+
 STOPPED_EARLY = "stopped early"  # reason of a Finish: others need not end for it
 
 
@@ -630,6 +645,8 @@ TO_SYNCER = (
     | Applied
     | Checkpointed
     | FirstBatches
+    | Remark
+    | UnsavedBuffers
     | Finish
     | Inner
     | StateChunk

@@ -44,6 +44,7 @@ from dd_lightning.protocol.messages import (
     Stay,
     TensorInfo,
 )
+from dd_lightning.protocol.remarks import Remarks
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
 from dd_lightning.protocol.schedule import Schedule
@@ -106,7 +107,7 @@ class SyncerCore:
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
         self.fates = FateReport()
-        for plugin in (*plugins, self.fates):
+        for plugin in (*plugins, self.fates, Remarks()):
             self.run.plugins.append(plugin)
             plugin.attach(self)
             self._handlers |= plugin.handlers

@@ -67,7 +67,7 @@ def test_weights_that_an_early_stop_restores_are_not_uploaded(tmp_path, caplog, 
 
     result, seen = fit(tmp_path, kind(), pl.callbacks.LambdaCallback(**{hook: restore_best}))
     torch.testing.assert_close(result.export()[0], seen[7])
-    assert len(seen) == 10 and REPLACED in caplog.text
+    assert len(seen) == 10 and REPLACED in caplog.text and REPLACED in result.said
     (ledger,) = [row for row in result.tape if row["event"] == "ledger"]
     (account,) = ledger["fragments"]
     assert account["merged"] == 8 * 4 and account["lost"] == account["processed"] - 8 * 4
@@ -95,7 +95,7 @@ def test_what_changes_after_the_last_upload_is_named(tmp_path, caplog):
     calibrate = pl.callbacks.LambdaCallback(on_train_end=lambda *_: module.threshold.fill_(7.0))
     result, seen = fit(tmp_path, module, calibrate)
     torch.testing.assert_close(result.export()[0], seen[-1])
-    assert f" threshold {NOT_UPLOADED}" in caplog.text and REPLACED not in caplog.text
+    assert f"learner 0: threshold {NOT_UPLOADED}" in result.said and REPLACED not in caplog.text
 
 
 def loop(folder, before_end, after_step=lambda model: None, **algorithm):
@@ -178,3 +178,20 @@ def test_a_trained_parameter_outside_the_model_is_warned_of(tmp_path, caplog, is
 
     assert ("centres" in alone(tmp_path, learner).export()[0]) == is_in_model
     assert ("not in the model (shapes: [7, 3])" in caplog.text) != is_in_model
+
+
+class RandomFeatures(s.Part):
+    def build(self, seed):
+        self.register_buffer("features", s.random(seed, 3, 2), persistent=False)
+        self.register_buffer("positions", torch.arange(4), persistent=False)
+        self.register_buffer("cache", torch.ones(seed + 1), persistent=False)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "local", "is_warned"),
+    [((0, 1), "", True), ((0, 0), "", False), ((0, 1), "feat", False)],
+)
+def test_unsaved_buffers_that_differ_are_named(tmp_path, seeds, local, is_warned):
+    models = [s.model_of([RandomFeatures], seed) for seed in seeds]
+    said = s.run(tmp_path, models, local_tensors=local).said
+    assert ("persistent=False (0.features)" in said) == ("persistent" in said) == is_warned

@@ -61,6 +61,8 @@ class Eventful(Fleet):
                 generation=message.generation, step=message.step, data_position=0), None, now,
             )  # fmt: skip
             self.to_syncer(life, msg.FirstBatches(message.generation, life.name), None, now)
+            self.to_syncer(life, msg.Remark(message.generation, "a remark"), None, now)
+            self.to_syncer(life, msg.UnsavedBuffers(message.generation, ()), None, now)
         super().to_syncer(life, message, payload, now)
 
 
