@@ -95,7 +95,7 @@ def test_what_changes_after_the_last_upload_is_named(tmp_path, caplog):
     calibrate = pl.callbacks.LambdaCallback(on_train_end=lambda *_: module.threshold.fill_(7.0))
     result, seen = fit(tmp_path, module, calibrate)
     torch.testing.assert_close(result.export()[0], seen[-1])
-    assert f"learner 0: threshold {NOT_UPLOADED}" in result.said and REPLACED not in caplog.text
+    assert f" threshold {NOT_UPLOADED}" in caplog.text and REPLACED not in caplog.text
 
 
 def loop(folder, before_end, after_step=lambda model: None, **algorithm):
