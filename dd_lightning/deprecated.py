@@ -1,6 +1,7 @@
 """Names of 0.1.0 that have moved or gone. They work, and using one gives a DeprecationWarning.
 
-`import dd_lightning` loads this module, so it imports torch only inside its functions.
+`import dd_lightning` loads this module, so it imports neither torch nor any module of ours.
+The old names of `dd_lightning.algorithm` are in `deprecated_algorithm.py`.
 """
 
 from __future__ import annotations
@@ -9,26 +10,12 @@ import dataclasses
 import functools
 import importlib
 import importlib.util
-import numbers
-import re
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from importlib.machinery import ModuleSpec
-from types import ModuleType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
-
-from dd_lightning.algorithm.checks import (
-    DEFAULT_AVERAGE_PATTERN,
-    FRAGMENTERS,
-    check_choice,
-    check_number,
-    refuse,
-    resolve,
-)
-
-if TYPE_CHECKING:
-    from torch import Tensor, dtype, nn
+from types import ModuleType, SimpleNamespace
+from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
 C = TypeVar("C", bound=type)
@@ -36,7 +23,7 @@ MOVED_TO_LAB = ("chaos", "launch", "network", "report", "simulate")
 RENAMED = {"Path": "LinkPath"}  # in `network`
 
 
-def _warn(old: str, advice: str, stacklevel: int = 4) -> None:
+def warn(old: str, advice: str, stacklevel: int = 4) -> None:
     warnings.warn(f"{old} is deprecated; {advice}.", DeprecationWarning, stacklevel=stacklevel)
 
 
@@ -59,7 +46,7 @@ class MovedPackages:
 
     def exec_module(self, module: ModuleType) -> None:
         home = importlib.import_module(module.__name__.replace(".", ".lab.", 1))
-        _warn(module.__name__, f"import {home.__name__}", stacklevel=3)
+        warn(module.__name__, f"import {home.__name__}", stacklevel=3)
 
         def forward(name: str) -> Any:
             if name == "Outage":
@@ -101,6 +88,50 @@ def also_with_kind_first(config: type) -> Any:
     return config
 
 
+def also_with_split_seventh(splits: Collection[str]) -> Callable[[F], F]:
+    """Lets `ShardDataModule.__init__` take one of `splits` in the place of `validation_half`."""
+
+    def decorate(init: F) -> F:
+        @functools.wraps(init)
+        def either(self: Any, *args: Any, **kwargs: Any) -> None:
+            if len(args) > 6 and args[6] in splits:
+                warn("`split` as the seventh argument", "give it by name", stacklevel=3)
+                args = (*args[:6], kwargs.pop("validation_half", "all"), *args[6:])
+            init(self, *args, **kwargs)
+
+        return cast(F, either)
+
+    return decorate
+
+
+def also_with_dtype_names(
+    from_name: Callable[[Any], Any], default: str | None = None
+) -> Callable[[C], C]:
+    """Lets a codec's `decode` and `num_bytes` take a dtype's name, or none with a `default`."""
+
+    def read(given: Any) -> Any:
+        if given is not None and not isinstance(given, str):
+            return given
+        warn("calling a codec without a `torch.dtype`", "give it one")
+        return from_name(given)
+
+    def decorate(codec: Any) -> Any:
+        exact_decode, exact_num_bytes = codec.decode, codec.num_bytes
+
+        @functools.wraps(exact_decode)
+        def decode(self: Any, buffer: Any, shape: Any, dtype: Any = default) -> Any:
+            return exact_decode(self, buffer, shape, read(dtype))
+
+        @functools.wraps(exact_num_bytes)
+        def num_bytes(self: Any, shape: Any, dtype: Any = default) -> Any:
+            return exact_num_bytes(self, shape, read(dtype))
+
+        codec.decode, codec.num_bytes = decode, num_bytes
+        return codec
+
+    return decorate
+
+
 def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
     """Lets `SyncerModule.__init__` take a layout, values and versions in place of a merger."""
 
@@ -112,7 +143,7 @@ def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
         deliver: Callable[[Any], None] = lambda merged: None,
         keep_versions: Callable[[], bool] = lambda: False,
     ) -> tuple[Any, ...]:
-        _warn("SyncerModule(layout, ...)", "give it a `Merger`")
+        warn("SyncerModule(layout, ...)", "give it a `Merger`")
         return make_merger(layout, values, config, versions, keep_versions), config, deliver
 
     def decorate(init: F) -> F:
@@ -130,21 +161,82 @@ def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
 # --- Members that classes had ---------------------------------------------------------------------
 
 
+def old_member(advice: str) -> Callable[[F], F]:
+    """Marks a method that is only kept for programs of 0.1.0."""
+
+    def decorate(method: F) -> F:
+        @functools.wraps(method)
+        def warning(*args: Any, **kwargs: Any) -> Any:
+            warn(method.__name__, advice, stacklevel=3)
+            return method(*args, **kwargs)
+
+        return cast(F, warning)
+
+    return decorate
+
+
+@old_member("use `link` and `outages_of`")
+def table(profile: Any) -> list[dict[str, str]]:
+    """Of a `WanProfile`: a row of text for each region of learners; assumed figures get `*`."""
+
+    def window(outage: Any) -> str:
+        every = "" if outage.every_s is None else f" every {outage.every_s:g} s"
+        return f"{outage.seconds:g} s at {outage.start_s:g} s{every}"
+
+    rows = []
+    for region in dict.fromkeys(profile.learner_regions if profile.needs_proxy else ()):
+        link = profile.link(region)
+        row = {"region": region, "syncer_region": profile.syncer_region}
+        for name in (one for one in link.__struct_fields__ if one != "scale"):
+            value = getattr(link, name)
+            text = f"{value:g}" if isinstance(value, float) else str(value)
+            row[name] = text + "*" * (name in profile.assumed)
+        rows.append(row | {"outages": ", ".join(map(window, profile.outages_of(region)))})
+    return rows
+
+
+class OldStrategyMembers:
+    """A base of the strategy."""
+
+    runtime: Any
+    _joined: Any
+
+    @property
+    @old_member("give the datamodule a method `skip_to(batches)`")
+    def given_data_position(self) -> int:
+        """Micro-batches of its data that were drawn before, as far as the syncer has heard."""
+        return int(self._joined.welcome.data_position)
+
+    @property
+    @old_member("use `strategy.runtime`")
+    def surroundings(self) -> Any:
+        """A `runtime` whose `make_comm` is called `comm`."""
+        return getattr(self.runtime, "given", self.runtime)
+
+    @surroundings.setter
+    @old_member("use `strategy.runtime`")
+    def surroundings(self, given: Any) -> None:
+        self.runtime = given and SimpleNamespace(
+            given=given, now=given.now, incarnation=given.incarnation, make_comm=given.comm
+        )
+
+
 def with_options_as_attributes(strategy: C) -> C:
     """Lets the strategy's arguments be read and set as its attributes."""
 
     def forward(name: str) -> property:
         def read(self: Any) -> Any:
-            _warn(f"strategy.{name}", f"use `strategy.options.{name}`", stacklevel=3)
+            warn(f"strategy.{name}", f"use `strategy.options.{name}`", stacklevel=3)
             return getattr(self.options, name)
 
         def write(self: Any, value: Any) -> None:
-            _warn(f"setting strategy.{name}", "give it to the constructor", stacklevel=3)
+            warn(f"setting strategy.{name}", "give it to the constructor", stacklevel=3)
             self.options = dataclasses.replace(self.options, **{name: value})
 
-        return property(read, write)
+        current = getattr(strategy, name, None)  # reading these is not deprecated
+        return property(read, write) if current is None else current.setter(write)
 
-    for name in ("tokens", "connect_timeout_s", "takeover", "data_slot"):
+    for name in ("tokens", "connect_timeout_s", "takeover", "data_slot", "data", "identity"):
         setattr(strategy, name, forward(name))
     return strategy
 
@@ -153,142 +245,11 @@ class TextPrepare(ModuleType):
     """The module `tasks.text.prepare`, whose name was also that of a function of its package."""
 
     def __call__(self, data_config: Mapping[str, Any]) -> Any:
-        _warn("tasks.text.prepare()", "use `TextData(...).prepare()`", stacklevel=3)
-        names = {field.name for field in dataclasses.fields(self.TextData)} & set(data_config)
-        return self.TextData(**{name: data_config[name] for name in names}).prepare()
+        warn("tasks.text.prepare()", "use `TextData(...).prepare()`", stacklevel=3)
+        return from_fields(self.TextData, data_config).prepare()
 
 
-# --- Names that `dd_lightning.algorithm` had ------------------------------------------------------
-
-
-class Fragmenter(Protocol):
-    """What the `_target_` of `algorithm.fragmentation` makes."""
-
-    def __call__(self, sizes: dict[str, int], fragments: int) -> list[list[str]]:
-        """Partition the names of `sizes` into at most `fragments` lists, none of them empty."""
-        ...
-
-
-class Balanced:
-    name = "balanced"
-
-    def __call__(self, sizes: dict[str, int], fragments: int) -> list[list[str]]:
-        return resolve("fragmentation", self.name, FRAGMENTERS)(sizes, fragments)
-
-
-class Layer(Balanced):
-    name = "layer"
-
-
-class Strided(Balanced):
-    name = "strided"
-
-
-class TensorRuns(Balanced):
-    name = "tensor"
-
-
-def agreement(gradients: Sequence[Tensor], weights: Sequence[float]) -> float:
-    from dd_lightning.algorithm.merge import Average, merge_fragment
-
-    return merge_fragment([{"": one} for one in gradients], weights, Average())[1]
-
-
-def average_rule_names(
-    module: nn.Module, pattern: str | None = DEFAULT_AVERAGE_PATTERN
-) -> set[str]:
-    from dd_lightning.algorithm.fragments import canonical_name, embedding_names
-
-    names = [canonical_name(name) for name, _ in module.named_parameters(remove_duplicate=False)]
-    return embedding_names(module) | {one for one in names if pattern and re.search(pattern, one)}
-
-
-def check_int(
-    name: str, value: Any, minimum: int, maximum: int | None = None, fix: str = ""
-) -> int:
-    is_integer = isinstance(value, numbers.Integral) and not isinstance(value, bool)
-    if not is_integer or value < minimum or (maximum is not None and value > maximum):
-        upto = "" if maximum is None else f" to {maximum}"
-        raise refuse(name, value, f"an integer from {minimum}{upto}", fix)
-    return int(value)
-
-
-def from_delta(current: Tensor, base: Tensor, delta: Tensor) -> Tensor:
-    from dd_lightning.algorithm.merge import outer_gradient
-
-    return outer_gradient(outer_gradient(current, base), -delta)
-
-
-def reanchored(
-    current: Tensor, base: Tensor, local: Tensor, local_dtype: dtype | None = None
-) -> Tensor:
-    from dd_lightning.algorithm.merge import outer_gradient
-
-    return from_delta(current, base, outer_gradient(base.to(local_dtype or local.dtype), local))
-
-
-def grace_window(
-    overlap: float,
-    step: float,
-    quorum: float,
-    sync: float,
-    safety: float = 0.8,
-    cap: float | None = None,
-) -> float:
-    limit = step if cap is None else cap
-    given = {"overlap": overlap, "step": step, "quorum": quorum, "sync": sync, "cap": limit}
-    for name, value in given.items():
-        check_number(name, value, 0)
-    slack = overlap * step - quorum - sync
-    return float(min(max(check_number("safety", safety, 0, 1) * slack, 0.0), limit))
-
-
-def running_pairs(names: Iterable[str]) -> list[tuple[str, str]]:
-    known = set(names)
-    means = sorted(name for name in known if name.split(".")[-1] == "running_mean")
-    pairs = [(mean, mean.removesuffix("mean") + "var") for mean in means]
-    return [pair for pair in pairs if pair[1] in known]
-
-
-def warn_few_merges(max_steps: int, sync_every: int, momentum: float) -> bool:
-    merges = check_int("max_steps", max_steps, 0) // check_int("sync_every", sync_every, 1)
-    if too_few := momentum >= 0.8 and merges < 30:
-        warnings.warn(
-            f"outer.momentum {momentum:g} needs more than {merges} merges per fragment to pay off.",
-            stacklevel=2,
-        )
-    return too_few
-
-
-def preset(name: str) -> dict[str, Any]:
-    from dd_lightning.protocol.config import PRESETS, SyncerConfig
-
-    given = {"learners": 1, "algorithm": {"preset": check_choice("algorithm", name, PRESETS)}}
-    values = SyncerConfig.load(given).to_dict()["algorithm"]
-    return {key: value for key, value in values.items() if key != "preset"}
-
-
-_ADVICE: Mapping[Any, str] = {
-    Fragmenter: "any callable with this signature will do",
-    **dict.fromkeys((Balanced, Layer, Strided, TensorRuns), "use the function `*_fragments`"),
-    agreement: "`merge_fragment` returns it",
-    average_rule_names: "use `embedding_names`",
-    check_int: "use `check_number`",
-    **dict.fromkeys((from_delta, reanchored), "use `outer_gradient`"),
-    grace_window: "use `GraceEstimator`",
-    running_pairs: "`merge_buffers` finds them itself",
-    warn_few_merges: "use `SyncerConfig.cautions`",
-    preset: "use `SyncerConfig.load`",
-}
-
-
-def algorithm_name(name: str) -> Any:
-    """What `dd_lightning.algorithm` had under this name. Raises AttributeError if nothing."""
-    if name == "PRESETS":
-        _warn("dd_lightning.algorithm.PRESETS", _ADVICE[preset])
-        return {one: preset(one) for one in ("paper", "short_run", "diloco", "streaming")}
-    for value, advice in _ADVICE.items():
-        if value.__name__ == name:
-            _warn(f"dd_lightning.algorithm.{name}", advice)
-            return value
-    raise AttributeError(f"module 'dd_lightning.algorithm' has no attribute {name!r}")
+def from_fields(kind: Any, settings: Mapping[str, Any]) -> Any:
+    """A dataclass, made of those settings that are its fields."""
+    names = {field.name for field in dataclasses.fields(kind)} & set(settings)
+    return kind(**{name: settings[name] for name in names})

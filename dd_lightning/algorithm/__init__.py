@@ -99,6 +99,6 @@ _find, __dir__, __all__ = lazy_loader.attach(
 def __getattr__(name: str) -> Any:
     if name in __all__:
         return _find(name)
-    from dd_lightning.deprecated import algorithm_name
+    from dd_lightning.deprecated_algorithm import algorithm_name
 
     return algorithm_name(name)

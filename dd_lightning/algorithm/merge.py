@@ -27,6 +27,7 @@ from dd_lightning.algorithm.sums import (
     pieces,
     products,
 )
+from dd_lightning.deprecated import old_member
 
 LEAST_SINGULAR = 1e-5  # of the largest singular value: smaller ones are rounding errors
 CANCELS = 0.1  # agreement below which products in float32 are not exact enough
@@ -226,6 +227,15 @@ class RadialDirectional:
         if gradients[0].numel() < self.min_numel:
             return weighted_average(gradients, weights)
         return radial_directional_average(gradients, weights, self.cancel_below)
+
+    @old_member("use `merge_fragment`")
+    def merge_and_compare(
+        self, gradients: Sequence[Tensor], weights: Sequence[float]
+    ) -> tuple[Tensor, Directions]:
+        """The merged gradient, and how the gradients compare."""
+        sources, positive = _weighted(gradients, weights)
+        found = Directions.of(sources, positive, products(sources))
+        return self(list(map(torch.as_tensor, gradients)), list(weights)), found
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Self
 
-from dd_lightning.deprecated import with_options_as_attributes
+from dd_lightning.deprecated import OldStrategyMembers, with_options_as_attributes
 from dd_lightning.learner.fabric import FabricStrategy, is_of_fabric
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.inner import inner_strategy, over
@@ -61,7 +61,7 @@ def _bare(named: type[CombinedStrategy], inner: type[Strategy]) -> Any:
 
 
 @with_options_as_attributes
-class DecoupledDiLoCoStrategy(CombinedStrategy):
+class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
     """Trains this Trainer's model as one learner of a Decoupled DiLoCo run.
 
     What a failure costs: a syncer that is away, nothing (work is kept and handed in on its

@@ -14,6 +14,7 @@ import lightning.pytorch as pl
 import numpy as np
 from torch.utils.data import DataLoader
 
+from dd_lightning.deprecated import also_with_split_seventh
 from dd_lightning.records import Account
 from dd_lightning.tasks.group_losses import GroupedCollate
 
@@ -63,6 +64,7 @@ class ShardDataModule(pl.LightningDataModule):
 
     settings: type[DataSettings]
 
+    @also_with_split_seventh(("iid", "dirichlet", *NATURAL))
     def __init__(
         self,
         batch_size: int = 8,
@@ -86,6 +88,7 @@ class ShardDataModule(pl.LightningDataModule):
         self.data = self.settings(**data)
         self.split = check_loading(
             self.data,
+            self.splits(),
             batch_size=batch_size,
             validation_samples=validation_samples,
             validation_half=validation_half,
@@ -117,6 +120,10 @@ class ShardDataModule(pl.LightningDataModule):
     def ready(self) -> ReadyShards | None:
         """The shards of `source=shards`, where the task has that."""
         return None
+
+    def splits(self) -> tuple[str, ...]:
+        """Names of the splits that this task's data has."""
+        return splits_of(self.data)
 
     def augment(self, batch: Any, position: tuple[int, ...]) -> Any:
         """A training batch as the model sees it, on its device; random only as a function of
@@ -209,7 +216,7 @@ class ShardDataModule(pl.LightningDataModule):
     def _group_names(self) -> tuple[str, ...]:
         """Of the groups as metrics have them: with the name of the natural split before them."""
         groups = self.groups()
-        kind = next(name for name in splits_of(self.data) if name in NATURAL)
+        kind = next(name for name in self.splits() if name in NATURAL)
         return () if groups is None else tuple(f"{kind}_{slug}" for slug in groups.slugs())
 
     def fetch_shards(self) -> None:

@@ -29,6 +29,8 @@ def read_settings(kind: type[T], settings: Mapping[str, Any]) -> T:
 
 def check_loading(
     data: Any,
+    splits: tuple[str, ...] = (),
+    /,
     *,
     batch_size: int = 1,
     validation_samples: int = 1,
@@ -41,6 +43,9 @@ def check_loading(
 ) -> Split:
     """Check the arguments of a `ShardDataModule` for that data set; returns its split.
 
+    Args:
+        splits: those allowed, if not the data set's own.
+
     Raises:
         ValueError: one is refused.
     """
@@ -51,7 +56,7 @@ def check_loading(
         allowed = "all beside group_losses" if group_losses else " | ".join(HALVES)
         raise ValueError(f"task.data.validation_half is {validation_half!r}; allowed: {allowed}")
     found = Split(split, split_alpha, split_seed)
-    if split not in (names := splits_of(data)):
+    if split not in (names := splits or splits_of(data)):
         source = getattr(data, "source", None)
         where = f" with task.data.source={source}" if source else ""
         raise ValueError(f"task.data.split is {split!r}, allowed{where} are {names}")
@@ -59,7 +64,7 @@ def check_loading(
         warnings.warn(
             f"task.data.split_alpha={split_alpha:g} has no effect with split={split}: it "
             "belongs to task.data.split=dirichlet",
-            stacklevel=3,
+            stacklevel=4,
         )
     return found
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from dd_lightning.deprecated import TextPrepare
+from dd_lightning.deprecated import TextPrepare, from_fields, old_member
 from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Groups,
@@ -85,6 +85,12 @@ class TextData:
         check_vocabulary(self.tokenizer, self.vocabulary)
         if self.ready() is not None:
             warn_without_effect(self, "max_bytes", "num_shards")
+
+    @classmethod
+    @old_member("use `tasks.data.read_settings`")
+    def select(cls, settings: Mapping[str, Any]) -> TextData:
+        """The fields of this class among a datamodule's settings."""
+        return from_fields(cls, settings)
 
     @property
     def splits(self) -> tuple[str, ...]:

@@ -6,13 +6,25 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from dd_lightning.deprecated import old_member
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
 
 from .extra import require
 
 
+class _Builds:
+    __slots__ = ()
+
+    @old_member("use `tasks.vision.networks.build_network`")
+    def build(self: Any, size: int, classes: int) -> Any:
+        """The network: `[B, 3, size, size]` to `[B, classes]`."""
+        from .networks import build_network  # imports torch
+
+        return build_network(self, size, classes)
+
+
 @dataclass(frozen=True, slots=True)
-class ViTConfig:
+class ViTConfig(_Builds):
     """Sizes of a VisionTransformer (Dosovitskiy et al. 2021).
 
     Args:
@@ -44,7 +56,7 @@ class ViTConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class ResNetConfig:
+class ResNetConfig(_Builds):
     """Sizes of a ResNet (He et al. 2016) with BatchNorm, in its shape for small pictures: three
     stages after a 3x3 stem that keeps the resolution.
 

@@ -1,10 +1,12 @@
 """What each release offered is still there: names, their parameters, flags, Hydra's keys."""
 
 import copy
+import dataclasses
 import importlib
 import json
 import pickle
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -202,7 +204,7 @@ def test_the_strategys_arguments_are_its_attributes():
 
 def test_text_is_prepared_by_the_function_of_the_first_release(tmp_path):
     from dd_lightning.tasks.data import read_manifest
-    from dd_lightning.tasks.text import prepare
+    from dd_lightning.tasks.text import TextData, prepare
 
     (tmp_path / "text").mkdir()
     for number in range(40):
@@ -210,3 +212,105 @@ def test_text_is_prepared_by_the_function_of_the_first_release(tmp_path):
     where = {"source": "folder", "path": str(tmp_path / "text"), "cache_dir": str(tmp_path)}
     folder = prepare(where | {"num_shards": 2, "sequence_length": 16, "batch_size": 4})
     assert len(read_manifest(folder).train) == 2
+    assert TextData.select(where | {"batch_size": 4}) == TextData(**where)
+
+
+def test_the_strategys_data_and_identity_can_be_set():
+    from dd_lightning import DecoupledDiLoCoStrategy
+
+    strategy = DecoupledDiLoCoStrategy("tcp://127.0.0.1:29400", "a")
+    with pytest.warns(DeprecationWarning, match="setting strategy") as caught:
+        strategy.data = "none"
+        strategy.identity = dataclasses.replace(strategy.identity, learner="b")
+    assert [one.filename for one in caught] == [__file__] * 2
+    assert (strategy.options.data, strategy.options.identity.learner) == ("none", "b")
+
+
+def test_the_strategys_surroundings_are_its_runtime():
+    from dd_lightning import DecoupledDiLoCoStrategy
+
+    strategy = DecoupledDiLoCoStrategy("tcp://127.0.0.1:29400", "a")
+    assert strategy.surroundings is None
+    own = SimpleNamespace(now=lambda: 7.0, incarnation=lambda: "x", comm=lambda *given: given)
+    strategy.surroundings = own
+    runtime = strategy.runtime
+    assert (runtime.now(), runtime.incarnation(), runtime.make_comm(1, 2)) == (7.0, "x", (1, 2))
+    assert strategy.surroundings is own
+    strategy.surroundings = None
+    assert strategy.runtime is None
+
+
+def test_the_strategy_tells_the_data_position_of_its_welcome():
+    from dd_lightning import DecoupledDiLoCoStrategy
+
+    strategy = DecoupledDiLoCoStrategy("tcp://127.0.0.1:29400", "a")
+    strategy._learner = SimpleNamespace(welcome=SimpleNamespace(data_position=12))
+    with pytest.warns(DeprecationWarning, match="given_data_position is deprecated") as caught:
+        assert strategy.given_data_position == 12
+    assert caught[-1].filename == __file__
+
+
+def test_codecs_take_a_dtypes_name_and_bf16_none():
+    from dd_lightning.algorithm import BFloat16Codec, NoCodec
+
+    sent, halves, plain = torch.tensor([1.5, -2.0]), BFloat16Codec(), NoCodec()
+    torch.testing.assert_close(halves.decode(halves.encode(sent), (2,)), sent)
+    torch.testing.assert_close(halves.decode(halves.encode(sent), [2], "float64"), sent.double())
+    torch.testing.assert_close(plain.decode(plain.encode(sent), (2,), dtype="float32"), sent)
+    assert (halves.num_bytes((2, 3)), plain.num_bytes((2, 3), "float64")) == (12, 48)
+    with pytest.raises(ValueError, match="dtype is None"):
+        plain.num_bytes((2, 3))
+
+
+def test_a_rule_merges_and_compares():
+    from dd_lightning.algorithm import RadialDirectional
+
+    gradients, weights = [*torch.eye(2), torch.ones(2)], [1, 1, 0]
+    merged, found = RadialDirectional(min_numel=0).merge_and_compare(gradients, weights)
+    assert merged.tolist() == pytest.approx([0.5**0.5] * 2)
+    assert (found.agreement, found.cosine) == pytest.approx((0.5**0.5, 0))
+    assert RadialDirectional().merge_and_compare(gradients, weights)[0].tolist() == [0.5, 0.5]
+
+
+def test_a_network_is_a_table():
+    from dd_lightning.network import WanProfile
+
+    config = {"name": "n", "regions": ["a", "b"], "syncer_region": "a", "learner_regions": ["b"]}
+    config["links"], config["assumed"] = {"a-b": {"rtt_ms": 80, "mbit_s": 100}}, ["rtt_ms"]
+    config["outages"] = [{"region": "b", "start_s": 5, "seconds": 2, "every_s": 30}]
+    assert WanProfile.from_config(config).table() == [
+        {"region": "b", "syncer_region": "a", "rtt_ms": "80*", "up_mbit_s": "100"}
+        | {"down_mbit_s": "100", "jitter_ms": "0", "loss": "0", "tcp": "cubic", "window_mib": "24"}
+        | {"slow_start": "True", "outages": "2 s at 5 s every 30 s"}
+    ]
+
+
+def test_a_data_module_takes_the_order_of_either_release():
+    from dd_lightning.tasks.data import Split
+    from dd_lightning.tasks.text import TextDataModule
+
+    first = (8, 0, 0, 0, 1, 256)
+    old = TextDataModule(*first, "dirichlet", 0.7, 3, True)
+    assert (old.split, old.group_losses) == (Split("dirichlet", 0.7, 3), True)
+    new = TextDataModule(*first, "tune", "dirichlet", 0.7, 3)
+    assert (new.split, old.validation_half, new.validation_half) == (old.split, "all", "tune")
+
+
+def test_a_data_module_says_and_decides_its_splits():
+    from dd_lightning.tasks.text import TextDataModule
+
+    class Even(TextDataModule):
+        def splits(self):
+            return ("iid",)
+
+    assert TextDataModule(source="sotu").splits() == ("iid", "era", "dirichlet")
+    with pytest.raises(ValueError, match=r"split is 'group', allowed.* are \('iid',\)"):
+        Even(split="group")
+
+
+def test_the_vision_configs_build_their_networks():
+    from dd_lightning.tasks.vision import ResNetConfig, ViTConfig
+
+    vit, resnet = ViTConfig(width=8, depth=1).build(4, 5), ResNetConfig(width=2).build(4, 5)
+    assert (vit.hidden_dim, resnet.conv1.out_channels) == (8, 2)
+    assert vit(torch.ones(2, 3, 4, 4)).shape == resnet(torch.ones(2, 3, 4, 4)).shape == (2, 5)

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, Self
 import msgspec
 from msgspec.structs import replace
 
+from dd_lightning import deprecated
 from dd_lightning.protocol import check_keys, read_struct
 
 MIB = 2**20
@@ -177,6 +178,8 @@ class WanProfile(msgspec.Struct, frozen=True):
     def outages_of(self, region: str) -> tuple[Outage, ...]:
         """The outages that cut a learner of this region off the syncer."""
         return tuple(o for o in self.outages if o.hits(region, self.syncer_region))
+
+    table = deprecated.table
 
     @classmethod
     def from_config(cls, config: Mapping[str, Any]) -> Self:
