@@ -9,8 +9,8 @@ import string
 from collections.abc import Mapping
 from typing import Any
 
-from rich.console import Group, RenderableType
-from rich.markup import escape
+from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.table import Table
 from rich.text import Text
 
@@ -21,6 +21,9 @@ DASH = "–"
 MOST_TEXT = 60  # characters of a text in a table; the log has the rest
 MOST_ROUNDS = 6  # open rounds, a line each
 MOST_FRAGMENTS = 24  # whose merges are listed
+NAME, ERROR = "learner", "last error"  # titles of columns
+WRAPPED_AT = {NAME: 40, ERROR: 20}  # characters
+GAP = 2  # between two columns
 STATE_STYLES = {
     "training": "green",
     "paused": "yellow",
@@ -79,7 +82,7 @@ TRAINING = {
     "RTT": "{rtt_ms:.0f| ms}",
     "rounds": "{rounds_share:.0%}",
     "silent": "{silent_s:.1f| s}",
-    "last error": "{last_error}",
+    ERROR: "{last_error}",
 }
 LINK = {
     "strategy": "{strategy}",
@@ -129,8 +132,9 @@ def render(status: Mapping[str, Any]) -> RenderableType:
         "ago": _fill(" ({checkpoint.age_s:.0f| s} ago)", status) if checkpoint else "",
     }
     lines = [
-        _table(TRAINING, status, title),
-        _table(LINK, status, None),
+        Text(title, style="italic"),
+        _Table(TRAINING, status),
+        _Table(LINK, status),
         *(Text(_open_round(one)) for one in rounds),
         Text(_fill(BELOW, status, **values)),
     ]
@@ -139,17 +143,44 @@ def render(status: Mapping[str, Any]) -> RenderableType:
     return Group(*lines)
 
 
-def _table(columns: Mapping[str, str], status: Mapping[str, Any], title: str | None) -> Table:
-    table = Table(expand=True, title=title, title_justify="left", pad_edge=False)
-    table.add_column("learner", no_wrap=True)
-    for head, form in columns.items():
-        table.add_column(head, justify="right" if ":" in form else "left", no_wrap=True)
-    for name, learner in (status.get("learners") or {}).items():
-        cells = {head: _fill(form, _shown(learner)) for head, form in columns.items()}
-        styles = {"state": STATE_STYLES.get(cells.get("state", ""), ""), "last error": "red"}
-        shown = (Text(cell, style=styles.get(head, "")) for head, cell in cells.items())
-        table.add_row(escape(name), *shown)
-    return table
+class _Table:
+    """A row for each learner. Columns that do not fit the terminal go on in a table below, so that
+    no number is ever cut; only errors and very long names are wrapped."""
+
+    def __init__(self, columns: Mapping[str, str], status: Mapping[str, Any]) -> None:
+        learners = status.get("learners") or {}
+        self._forms = {NAME: "", **columns}
+        self._cells = {NAME: list(learners)} | {
+            head: [_fill(form, _shown(one)) for one in learners.values()]
+            for head, form in columns.items()
+        }
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        heads = [NAME]
+        for head in list(self._cells)[1:]:
+            needed = sum(self._width(one) + GAP for one in heads) + self._width(head)
+            if needed > options.max_width and len(heads) > 1:
+                yield from (self._part(heads), Text())
+                heads = [NAME]
+            heads.append(head)
+        yield from (self._part(heads), Text())
+
+    def _width(self, head: str) -> int:
+        """The least that a column needs."""
+        longest = max(map(cell_len, [head, *self._cells[head]]))
+        return min(longest, WRAPPED_AT.get(head, longest))
+
+    def _part(self, heads: list[str]) -> Table:
+        table = Table(box=None, pad_edge=False, header_style="bold underline")
+        for head in heads:
+            justify = "right" if ":" in self._forms[head] else "left"
+            width = None if head == ERROR else self._width(head)  # an error gets what is left
+            table.add_column(head, justify=justify, width=width, overflow="fold")
+        for row in zip(*(self._cells[head] for head in heads), strict=True):
+            cells = dict(zip(heads, row, strict=True))
+            styles = {"state": STATE_STYLES.get(cells.get("state", ""), ""), ERROR: "red"}
+            table.add_row(*(Text(cell, style=styles.get(head, "")) for head, cell in cells.items()))
+        return table
 
 
 def _open_round(one: Mapping[str, Any]) -> str:

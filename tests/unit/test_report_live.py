@@ -77,3 +77,14 @@ def test_plain_line_is_one_line_with_all_learners() -> None:
         "12 s | learner 0 training, step 120, learner [red]1 lost, step – | "
         "120 merges of 1,234,567 tokens | up 1 MiB, down 512 B | validation loss 3.2100"
     )
+
+
+@pytest.mark.parametrize("width", [40, 60, 80, 100, 120, 160, 300])
+def test_no_number_or_name_is_cut_beside_a_long_error(width: int) -> None:
+    numbers = {"step": 1_712_345, "tokens_per_s": 2_345_678, "tokens_merged": 98_765_432_109}
+    texts = {"peer": "127.0.0.1:54321", "last_error": "the connection was closed " * 2 + "again"}
+    learners = {"virginia-us-east-1": STATUS["learners"]["0"] | numbers | texts}
+    text = shown({"learners": learners}, width)
+    assert "…" not in text and max(map(len, text.splitlines())) <= width
+    whole = {f"{number:,}" for number in numbers.values()}
+    assert whole | {"virginia-us-east-1", "127.0.0.1:54321", "again"} <= set(text.split())
