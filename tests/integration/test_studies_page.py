@@ -33,6 +33,6 @@ def test_the_decoupled_row_of_compare_text_is_current(tmp_path):
     section = PAGE.read_text().split("<!-- results of compare_text -->")[1].split("<!--")[0]
     (published,) = [row for row in rows_of(section) if row["arm"] == "decoupled"]
     # another CPU rounds otherwise, and training amplifies that
-    for column, tolerance in (("validation loss of Θ", 0.01), ("sent by learners (MiB)", 0.1)):
+    for column, tolerance in (("validation loss", 0.01), ("sent by learners (MiB)", 0.1)):
         means = [float(row[column].split()[0]) for row in (found, published)]
         assert means[0] == pytest.approx(means[1], abs=tolerance), STALE

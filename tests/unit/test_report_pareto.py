@@ -99,8 +99,8 @@ def test_the_figure_is_drawn_or_not(study):
 def test_the_page_answers_the_study_s_question_at_the_top(study, tmp_path):
     assert study_question(study) == "What does lr change?"
     said = study_answer(study)
-    assert said.startswith("6 runs of 3 settings. Validation loss of Θ: from 2.0115 ± 0.0007 (lr ")
-    assert "113.1 times the spread over seeds" in said
+    assert said.startswith("6 runs of 3 settings. Validation loss: from 2.0115 ± 0.0007 (lr ")
+    assert "113.1 standard deviations over seeds" in said
     assert "On the front of loss and time: lr 0.9; lr 0.5; lr 0.1." in said
     page = render_study(study, tmp_path, [])
     assert page.index("What does lr change?") < page.index("6 runs of 3") < page.index("<table>")

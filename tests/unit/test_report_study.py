@@ -145,6 +145,21 @@ def test_runs_that_hydra_did_not_record_are_reported_one_by_one(multirun, capsys
         read_study([multirun / "0", multirun / "1"])
 
 
+@pytest.mark.parametrize("left", [None, "", '{"status": "fini'])
+def test_a_summary_that_is_missing_or_damaged_is_made_again(multirun, monkeypatch, left):
+    file, reported = multirun / "3" / "summary.json", []
+    whole = file.read_text()
+    file.unlink() if left is None else file.write_text(left)
+
+    def report_run(run):
+        reported.append(run.name)
+        file.write_text(whole)
+
+    monkeypatch.setattr("dd_lightning.lab.commands.report.report_run", report_run)
+    (multirun / "0" / ".hydra" / "overrides.yaml").unlink()  # no study, which is slow to draw
+    assert main(["report", str(multirun)]) == 0 and reported == ["3"]
+
+
 def evaluated(*points: tuple[float, float, float]) -> Series:
     made = Series()
     for at_s, tokens, loss in points:
@@ -232,7 +247,7 @@ def test_each_group_is_compared_with_the_baseline_seed_by_seed(multirun, beside_
     rows = json.loads(capsys.readouterr().out)["study"]["rows"]
     assert rows[1]["compared"]["behind"]["mean"] == pytest.approx(0.1)
     table = (multirun / "study.md").read_text().splitlines()
-    assert table[0].endswith("| loss fell by | in spreads | behind average |")
+    assert table[0].endswith("| loss fell by | in standard deviations | behind average |")
     assert table[2].endswith(" | – |") and table[3].endswith(" | 0.1000 ± 0.0000 |")
     with open(multirun / "study.csv") as file:
         assert float(list(csv.DictReader(file))[3]["behind_mean"]) == pytest.approx(0.1)

@@ -15,6 +15,15 @@ from dd_lightning.lab.report import report_run
 from dd_lightning.records import PAGE, SUMMARY, TAPE, runs_in
 
 
+def _is_reported(run: Path) -> bool:
+    """Whether the page is as new as the tape, and the summary is there and whole."""
+    try:
+        json.loads((run / SUMMARY).read_text())
+        return (run / PAGE).stat().st_mtime >= (run / TAPE).stat().st_mtime
+    except (FileNotFoundError, ValueError):
+        return False
+
+
 def main(argv: list[str]) -> int:
     """Write the report of each run, then that of the study; print where they are, or JSON."""
     parser = OneLineParser(prog="dd-lightning report", description=__doc__)
@@ -26,9 +35,8 @@ def main(argv: list[str]) -> int:
     runs = runs_in(arguments.folder)
     summaries = {}
     for run in runs:
-        page, tape = run / PAGE, run / TAPE
-        is_new = page.is_file() and page.stat().st_mtime >= tape.stat().st_mtime
-        if len(runs) == 1 or not is_new:
+        page = run / PAGE
+        if len(runs) == 1 or not _is_reported(run):
             report_run(run)
         summary = json.loads((run / SUMMARY).read_text())
         summaries[str(run)] = summary

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 TITLES = {  # in the order of the report
-    "loss_tokens": "Validation loss of Θ against tokens",
-    "loss_time": "Validation loss of Θ against time",
+    "loss_tokens": "Validation loss against tokens",
+    "loss_time": "Validation loss against time",
     "loss_train": "Training loss of each learner",
     "agreement": "Agreement of the contributions",
     "timeline": "Learners, rounds and versions",
@@ -57,12 +57,12 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
     figure, (axes,) = new_figure()
     if against_tokens:
         points = [(one.tokens, one.loss) for one in series.evaluated if one.tokens is not None]
-        axes.set_xlabel("tokens merged into Θ")
+        axes.set_xlabel("tokens merged")
         axes.xaxis.set_major_formatter(engineering())
     else:
         points = [(one.at_s, one.loss) for one in series.evaluated]
         time_axis(axes)
-    axes.set_ylabel("validation loss of Θ")
+    axes.set_ylabel("validation loss")
     if not points:
         draw_empty(axes, "no evaluation on the tape")
         return figure
@@ -189,7 +189,7 @@ def draw_timeline(series: Series) -> Figure:
     figure, (top, middle, bottom) = new_figure((tall, 1.5, 1.3), height=tall + 4.6)
     _draw_lanes(top, lanes, series)
     middle.set_ylabel("step (s)" if series.is_data_parallel else "round (s)")
-    bottom.set_ylabel("steps in Θ" if series.is_data_parallel else "version of Θ")
+    bottom.set_ylabel("steps" if series.is_data_parallel else "global version")
     if series.merges:
         parts = ("opening to quorum", "grace")
         if series.is_data_parallel:

@@ -250,7 +250,7 @@ class Measure:
 
 PERCENT, THOUSANDS, MIB = 100.0, 1e-3, 1 / 2**20
 MEASURES: dict[str, Measure] = {
-    "validation_loss": Measure("validation loss of Θ", "loss.validation", form=".4f"),
+    "validation_loss": Measure("validation loss", "loss.validation", form=".4f"),
     "initial_loss": Measure("at the start", "loss.initial", form=".4f"),
     "bits_per_byte": Measure("bits per byte", "metrics.bits_per_byte", form=".4f"),
     "worst_group_loss": Measure("validation loss of the worst group", _worst_group, form=".4f"),

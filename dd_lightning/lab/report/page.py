@@ -186,7 +186,7 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
         _list("Faults and what followed", [one.text for one in series.faults.list()], 200),
         _list("Warnings", warnings, 50),
         {"title": "Bytes compared", "note": compared},
-        {"title": "SHA-256 of Θ", "note": summary["parameters_sha256"] or "none"},
+        {"title": "SHA-256 of the global weights", "note": summary["parameters_sha256"] or "none"},
     ]
     return render_page(
         title=f"{task}: {summary['status']}",

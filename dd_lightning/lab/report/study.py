@@ -236,7 +236,7 @@ def table_of(study: Study) -> list[dict[str, str]]:
         if compared is not None:
             many = compared.fell_in_spreads
             row["loss fell by"] = cell(LOSS, compared.fell, runs)
-            row["in spreads"] = NOT_MEASURED if many is None else f"{many:.0f}"
+            row["in standard deviations"] = NOT_MEASURED if many is None else f"{many:.0f}"
             row[f"behind {study.plan.baseline}"] = cell(LOSS, compared.behind, runs)
         if any(one.unfinished for one in study.groups):
             row["not finished"] = str(group.unfinished)

@@ -224,7 +224,7 @@ def _draw_front(axes: Axes, study: Study, cost: str) -> None:
             offset = (8, 6 if number % 2 == 0 else -16)
             axes.annotate(text, place, xytext=offset, textcoords="offset points", fontsize=12)
     axes.set_xlabel(MEASURES[cost].label + (", of a run" if cost != "seconds" else ""))
-    axes.set_ylabel("validation loss of Θ")
+    axes.set_ylabel("validation loss")
     axes.margins(x=0.12, y=0.15)
     if study.x:
         axes.set_title(f"named by {short(study.x)}".replace("_", " "), loc="right", fontsize=12)
@@ -253,9 +253,9 @@ def draw_curves(study: Study) -> Figure | None:
             for axes, xs in ((by_tokens, tokens), (by_time, times_s), (by_bytes, sent)):
                 axes.plot(xs, losses, label=None if number else label, **look)
     for axes in (by_tokens, by_time, by_bytes):
-        axes.set_ylabel("validation loss of Θ")
+        axes.set_ylabel("validation loss")
         axes.set_ylim(top=highest)
-    by_tokens.set_xlabel("tokens merged into Θ")
+    by_tokens.set_xlabel("tokens merged")
     by_tokens.xaxis.set_major_formatter(engineering())
     by_tokens.legend(loc="upper right")
     time_axis(by_time)
@@ -379,7 +379,7 @@ def study_answer(study: Study) -> str:
 
 
 def _range_of(study: Study, name: str) -> list[str]:
-    """`Validation loss of Θ: from 1.64 ± 0.01 (lan) to 1.70 ± 0.02 (us_eu), 3.0 times ...`"""
+    """`Validation loss: from 1.64 ± 0.01 (lan) to 1.70 ± 0.02 (us_eu), 3.0 times ...`"""
     known = [(group, spread) for group in study.groups if (spread := group.measures[name])]
     if len(known) < 2:
         return []
@@ -392,7 +392,7 @@ def _range_of(study: Study, name: str) -> list[str]:
     text = f"{label[:1].upper()}{label[1:]}: from {low} to {high}"
     if by_seed := max(spread.std or 0.0 for _, spread in known):
         apart = known[-1][1].mean - known[0][1].mean
-        text += f", {apart / by_seed:.1f} times the spread over seeds"
+        text += f", {apart / by_seed:.1f} standard deviations over seeds"
     return [text]
 
 
