@@ -96,7 +96,7 @@ def parse(argv: list[str]) -> SyncerSettings:
     _check_listen(arguments.listen, config.insecure or keys is not None)
     if keys is not None and config.insecure:
         warnings.warn("insecure: true has no effect with --key and --allow", stacklevel=2)
-    _check_run_dir(run_dir, resume, past, arguments.from_learners)
+    _check_run_dir(run_dir, resume, past, arguments.from_learners, mirror)
     if arguments.cut is not None:
         _check_cut(run_dir, arguments.cut, past)
     was_rebuilt = resume and past.started is not None and past.started.rebuilt_ms > 0
@@ -262,7 +262,9 @@ def _check_flags(arguments: argparse.Namespace) -> None:
         raise refuse("--mirror", arguments.mirror, "a URL, as s3://BUCKET/RUN, or a folder")
 
 
-def _check_run_dir(run_dir: Path, resume: bool, past: Past, from_learners: bool) -> None:
+def _check_run_dir(
+    run_dir: Path, resume: bool, past: Past, from_learners: bool, mirror: Mirror | None
+) -> None:
     syncer = run_dir / "syncer"
     if run_dir.exists() and not run_dir.is_dir():
         raise refuse("--run-dir", str(run_dir), "a folder, or a path where one can be made")
@@ -277,9 +279,15 @@ def _check_run_dir(run_dir: Path, resume: bool, past: Past, from_learners: bool)
     # some storage has a file only once it is closed, and the lock is held open
     was_started = any((syncer / name).exists() for name in (LOCK, EPOCH))
     if resume and not (was_started or past.started or past.config or from_learners):
+        remedy = (
+            "If its disk is lost, add the run's --mirror URL, or --from-learners"
+            if mirror is None
+            else "--mirror holds no run either. Check its URL; if both are lost, add "
+            "--from-learners"
+        )
         fix = (
-            "If its disk is lost, add the run's --mirror URL, or --from-learners: the learners "
-            "train on meanwhile. Without --resume it is a new run, which they cannot join."
+            f"{remedy}: the learners train on meanwhile. Without --resume it is a new run, which "
+            "they cannot join."
         )
         allowed = "with --resume, a run whose syncer was started"
         raise refuse("--run-dir", str(run_dir), allowed, fix)

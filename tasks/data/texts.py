@@ -82,7 +82,7 @@ def require(module: str, file: File) -> ModuleType:
     except ImportError as error:
         raise ValueError(
             f"{file.name} needs the package {module.partition('.')[0]}, which is missing: "
-            "pip install 'dd-lightning[formats]'"
+            "pip install 'dd-lightning[text]'"
         ) from error
 
 

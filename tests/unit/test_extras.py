@@ -1,5 +1,6 @@
 """A package of an extra that is missing is one line, which names the extra."""
 
+import re
 import sys
 import tomllib
 
@@ -7,7 +8,7 @@ import pytest
 
 from dd_lightning import cli
 from dd_lightning.extras import EXTRAS, how_to_install, missing_extra
-from tests.pages import ROOT
+from tests.pages import PAGES, ROOT
 
 pytestmark = pytest.mark.unit
 
@@ -15,6 +16,29 @@ pytestmark = pytest.mark.unit
 def test_the_table_names_extras_that_exist():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert EXTRAS.keys() <= project["optional-dependencies"].keys()
+
+
+def test_pages_and_messages_name_extras_that_exist():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
+        "optional-dependencies"
+    ]
+    forms = (
+        r"(?:dd.lightning|PATH|['\" ]\.)\[([a-z, ]+)\]",  # as pip takes them
+        r"\bextra `(\w+)`",
+        r"\brequire\([^,\n]+, [^,\n]+, \"(\w+)\"\)",
+    )
+    files = [*PAGES, ROOT / "CONTRIBUTING.md", ROOT / "Makefile", ROOT / "docs/deploy/Dockerfile"]
+    for folder in ("dd_lightning", "tasks", "conf", "scripts"):
+        files += [one for one in (ROOT / folder).rglob("*") if one.suffix in (".py", ".yaml")]
+    named = {
+        name.strip(): file
+        for file in files
+        for form in forms
+        for found in re.findall(form, file.read_text())
+        for name in found.split(",")
+    }
+    assert {"kit", "text", "hf", "data", "metrics"} <= named.keys()
+    assert {name: file for name, file in named.items() if name not in extras} == {}
 
 
 def test_a_command_says_it_in_one_line(monkeypatch, capsys, tmp_path):

@@ -118,6 +118,7 @@ def test_a_mirror_that_is_away_never_makes_a_new_run_of_an_old_one(tmp_path, mon
         (["--run-dir", "r", "--metrics", "9400"], "HOST:PORT"),
         (["--run-dir", "r", "--from-learners"], "needs --resume"),
         (["--run-dir", "r", "--resume"], "--mirror URL, or --from-learners"),
+        (["--run-dir", "r", "--resume", "--mirror", "m"], "no run either. Check its URL.*from-l"),
     ],
 )
 def test_wrong_flags_are_refused_with_the_remedy(tmp_path, arguments, said) -> None:
