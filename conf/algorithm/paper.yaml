@@ -1,4 +1,4 @@
-# Decoupled DiLoCo as published, for long runs: K = 1, nobody waits for anybody.
+# The paper's settings, with our own grace rule and int4, for long runs: K = 1, nobody waits.
 preset: paper  # settings that are not given have this preset's value
 fragments: 24  # P: the model is cut into so many parts, each merged by itself
 fragmentation: balanced  # how it is cut: balanced | layer | strided | tensor | {_target_: ...}

@@ -1,8 +1,8 @@
 """The run's configuration, owned by the syncer and handed to every learner that joins.
 
-The defaults stand here and nowhere else; a preset holds only what differs from them. All bounds on
-waiting are in `Timeouts`, checked against each other. Nothing here starts anything: a wrong value
-is a ValueError before any process does.
+The defaults stand here, and `conf/` repeats them for Hydra; a preset holds only what differs from
+them. The bounds on waiting that can be set are in `Timeouts`, checked against each other. Nothing
+here starts anything: a wrong value is a ValueError before any process does.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "apply": AUTO,
         "outer": {"lr": AUTO, "momentum": AUTO},
     },
-    # the published settings, for long runs: the values of `AlgorithmConfig`
+    # the paper's but for grace rule and codec, for long runs: the values of `AlgorithmConfig`
     PAPER: {},
     # few merges per fragment: a gain lr / (1 - mu) far above 1 has no time to pay off
     "short_run": {"fragments": 12, "sync_every": 12, "outer": {"lr": 0.7, "momentum": 0.3}},
@@ -171,7 +171,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Every bound on waiting, in seconds: heartbeat·3, silence <= lease < round < flush."""
+    """Bounds on waiting, in seconds: heartbeat·3, silence <= lease < round < flush."""
 
     heartbeat: float = 2.0  # the comm thread reports at least this often
     silence: float = 2.0  # a learner that hears nothing at all for so long dials anew
@@ -181,7 +181,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     pull_least: float = 2.0  # a pull is repeated after max(this, 4 median steps + RTT)
     round: float = 60.0  # a member that has not contributed is struck from the roster
     reanchor: float = 30.0  # a new epoch's first merges wait for the learners so long
-    cut: float = 20.0  # a consistent cut holds back rounds at most so long
+    cut: float = 20.0  # a distributed checkpoint holds back rounds at most so long
     finish: float = 60.0  # a straggler may train on so long after the last other is done
     flush: float = 90.0  # a finished learner waits so long after its last contribution
     rejoin: float = 10.0  # a lost learner is expected back so long before the run may end

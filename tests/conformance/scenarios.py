@@ -297,7 +297,7 @@ SCENARIOS = [
     ),
     Scenario(
         "averaged_end",
-        "`WeightAveraging`: its average is not handed in",
+        "`WeightAveraging`: its average is not uploaded",
         average_is_not_handed_in,
     ),
     Scenario(
