@@ -119,7 +119,7 @@ def main() -> None:
         rows.append(BiasRow(*kind, share, *lengths, list(losses["own"]), list(losses["others"])))
     shutil.copyfile(draw_bias(rows, folder / FIGURE), RESULTS / FIGURE)
     command = "`python scripts/studies/study_bias.py MULTIRUN` "
-    command += f"({len(thetas)} Θ, {DRAWS} draws of each learner at each)\n"
+    command += f"({len(thetas)} checkpoints, {DRAWS} draws of each learner at each)\n"
     write_between("bias_update", [bias_table(rows), f"![bias of a merge]({FIGURE})\n", command])
 
 

@@ -103,7 +103,7 @@ def test_killing_one_rank_kills_that_learner_only_and_it_comes_back_whole(launch
 
 def test_an_interrupt_ends_every_rank_and_leaves_a_checkpoint(launch):
     run = launch("learner=ddp", "trainer.max_steps=2000", "checkpoint.every_s=1000")
-    run.wait_for("merge")
+    run.wait_for("merge", contributors=["0", "1"])
     family = run.process.children(recursive=True)
     ranks = [*run.ranks("0"), *run.ranks("1")]
     assert len(ranks) == 4

@@ -97,6 +97,7 @@ def test_seeded_fleets(seed) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("hundred", range(10))
 def test_many_seeded_fleets(hundred) -> None:
     for seed in range(1000 + 100 * hundred, 1100 + 100 * hundred):
