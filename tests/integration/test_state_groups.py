@@ -24,6 +24,14 @@ def learn(model, trained, address, name):
     with Learner(trained, optimizer, max_steps=12, syncer=address, learner=name) as learner:
         assert not learner.done
         s.train(model, optimizer, 12, int(name), learner.step, trained)
+    return learner
+
+
+def whole(model):
+    return {
+        name: one.full_tensor() if hasattr(one, "full_tensor") else one.clone()
+        for name, one in model.state_dict().items()
+    }
 
 
 def rank(kind, address):
@@ -37,12 +45,10 @@ def rank(kind, address):
         trained = fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     else:
         trained = torch.nn.parallel.DistributedDataParallel(model)
-    learn(model, trained, address, "1")
-    state = {
-        name: one.full_tensor() if hasattr(one, "full_tensor") else one
-        for name, one in model.state_dict().items()
-    }
-    torch.save(state, f"rank{os.environ['RANK']}.pt")
+    learner = learn(model, trained, address, "1")
+    own = whole(model)
+    learner.load_global()  # it may have made its last step before the last merge came
+    torch.save((own, whole(model)), f"rank{os.environ['RANK']}.pt")
     torch.distributed.destroy_process_group()
 
 
@@ -64,9 +70,11 @@ def test_all_ranks_have_the_merged_and_the_constant_state(tmp_path, kind):
     tape = run_over_sockets(tmp_path, config, lambda at: learn(model, model, at, "0"), group)
     result = s.Result(tmp_path, [], tape)
     got, warned = result.export()
-    for state in (torch.load(tmp_path / f"rank{number}.pt") for number in (0, 1)):
-        for name in ("0.net.weight", "0.ema.weight", "2.norm.running_mean", "3.base.weight"):
-            assert torch.equal(state[name], got[name]), name
+    own, loaded = zip(*(torch.load(tmp_path / f"rank{n}.pt") for n in (0, 1)), strict=True)
+    for name in ("0.net.weight", "0.ema.weight", "2.norm.running_mean", "3.base.weight"):
+        assert torch.equal(own[0][name], own[1][name]), name
+        assert all(torch.equal(state[name], got[name]) for state in loaded), name
+    assert torch.equal(own[1]["3.base.weight"], model[3].base.weight)
     assert torch.equal(got["3.base.weight"], model[3].base.weight)
     assert not torch.equal(got["0.ema.weight"], start) and got["1.ready"]
     assert result.fates["0.ema.weight"] == "averaged" and "4.table: left out" in warned
