@@ -21,7 +21,8 @@ from typing import IO, Any
 import numpy as np
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["pytest", "tests.crash_roles"])
+# Lightning's ModelCheckpoint imports s3fs where it is installed, which takes a second or two
+FORKS.set_forkserver_preload(["pytest", "s3fs", "tests.crash_roles"])
 
 
 class Forked:
