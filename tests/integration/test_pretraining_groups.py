@@ -76,11 +76,13 @@ def folder(tmp_path_factory):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    # DDP would seed the ranks with what an earlier test has given to `seed_everything`
+    inherited = {name: value for name, value in os.environ.items() if name != "PL_GLOBAL_SEED"}
     ranks = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.integration.test_pretraining_groups", str(folder)],
             cwd=Path(__file__).parents[2],
-            env=os.environ | place | {"LOCAL_RANK": str(rank), "GLOO_SOCKET_IFNAME": "lo"},
+            env=inherited | place | {"LOCAL_RANK": str(rank), "GLOO_SOCKET_IFNAME": "lo"},
         )
         for rank in range(2)
     ]
