@@ -108,7 +108,7 @@ def hugging_face(
             arguments,
             train_dataset=_samples(steps),
             optimizers=(_optimizer(model), None),
-            callbacks=[*ours, Stepped()],
+            callbacks=[Stepped(), *ours],  # the last upload is no part of a step
         )
         trainer.remove_callback(PrinterCallback)
         trainer.train()
