@@ -3,7 +3,7 @@
 python scripts/benchmarks/bench_causal_lm.py [--model ladder_35m --length 2048 --device cuda]
 
 Both train on random tokens from memory with AdamW, a schedule and clipped gradients, in turns. The
-learner hands its work to a real syncer, a process of its own, with the default algorithm. `rate` is
+learner hands its work to a real syncer, a process of its own, with `algorithm=paper`. `rate` is
 by the clock; `cpu_rate` is by the CPU time of all threads, and so also holds on a busy machine.
 """
 
@@ -17,73 +17,64 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import lightning.pytorch as pl
 import torch
+from lightning.pytorch.callbacks import LambdaCallback
 from torch.utils.data import DataLoader
+from turns import in_turns
 
 from dd_lightning import DecoupledDiLoCoStrategy
 from dd_lightning.tasks.models import CausalLMModule
 
-WARM_UP_STEPS = 6
+WARM_UP_TURNS = 6
+ACCELERATOR_TURN_STEPS = 8  # so that the host can run ahead of the device
 AIM = 0.97
 # of the default model, 3.3M parameters: a step takes some tenths of a second on one core
 SMALL = {"num_hidden_layers": 4, "hidden_size": 256, "head_dim": 64, "intermediate_size": 704}
 
 
-class Stopwatch(pl.Callback):
-    """Clock and CPU time from the end of the warm-up to the end of the last step."""
+@dataclass
+class Run:
+    """The two loops over one model and its batches. Each calls `end_turn` after `turn` steps."""
 
-    def __init__(self, device: torch.device, steps: int) -> None:
-        self._device, self._marked, self._steps = device, (WARM_UP_STEPS, steps), 0
-        self._marks: list[tuple[float, float]] = []
+    module: CausalLMModule
+    batches: list[Any]
+    device: torch.device
+    turn: int
 
-    def on_train_batch_end(self, *_: Any, **__: Any) -> None:
-        self._steps += 1
-        if self._steps in self._marked:
-            if self._device.type != "cpu":
-                torch.accelerator.synchronize()
-            self._marks.append((time.perf_counter(), time.process_time()))
+    def plain(self, end_turn: Callable[[], None]) -> None:
+        """The loop that one would write with transformers alone."""
+        device = self.device
+        model = self.module.build(weights=True).to(device).train()
+        optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
+        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(self.batches))
+        for index, batch in enumerate(self.batches):
+            ids = batch["input_ids"].to(device)
+            with torch.autocast(device.type, torch.bfloat16, enabled=device.type != "cpu"):
+                loss = model(input_ids=ids, labels=ids, use_cache=False).loss
+            optimizer.zero_grad()
+            loss.backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            schedule.step()
+            self._stepped(index, end_turn)
 
-    @property
-    def seconds(self) -> tuple[float, float]:
-        (began, began_cpu), (ended, ended_cpu) = self._marks
-        return ended - began, ended_cpu - began_cpu
-
-
-def plain(module: CausalLMModule, batches: list[Any], device: torch.device) -> Stopwatch:
-    """The loop that one would write with transformers alone."""
-    model, watch = module.build(weights=True).to(device).train(), Stopwatch(device, len(batches))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(batches))
-    for batch in batches:
-        ids = batch["input_ids"].to(device)
-        with torch.autocast(device.type, torch.bfloat16, enabled=device.type != "cpu"):
-            loss = model(input_ids=ids, labels=ids, use_cache=False).loss
-        optimizer.zero_grad()
-        loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        schedule.step()
-        watch.on_train_batch_end()
-    return watch
-
-
-def learner(module: CausalLMModule, batches: list[Any], device: torch.device) -> Stopwatch:
-    """The task under our strategy."""
-    watch = Stopwatch(device, len(batches))
-    with syncer() as (address, folder):
+    def learner(self, address: str, folder: str, end_turn: Callable[[], None]) -> None:
+        """The task under our strategy."""
+        watch = LambdaCallback(on_train_batch_end=lambda *given: self._stepped(given[-1], end_turn))
         pl.Trainer(
             strategy=DecoupledDiLoCoStrategy(address, learner="0", data="none"),  # type: ignore[abstract]
-            accelerator=device.type,
+            accelerator=self.device.type,
             devices=1,
-            precision="32-true" if device.type == "cpu" else "bf16-mixed",
-            max_steps=len(batches),
+            precision="32-true" if self.device.type == "cpu" else "bf16-mixed",
+            max_steps=len(self.batches),
             gradient_clip_val=1.0,
             log_every_n_steps=10,
             callbacks=[watch],
@@ -91,8 +82,13 @@ def learner(module: CausalLMModule, batches: list[Any], device: torch.device) ->
             enable_checkpointing=False,
             enable_progress_bar=False,
             enable_model_summary=False,
-        ).fit(module, DataLoader(batches, batch_size=None))  # type: ignore[arg-type]
-    return watch
+        ).fit(self.module, DataLoader(self.batches, batch_size=None))  # type: ignore[arg-type]
+
+    def _stepped(self, index: int, end_turn: Callable[[], None]) -> None:
+        if (index + 1) % self.turn == 0:
+            if self.device.type != "cpu":
+                torch.accelerator.synchronize()
+            end_turn()
 
 
 @contextmanager
@@ -120,22 +116,30 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=48, help="that count, of each run")
     parser.add_argument("--pairs", type=int, default=5, help="of runs")
     parser.add_argument("--device", type=torch.device, default="cpu")
+    parser.add_argument("--control", action="store_true", help="no learner: shows the noise")
     arguments = parser.parse_args()
     logging.disable(logging.INFO)
     warnings.simplefilter("ignore", UserWarning)  # Lightning's advice on loaders
     settings = {"model": arguments.model} if arguments.model else {"config": SMALL}
+    turn = 1 if arguments.device.type == "cpu" else ACCELERATOR_TURN_STEPS
+    shape = (WARM_UP_TURNS * turn + arguments.steps, arguments.batch, arguments.length)
     rates = []
     for pair in range(arguments.pairs):
-        seconds = {}
-        for run in (plain, learner)[:: 1 if pair % 2 else -1]:
-            torch.manual_seed(pair)
-            module = CausalLMModule(**settings, optimizer={"lr": 3e-4, "warmup_steps": 0})
-            shape = (WARM_UP_STEPS + arguments.steps, arguments.batch, arguments.length)
-            batches = [{"input_ids": ids} for ids in torch.randint(module.vocab_size, shape)]
-            seconds[run] = run(module, batches, arguments.device).seconds
-        rate, cpu_rate = (a / b for a, b in zip(seconds[plain], seconds[learner], strict=True))
-        step_s = seconds[plain][0] / arguments.steps
-        rates.append({"rate": rate, "cpu_rate": cpu_rate, "plain_step_s": step_s})
+        torch.manual_seed(pair)
+        module = CausalLMModule(**settings, optimizer={"lr": 3e-4, "warmup_steps": 0})
+        batches = [{"input_ids": ids} for ids in torch.randint(module.vocab_size, shape)]
+        run = Run(module, batches, arguments.device, turn)
+        with syncer() as (address, folder):
+            other = run.plain if arguments.control else partial(run.learner, address, folder)
+            first, second = in_turns([run.plain, other], WARM_UP_TURNS)
+        plain_s = sum(one.seconds for one in first)
+        rates.append(
+            {
+                "rate": plain_s / sum(one.seconds for one in second),
+                "cpu_rate": sum(one.cpu_s for one in first) / sum(one.cpu_s for one in second),
+                "plain_step_s": plain_s / (len(first) * turn),
+            }
+        )
         print(json.dumps(rates[-1]), flush=True)
     medians = {name: statistics.median(one[name] for one in rates) for name in rates[0]}
     print(json.dumps({"median": medians, "aim": AIM}))

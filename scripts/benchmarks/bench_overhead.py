@@ -3,7 +3,8 @@
 python scripts/benchmarks/bench_overhead.py [--away stop|kill] [--frozen 2000] [SETTING=VALUE ...]
 python scripts/benchmarks/bench_overhead.py --loop plain|fabric|hugging_face
 
-The learner trains in this process on one core; the real syncer and proxy are processes on another.
+The learner and the plain loop take turns on one core, step by step (with --away, run by run); the
+real syncer and proxy are processes on another. --control times the plain loop against itself.
 The network has a round trip of 200 ms, and a fragment's transfer takes as long as ten steps.
 """
 
@@ -23,16 +24,19 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
 import torch
 from hydra import compose, initialize_config_module
+from lightning.pytorch.callbacks import LambdaCallback
 from omegaconf import OmegaConf
 from overhead_loops import LOOPS, LanguageModel, add_frozen
+from turns import Turn, in_turns
 
 from dd_lightning.lab.launch import (
     Child,
@@ -60,6 +64,7 @@ LEAST_RATE, MOST_P99 = 0.97, 1.2  # of plain Lightning's
 RTT_MS = 200.0
 TRANSFER_STEPS = 10
 LEAST_STEP_S = 0.02
+PROBE_STEPS = 20  # of the plain loop, whose duration sets the bandwidth
 WARM_UP_STEPS = 40  # left out: allocations, caches, the first rounds
 AWAY_AFTER_S = 2.0  # of steps after the warm-up
 AWAY_S = 20.0
@@ -82,6 +87,11 @@ class Steps:
     seconds: list[float]
     cpu_s: float
 
+    @classmethod
+    def of(cls, turns: Sequence[Turn]) -> Steps:
+        """From turns of one step each."""
+        return cls([turn.seconds for turn in turns], sum(turn.cpu_s for turn in turns))
+
     @property
     def rate(self) -> float:
         """Steps per second."""
@@ -94,7 +104,7 @@ class Steps:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A plain run and a learner's, one after the other."""
+    """A plain run and a learner's."""
 
     plain: Steps
     learner: Steps
@@ -204,22 +214,24 @@ class Overhead:
         parameters = sum(p.numel() for p in model.parameters())
         return parameters * BYTES_PER_PARAMETER / self._values["algorithm"]["fragments"]
 
-    def _train(self, steps: int, syncer: str | None, times: StepDurations) -> None:
+    def _train(self, steps: int, syncer: str | None, stepped: Callable[[], None]) -> None:
         if self._loop in LOOPS:
             add_frozen(model := LanguageModel(), self._frozen)
-            LOOPS[self._loop](model, steps + WARM_UP_STEPS, syncer, times.on_train_batch_end)
+            size = self._values["task"]["data"]["batch_size"]
+            LOOPS[self._loop](model, steps + WARM_UP_STEPS, size, syncer, stepped)
             return
         strategy = DecoupledDiLoCoStrategy(syncer, learner="0", data="none") if syncer else "auto"
-        fit(self._values, steps, strategy, times, frozen=self._frozen)
+        callback = LambdaCallback(on_train_batch_end=lambda *_: stepped())
+        fit(self._values, steps, strategy, callback, frozen=self._frozen)
 
-    def plain(self) -> Steps:
-        """A run without a learner.
+    def plain(self, count: int | None = None) -> Steps:
+        """A run without a learner, of `count` steps if given.
 
         Raises:
             ValueError: a step takes less than `LEAST_STEP_S`.
         """
         times = StepDurations()
-        self._train(self._steps, None, times)
+        self._train(count or self._steps, None, times.on_train_batch_end)
         steps = times.since()
         if (median_s := steps.percentile(50)) < LEAST_STEP_S:
             raise ValueError(
@@ -238,18 +250,27 @@ class Overhead:
         steps = self._steps
         if away is not None:
             steps = max(steps, round((AWAY_AFTER_S + AWAY_S + BACK_S) / step_s))
+        times = StepDurations()
+        with self._syncer(step_s) as (syncer, address), syncer.outage(away, times.warm):
+            self._train(steps, address, times.on_train_batch_end)
+        return times.since(syncer.away_since_s)
+
+    def in_turns(self, step_s: float, control: bool = False) -> Pair:
+        """A plain run and a learner's that alternate after each step; `control`: two plain ones."""
+        with self._syncer(2 * step_s) as (_, address):
+            syncers = (None, None if control else address)
+            loops = [partial(self._train, self._steps, syncer) for syncer in syncers]
+            return Pair(*map(Steps.of, in_turns(loops, WARM_UP_STEPS)))
+
+    @contextlib.contextmanager
+    def _syncer(self, step_s: float) -> Iterator[tuple[AwaySyncer, str]]:
+        """A syncer and its address, for a learner whose steps are `step_s` apart."""
         values = self._values | {"network": network(self.fragment_bytes, step_s)}
         folder = self._folder / str(len(self.merges))
         syncer = AwaySyncer(check_settings(values), folder, self._cores[1])
-        times = StepDurations()
-        with (
-            syncer.running() as (address, via),
-            _environment("DD_VIA", via),
-            syncer.outage(away, times.warm),
-        ):
-            self._train(steps, address, times)
+        with syncer.running() as (address, via), _environment("DD_VIA", via):
+            yield syncer, address
         self.merges.append(sum(e["event"] == "merge" for e in read_tape(folder / TAPE)))
-        return times.since(syncer.away_since_s)
 
 
 class AwaySyncer:
@@ -359,10 +380,12 @@ def measure(arguments: argparse.Namespace, cores: tuple[int, int]) -> dict[str, 
             values, Path(folder), arguments.steps, cores, arguments.loop, arguments.frozen
         )
         pairs = []
+        step_s = overhead.plain(PROBE_STEPS).percentile(50)
         for _ in range(arguments.pairs):
-            plain = overhead.plain()
-            learner = overhead.learner(plain.percentile(50), arguments.away)
-            pairs.append(Pair(plain, learner))
+            if arguments.away:
+                pairs.append(Pair(overhead.plain(), overhead.learner(step_s, arguments.away)))
+            else:
+                pairs.append(overhead.in_turns(step_s, arguments.control))
             print(json.dumps(pairs[-1].ratios()), file=sys.stderr, flush=True)
     return {
         "away": arguments.away and {"kind": arguments.away, "seconds": AWAY_S},
@@ -398,6 +421,7 @@ def main() -> int:
     parser.add_argument("--away", choices=["stop", "kill"], help="the syncer is away for 20 s")
     parser.add_argument("--loop", choices=["trainer", *LOOPS], default="trainer")
     parser.add_argument("--frozen", type=int, default=0, help="more tensors, which are not trained")
+    parser.add_argument("--control", action="store_true", help="no learner: shows the noise")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("overrides", nargs="*", help="Hydra's, as task.data.batch_size=24")
     arguments = parser.parse_intermixed_args()

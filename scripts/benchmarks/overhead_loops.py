@@ -1,7 +1,7 @@
 """The training loops without Lightning's Trainer that `bench_overhead.py` times.
 
-Each trains the same small language model on random tokens, as a learner where it is given a
-syncer's address, and calls `stepped` after each step.
+Each trains the same small language model on batches of `size` random sequences, as a learner where
+it is given a syncer's address, and calls `stepped` after each step.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 import dd_lightning
 
-VOCABULARY, LENGTH, WIDTH, BATCH = 256, 64, 128, 16
+VOCABULARY, LENGTH, WIDTH = 256, 64, 128
 
 
 class LanguageModel(nn.Module):
@@ -41,38 +41,42 @@ def add_frozen(module: nn.Module, count: int) -> None:
         module.add_module("frozen", nn.ParameterList(tensors))
 
 
-def _samples(steps: int) -> Any:
-    return [{"input_ids": ids} for ids in torch.randint(VOCABULARY, (steps * BATCH, LENGTH))]
+def _samples(count: int) -> Any:
+    return [{"input_ids": ids} for ids in torch.randint(VOCABULARY, (count, LENGTH))]
 
 
 def _optimizer(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], 1e-4)
 
 
-def plain(model: nn.Module, steps: int, syncer: str | None, stepped: Callable[[], None]) -> None:
+def plain(
+    model: nn.Module, steps: int, size: int, syncer: str | None, stepped: Callable[[], None]
+) -> None:
     """A loop of PyTorch alone."""
     optimizer, learner = _optimizer(model), None
     if syncer:
         learner = dd_lightning.Learner(model, optimizer, max_steps=steps, syncer=syncer, learner=0)
     with learner or contextlib.nullcontext():
-        for batch in DataLoader(_samples(steps), BATCH):
+        for batch in DataLoader(_samples(steps * size), size):
             loss = model(**batch)["loss"]
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             if learner:
-                learner.step(tokens=BATCH * LENGTH, loss=loss)
+                learner.step(tokens=size * LENGTH, loss=loss)
             stepped()
 
 
-def fabric(model: nn.Module, steps: int, syncer: str | None, stepped: Callable[[], None]) -> None:
+def fabric(
+    model: nn.Module, steps: int, size: int, syncer: str | None, stepped: Callable[[], None]
+) -> None:
     """The same under Fabric."""
     from lightning.fabric import Fabric
 
     strategy: Any = dd_lightning.FabricStrategy(syncer, 0) if syncer else "auto"
     made = Fabric(accelerator="cpu", devices=1, strategy=strategy)
     model, optimizer = made.setup(model, _optimizer(model))
-    loader: Any = made.setup_dataloaders(DataLoader(_samples(steps), BATCH))
+    loader: Any = made.setup_dataloaders(DataLoader(_samples(steps * size), size))
     for batch in loader:
         made.backward(model(**batch)["loss"])
         optimizer.step()
@@ -83,7 +87,7 @@ def fabric(model: nn.Module, steps: int, syncer: str | None, stepped: Callable[[
 
 
 def hugging_face(
-    model: nn.Module, steps: int, syncer: str | None, stepped: Callable[[], None]
+    model: nn.Module, steps: int, size: int, syncer: str | None, stepped: Callable[[], None]
 ) -> None:
     """The same under Hugging Face's Trainer."""
     from transformers import Trainer, TrainerCallback, TrainingArguments
@@ -98,7 +102,7 @@ def hugging_face(
         arguments = TrainingArguments(
             folder,
             max_steps=steps,
-            per_device_train_batch_size=BATCH,
+            per_device_train_batch_size=size,
             save_strategy="no",
             disable_tqdm=True,
             use_cpu=True,
@@ -106,7 +110,7 @@ def hugging_face(
         trainer = Trainer(
             model,
             arguments,
-            train_dataset=_samples(steps),
+            train_dataset=_samples(steps * size),
             optimizers=(_optimizer(model), None),
             callbacks=[Stepped(), *ours],  # the last upload is no part of a step
         )
