@@ -86,14 +86,13 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             learner.finish()
             return
         learner.resume()
-
-        @torch.compiler.disable
-        def count(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-            if torch.is_grad_enabled():
-                learner.saw(batch_of(args, kwargs))
-
         self._stop_watching()
-        self._hook = model.register_forward_pre_hook(count, with_kwargs=True)
+        self._hook = model.register_forward_pre_hook(self._count, with_kwargs=True)
+
+    @torch.compiler.disable
+    def _count(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if torch.is_grad_enabled():
+            self.learner.saw(batch_of(args, kwargs))
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """The step boundary."""
