@@ -50,18 +50,28 @@ class MovedPackages:
 
         def forward(name: str) -> Any:
             if name == "Outage":
-                return functools.partial(_outage, home.Outage)
+                return _old_outage(home.Outage)
             return getattr(home, RENAMED.get(name, name))
 
         vars(module)["__getattr__"] = forward
 
 
-def _outage(
-    kind: Any, regions: Iterable[str], start_s: float, seconds: float, every_s: float | None = None
-) -> Any:
-    first, *other = sorted(regions)
-    where = {"pair": "-".join([first, *other])} if other else {"region": first}
-    return kind(start_s, seconds, every_s, **where)
+@functools.cache
+def _old_outage(kind: Any) -> type:
+    """A class that makes today's outages from the old arguments, and has them as its instances."""
+
+    class Old(type):
+        def __call__(
+            cls, regions: Iterable[str], start_s: float, seconds: float, every_s: Any = None
+        ) -> Any:
+            first, *other = sorted(regions)
+            where = {"pair": "-".join([first, *other])} if other else {"region": first}
+            return kind(start_s, seconds, every_s, **where)
+
+        def __instancecheck__(cls, instance: Any) -> bool:
+            return isinstance(instance, kind)
+
+    return Old("Outage", (), {})
 
 
 def find_moved_packages() -> None:

@@ -111,6 +111,7 @@ def test_aliases_give_what_they_gave():
 
     assert (Link, OldPath) == (network.Link, network.LinkPath)
     assert Outage(frozenset("ba"), 1, 2) == network.Outage(1, 2, pair="a-b")
+    assert isinstance(network.Outage(1, 2, region="a"), Outage) and not isinstance(1, Outage)
     sizes = {"a.0.w": 4, "a.1.w": 3, "a.2.w": 2, "a.3.w": 1}
     assert old.Strided()(sizes, 2) == [["a.0.w", "a.2.w"], ["a.1.w", "a.3.w"]]
     made = old.resolve("f", {"_target_": "dd_lightning.algorithm.Balanced"}, old.FRAGMENTERS)
