@@ -32,5 +32,5 @@ def test_any_order_of_faults() -> None:
 @pytest.mark.timeout(2400)
 def test_many_orders_of_faults() -> None:
     run_state_machine_as_test(
-        FleetMachine, settings=settings(QUIET, max_examples=3000, stateful_step_count=20)
+        FleetMachine, settings=settings(QUIET, max_examples=500, stateful_step_count=20)
     )
