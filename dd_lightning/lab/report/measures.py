@@ -287,7 +287,7 @@ MEASURES: dict[str, Measure] = {
     "faults": Measure("faults", _faults, form=".1f"),
     "bytes_down": Measure("sent to learners (MiB)", "bytes.down", MIB, ".1f"),
     "largest_fragment": Measure("largest fragment / mean", _largest_fragment, form=".2f"),
-    "link_needed": Measure("link a learner needs (Mbit/s)", _link_needed, form=".2f"),
+    "link_needed": Measure("link needed for float32 (Mbit/s)", _link_needed, form=".2f"),
 }
 
 
