@@ -53,6 +53,7 @@ TASKS = {  # settings of `dd-lightning launch`
 }
 NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)  # torch.optim.Muon's, as are the two below
 NEWTON_SCHULZ_STEPS, MUON_MOMENTUM = 5, 0.95
+SPLUS_KEPT, SPLUS_EVERY = 0.99, 50  # of the covariances at each step; steps between eigenbases
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +172,7 @@ class InnerOptimizer:
         self.matrices: list[tuple[Tensor, Tensor]] = []  # wide views of `nesterov` and `move`
         for name, shape in task.shapes.items():
             task.views(self.decay)[name].fill_(self.config.weight_decay * (len(shape) >= 2))
-            if run.optimizer == "muon" and len(shape) == 2 and name not in task.averaged:
+            if run.optimizer != "adamw" and len(shape) == 2 and name not in task.averaged:
                 task.views(self.rates)[name].fill_(self.config.muon_lr * run.rate)
                 task.views(self.kept)[name].fill_(MUON_MOMENTUM)
                 given, made = task.views(self.nesterov)[name], task.views(self.move)[name]
@@ -191,11 +192,12 @@ class InnerOptimizer:
         torch.div(self.first, self.move.mul_(first / math.sqrt(second)), out=self.move)
         if self.matrices:
             torch.lerp(gradients, self.first, MUON_MOMENTUM, out=self.nesterov)
-            self._orthogonalize()
+            self._precondition(done)
         self.move.addcmul_(self.weights, self.decay)
         self.weights.addcmul_(self.move, self.rates, value=-config.factor(done, self.run.steps))
 
-    def _orthogonalize(self) -> None:
+    def _precondition(self, done: int) -> None:
+        """Muon's move of each matrix: its orthogonalized momentum."""
         for padded, (given, _) in zip(self.padded, self.matrices, strict=True):
             padded[:, : given.shape[1], : given.shape[2]] = given
         found = self.padded.flatten(0, 1)
@@ -207,6 +209,33 @@ class InnerOptimizer:
         for whole, (_, made) in zip(found.view_as(self.padded), self.matrices, strict=True):
             _, rows, columns = made.shape
             torch.mul(whole[:, :rows, :columns], 0.2 * math.sqrt(columns), out=made)
+
+
+class WhiteningOptimizer(InnerOptimizer):
+    """In place of Muon's move, the sign of the momentum in the eigenbases of the gradients'
+    covariances, with the same length: SPlus (arXiv 2506.07254) without its average of weights."""
+
+    def __init__(self, task: Task, run: Run, weights: Tensor) -> None:
+        super().__init__(task, run, weights)
+        self.gradients = torch.zeros_like(weights)
+        named = task.views(self.gradients).items()
+        hidden = [one for name, one in named if one.ndim == 3 and name not in task.averaged]
+        self.wide = [one.mT if one.shape[1] > one.shape[2] else one for one in hidden]
+        self.covariances = [(one @ one.mT, one.mT @ one) for one in self.wide]
+        self.bases: list[list[Tensor]] = []
+
+    def step(self, gradients: Tensor, done: int) -> None:
+        self.gradients.copy_(gradients)
+        for one, (rows, columns) in zip(self.wide, self.covariances, strict=True):
+            rows.baddbmm_(one, one.mT, beta=SPLUS_KEPT)
+            columns.baddbmm_(one.mT, one, beta=SPLUS_KEPT)
+        super().step(gradients, done)
+
+    def _precondition(self, done: int) -> None:
+        if done % SPLUS_EVERY == 0:
+            self.bases = [[torch.linalg.eigh(one)[1] for one in two] for two in self.covariances]
+        for (given, made), (left, right) in zip(self.matrices, self.bases, strict=True):
+            torch.mul(left @ (left.mT @ given @ right).sign() @ right.mT, 0.2, out=made)
 
 
 class Syncer:
@@ -286,7 +315,8 @@ def train(run: Run) -> float:
     """The validation loss of the global weights at the end."""
     task = task_of(run.task, run.changed)
     weights = task.start(run.seed).repeat(run.learners if run.outer else 1, 1)
-    optimizer = InnerOptimizer(task, run, weights)
+    kind = WhiteningOptimizer if run.optimizer == "splus" else InnerOptimizer
+    optimizer = kind(task, run, weights)
     syncer = SYNCERS[run.idea](task, run, weights) if run.outer else None
     inputs, labels = task.train
     needed = run.steps * run.learners * task.batch_size

@@ -5,7 +5,7 @@ python scripts/studies/study_scale.py [--show] [--seeds 1 2 3] [--figure docs/re
 The regime of the scaling laws for DiLoCo (arXiv 2503.09799): every arm has the same tokens, more
 than 20 a parameter, and the same global batch, which the learners divide among them. The rate
 decays, each fragment is merged 250 times, and each arm has the best of its inner rates. All use
-AdamW and the lean harness. Runs that are in the results file are not made again.
+AdamW, but for one table, and the lean harness. Runs in the results file are not made again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from study_lean import RESULTS, TUNING_SEED, Results, Run, with_default_outer
 WIDTHS = {16: 8_288, 32: 22_720, 48: 43_296}  # to parameters
 LEARNERS = (1, 2, 4, 8)
 STEPS, SYNC_EVERY, GLOBAL_BATCH = 3000, 12, 8  # sequences of 64 bytes
-RATES = (0.5, 1.0, 2.0, 4.0)
+RATES = (0.25, 0.5, 1.0, 2.0, 4.0)
 PUBLISHED = {  # parameters: percent behind data-parallel for each of LEARNERS; the paper's table 4
     35e6: (-0.1, 0.7, 2.0, 3.9),
     180e6: (-0.2, 0.3, 1.1, 2.3),
@@ -33,13 +33,14 @@ IDEAS = {  # for four learners of the middle size
     "average of the global weights": {"idea": "averaged"},
     "weight decay divided by the learners": {"weight_decay": 0.025},
 }
+OPTIMIZERS = ("adamw", "muon", "splus")  # for the same learners, and for their baseline
 
 
-def arm(width: int, learners: int | None) -> Run:
+def arm(width: int, learners: int | None, optimizer: str = "adamw") -> Run:
     """`learners` None: data-parallel training."""
     batch = GLOBAL_BATCH // (learners or 1)
     changed = (f"task.module.gpt.width={width}", f"task.data.batch_size={batch}")
-    run = Run("text", "adamw", STEPS, learners or 1, TUNING_SEED, changed=changed)
+    run = Run("text", optimizer, STEPS, learners or 1, TUNING_SEED, changed=changed)
     return with_default_outer(run, SYNC_EVERY) if learners else run
 
 
@@ -55,16 +56,16 @@ def with_idea(run: Run, idea: str = "", weight_decay: float | None = None) -> Ru
 
 
 def design(results: Results, seeds: list[int]) -> Iterator[Run]:
-    for width in WIDTHS:
-        for learners in (None, *LEARNERS):
-            yield from (replace(arm(width, learners), rate=rate) for rate in RATES)
-            best = tuned(results, arm(width, learners))
-            assert best is not None
-            for seed in seeds:
-                yield replace(best, seed=seed)
-                if (width, learners) == (32, 4):
-                    for idea in IDEAS.values():
-                        yield with_idea(replace(best, seed=seed), **idea)
+    arms = [arm(width, learners) for width in WIDTHS for learners in (None, *LEARNERS)]
+    arms += [arm(32, learners, one) for one in OPTIMIZERS[1:] for learners in (None, 4)]
+    for run in arms:
+        yield from (replace(run, rate=rate) for rate in RATES)
+        best = tuned(results, run)
+        assert best is not None
+        for seed in seeds:
+            yield replace(best, seed=seed)
+            if run == arm(32, 4):
+                yield from (with_idea(replace(best, seed=seed), **idea) for idea in IDEAS.values())
 
 
 def gaps(results: Results, run: Run | None, baseline: Run | None) -> list[float]:
@@ -108,6 +109,11 @@ def show(results: Results, figure: Path) -> None:
         print("\n| idea | loss beside the default |\n|---|---|")
         for name, idea in IDEAS.items():
             print(f"| {name} | {in_words(gaps(results, with_idea(best, **idea), best))} |")
+        print("\n| inner optimizer | loss beside AdamW | above data-parallel |\n|---|---|---|")
+        for name in OPTIMIZERS:
+            ours, baseline = (tuned(results, arm(32, count, name)) for count in (4, None))
+            cells = (in_words(gaps(results, ours, other)) for other in (best, baseline))
+            print(f"| {name} | {' | '.join(cells)} |")
 
 
 def main() -> None:
