@@ -108,6 +108,7 @@ def slurm(tmp_path_factory) -> Iterator[SlurmCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.patient
 def test_a_killed_learner_and_a_syncer_that_moves(slurm, tmp_path) -> None:
     options = ("launcher=slurm", "trainer.max_steps=400")

@@ -30,6 +30,7 @@ def test_the_accounts_of_the_worked_example_add_up():
     assert processed == merged + lost + pending
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(RUN_S + 20)
 def test_the_tutorial_runs_as_printed(tmp_path):
     page = DOCS / "extending.md"
