@@ -1,5 +1,5 @@
 # @package _global_
-# The same with kills of learners and syncer, three a run on average.
+# `short_run` with kills of learners and syncer, three a run on average.
 defaults:
   - override /algorithm: short_run
   - override /chaos: poisson

@@ -1,5 +1,5 @@
 # @package _global_
-# Everyone waits, the whole model at once; H and outer optimizer are those of `decoupled`.
+# Everyone waits, the whole model at once; H and outer optimizer are those of `short_run`.
 defaults:
   - override /algorithm: diloco
 

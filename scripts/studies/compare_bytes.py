@@ -1,6 +1,6 @@
 """Bytes and loss of four learners in 4 bits, beside an all-reduce of float32 at every step.
 
-python scripts/studies/compare_bytes.py [--seeds 1 2 3] [--folder runs/bytes]
+python scripts/studies/compare_bytes.py [--seeds 1 2 3] [--steps 4800] [--folder runs/bytes]
 
 A GPT of 0.9 million parameters makes 4800 steps with H = 24: in smaller or shorter runs reports and
 the first weights count for more. Learning rates are chosen as by `compare_optimizers.py`, in short
@@ -47,13 +47,14 @@ def megabytes(row: Row) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
+    parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--folder", type=Path, default=Path("runs/bytes"))
     arguments = parser.parse_args()
     print("| | learning rate | loss | MB | times fewer |\n|---|---|---|---|---|", flush=True)
     base = 0.0
     for arm, optimizer in ROWS:
         factor = row_of(arm, optimizer, TUNING_STEPS, arguments.folder).tuned()
-        row = row_of(arm, optimizer, STEPS, arguments.folder)
+        row = row_of(arm, optimizer, arguments.steps, arguments.folder)
         loss = statistics.mean(row.run(factor, seed, "report")[0] for seed in arguments.seeds)
         sent = megabytes(row)
         base = base or sent

@@ -98,9 +98,13 @@ def show(results: Results) -> None:
                 f"{name} | {one:.3f} | {ours:.3f} | {same:.3f} | {(one - ours) / (one - same):.0%} "
                 f"| {min(tuned):.3f}, of {len(tuned)} | {ours / min(tuned) - 1:+.1%} |"
             )
-    print("| task | optimizer | steps | learners | seeds | alone | `auto` | best of grid | gap |")
+    above = "`auto` above it |"
+    print(
+        f"| task | optimizer | steps | learners | seeds | alone | `auto` | best of grid | {above}"
+    )
     print("|---" * 9 + "|", *rows, "", sep="\n")
-    print("| task | optimizer | alone | `auto` | data-parallel | share of gain | tuned | gap |")
+    share = "share of its lead over alone | data-parallel, tuned"
+    print(f"| task | optimizer | alone | `auto` | data-parallel | {share} | {above}")
     print("|---" * 8 + "|", *headlines, sep="\n")
 
 

@@ -106,10 +106,10 @@ def show(results: Results, figure: Path) -> None:
     axis.legend()
     shown.savefig(figure, dpi=110)
     if best := tuned(results, arm(32, 4)):
-        print("\n| idea | loss beside the default |\n|---|---|")
+        print("\n| idea | loss relative to the default |\n|---|---|")
         for name, idea in IDEAS.items():
             print(f"| {name} | {in_words(gaps(results, with_idea(best, **idea), best))} |")
-        print("\n| inner optimizer | loss beside AdamW | above data-parallel |\n|---|---|---|")
+        print("\n| inner optimizer | loss relative to AdamW | above data-parallel |\n|---|---|---|")
         for name in OPTIMIZERS:
             ours, baseline = (tuned(results, arm(32, count, name)) for count in (4, None))
             cells = (in_words(gaps(results, ours, other)) for other in (best, baseline))
