@@ -425,6 +425,12 @@ def main() -> int:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("overrides", nargs="*", help="Hydra's, as task.data.batch_size=24")
     arguments = parser.parse_intermixed_args()
+    if arguments.control and arguments.away:
+        parser.error("--control has no learner, so --away cannot affect it; give one of them")
+    if arguments.pairs < 1 or arguments.steps < 2:
+        parser.error(
+            f"--pairs is {arguments.pairs}, --steps {arguments.steps}; allowed: at least 1 and 2"
+        )
     found = measure(arguments, two_cores())
     ratios = found["ratios"]
     if arguments.json:

@@ -1,7 +1,7 @@
 """Times training loops that take turns, so that a machine whose speed drifts slows all alike.
 
 Each loop is a process. After a turn it stops itself, with all its threads, and the next one goes
-on. A learner's work in the background therefore falls into its own steps.
+on. A learner's work in the background therefore falls into its own steps. Needs Linux with glibc.
 """
 
 from __future__ import annotations
@@ -81,8 +81,11 @@ def _play(loop: Loop, warm_up: int, file: Path) -> None:
 
 
 def _keep_freed_memory() -> None:
-    """How much glibc returns to the kernel after each step depends on the heap's layout, and the
-    page faults that follow make equal loops differ by some percent."""
+    """Tell glibc not to return freed memory to the kernel.
+
+    How much it returns after a step depends on the heap's layout, and the page faults that follow
+    make equal loops differ by some percent.
+    """
     libc = ctypes.CDLL("libc.so.6")
     libc.mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
     libc.mallopt(M_MMAP_MAX, 0)

@@ -5,7 +5,7 @@ python scripts/studies/study_scale.py [--show] [--seeds 1 2 3] [--figure docs/re
 The regime of the scaling laws for DiLoCo (arXiv 2503.09799): every arm has the same tokens, more
 than 20 a parameter, and the same global batch, which the learners divide among them. The rate
 decays, each fragment is merged 250 times, and each arm has the best of its inner rates. All use
-AdamW, but for one table, and the lean harness. Runs in the results file are not made again.
+`study_lean.py`, and AdamW except in the last table. Runs in the results file are not made again.
 """
 
 from __future__ import annotations

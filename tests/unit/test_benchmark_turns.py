@@ -1,6 +1,7 @@
 """Loops that take turns: their order, whose time a turn has, and failures."""
 
 import multiprocessing
+import platform
 import threading
 import time
 from functools import partial
@@ -9,7 +10,10 @@ import pytest
 import turns
 from turns import in_turns
 
-pytestmark = pytest.mark.unit
+pytestmark = [
+    pytest.mark.unit,
+    pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the benchmarks need glibc"),
+]
 
 
 def writes(file, letter, count, end_turn):
@@ -42,10 +46,12 @@ def test_a_background_thread_runs_only_in_the_turns_of_its_loop():
             end_turn()
 
     def watches(end_turn):
+        seen = 0
         for _ in range(3):
-            before = ticks.value
+            assert ticks.value > seen
+            seen = ticks.value
             time.sleep(0.02)
-            assert ticks.value == before
+            assert ticks.value == seen
             end_turn()
 
     assert [len(one) for one in in_turns([with_thread, watches], warm_up=0)] == [3, 3]
