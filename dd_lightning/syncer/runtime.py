@@ -86,7 +86,10 @@ class SyncerRuntime:
         if not port and settings.resume:
             port = _old_port(folder, name)
         port = port or free_pair(host)
-        channel = SyncerChannel(host, port + 1, insecure=config.insecure, keys=keys)
+        try:
+            channel = SyncerChannel(host, port + 1, insecure=config.insecure, keys=keys)
+        except OSError as error:
+            raise OSError(f"{Address(host, port)} needs the port after it too. {error}") from None
         close.callback(channel.close)
         reach("start.channel_bound")
         fingerprint = keys.fingerprint if keys is not None else ""

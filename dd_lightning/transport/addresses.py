@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import secrets
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,9 @@ EXAMPLE = "Write it as tcp://host:port, for example tcp://127.0.0.1:29400."
 PORTS = "ports.json"  # in a run's `syncer/`: where its syncer listens
 EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # to what is dialled on the same machine
 PAIR_TRIES = 20
+# Below the ports that the kernel gives to outgoing connections (from 32768 on Linux): one of those
+# could take a syncer's port while it restarts, and holds it for a minute after it is closed.
+PAIR_PORTS = range(20_000, 29_000, 2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,12 +163,12 @@ def free_pair(host: str) -> int:
     family = family_of(host)
     error: OSError | None = None
     for _ in range(PAIR_TRIES):
+        port = secrets.choice(PAIR_PORTS)  # not `random`: runs with one seed would all meet
         with socket.socket(family) as first, socket.socket(family) as second:
             try:
-                first.bind((host, 0))
-                port: int = first.getsockname()[1]
+                first.bind((host, port))
                 second.bind((host, port + 1))
                 return port
-            except (OSError, OverflowError) as refused:
-                error = refused if isinstance(refused, OSError) else None
+            except OSError as refused:
+                error = refused
     raise ValueError(f"The syncer cannot listen on {host}: {error}. Give a host of this machine.")

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import json
 import logging
-import socket
 import statistics
 import subprocess
 import sys
@@ -32,6 +31,7 @@ from turns import in_turns
 
 from dd_lightning import DecoupledDiLoCoStrategy
 from dd_lightning.tasks.models import CausalLMModule
+from dd_lightning.transport import free_pair
 
 WARM_UP_TURNS = 6
 ACCELERATOR_TURN_STEPS = 8  # so that the host can run ahead of the device
@@ -94,9 +94,7 @@ class Run:
 @contextmanager
 def syncer() -> Iterator[tuple[str, str]]:
     """The address of a syncer for one learner, and its folder."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"tcp://127.0.0.1:{free.getsockname()[1]}"
+    address = f"tcp://127.0.0.1:{free_pair('127.0.0.1')}"
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, "-m", "dd_lightning.cli", "syncer", "--listen", address]
         command += ["--run-dir", f"{folder}/run", "learners=1", "algorithm.preset=paper"]

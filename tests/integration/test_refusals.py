@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import signal
@@ -11,6 +12,7 @@ import subprocess
 import pytest
 
 from dd_lightning.cli import main
+from dd_lightning.transport import free_pair
 from tests.forked import Forked
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
@@ -57,15 +59,20 @@ def start(tmp_path):
         process.communicate(timeout=END_S)
 
 
-def test_a_port_in_use(tmp_path, start):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        listen = f"tcp://127.0.0.1:{taken.getsockname()[1]}"
+@pytest.mark.parametrize("taken", [(0,), (1,), (0, 1)], ids=["given", "next", "both"])
+def test_a_port_in_use(tmp_path, start, taken):
+    port = free_pair("127.0.0.1")
+    with contextlib.ExitStack() as close:
+        for offset in taken:
+            close.enter_context(socket.create_server(("127.0.0.1", port + offset)))
+        listen = f"tcp://127.0.0.1:{port}"
         run_dir = ("--run-dir", str(tmp_path / "run"))
         syncer = start("syncer", "dd_lightning.cli", "syncer", "--listen", listen, *run_dir)
         assert syncer.wait(START_S) == FAILED  # a later start may succeed
     assert syncer.stdout.read() == ""
     said = (tmp_path / "syncer.err").read_text()
     assert listen.removeprefix("tcp://") in said and "free port" in said
+    assert f"port {port + taken[-1]}" in said
     assert said.count("\n") == 1
 
 

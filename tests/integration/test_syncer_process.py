@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import subprocess
 import threading
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import MOVED_CODE, command, newest_checkpoint
 from dd_lightning.theta import parameters_sha256, read_checkpoint
-from dd_lightning.transport import LearnerChannel, lookup
+from dd_lightning.transport import LearnerChannel, free_pair, lookup
 from tests.forked import Forked
 from tests.syncer_learner import ScriptedLearner
 from tests.syncer_process import END_S, RUN_S, SETTINGS, Syncer, until
@@ -140,10 +139,7 @@ def test_sigint_lets_learners_go_and_writes_the_last_checkpoint(tmp_path, start,
 def test_sigint_before_any_learner_ends_the_run_on_the_two_ports_it_was_given(
     tmp_path, start
 ) -> None:
-    with socket.socket() as first, socket.socket() as second:
-        first.bind(("127.0.0.1", 0))
-        port = first.getsockname()[1]
-        second.bind(("127.0.0.1", port + 1))
+    port = free_pair("127.0.0.1")
     syncer = start(*SETTINGS, "--listen", f"tcp://127.0.0.1:{port}")
     assert (syncer.address, lookup(syncer.address, LOOKUP_S).channel_port) == (
         f"tcp://127.0.0.1:{port}",

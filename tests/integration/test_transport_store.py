@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import socket
 import threading
 from datetime import timedelta
@@ -15,6 +16,7 @@ from dd_lightning.transport import (
     RendezvousError,
     RendezvousTimeout,
     StoreServer,
+    free_pair,
     lookup,
     parse_address,
     rendezvous_values,
@@ -186,3 +188,12 @@ def test_close_frees_the_address_also_of_open_connections():
     assert (open_descriptors(), threading.active_count()) == (descriptors, threads)
     with socket.create_server(("127.0.0.1", parse_address(server.address).port)):
         pass
+
+
+def test_free_pairs_are_apart_from_outgoing_connections_and_do_not_follow_the_seed():
+    ports = set()
+    for _ in range(20):
+        random.seed(0)
+        ports.add(free_pair("127.0.0.1"))
+    assert len(ports) > 1
+    assert max(ports) + 1 < 32768  # where Linux begins to give them to outgoing connections
