@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.swa_utils import AveragedModel
 
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.learner.shards import is_sharded, place_of
@@ -112,10 +113,14 @@ class Entries:
 
 def stepped_by(optimizers: Iterable[Any], module: nn.Module) -> list[Tensor]:
     """The module's parameters that these optimizers train. Where they step on other tensors, such
-    as master weights, or on none, all that require a gradient may be."""
+    as master weights, or on none, all that require a gradient may be. Those of an `AveragedModel`
+    inside it get none, although `AdamW(self.parameters())` holds them too."""
     held, own = _held_by(optimizers), list(module.parameters())
     if held and held.keys() <= set(map(id, own)):
         own = [one for one in own if id(one) in held]
+    averages = (one for one in module.modules() if isinstance(one, AveragedModel))
+    averaged = {id(one) for average in averages for one in average.parameters()}
+    own = [one for one in own if id(one) not in averaged]
     return [one for one in own if one.requires_grad and not nn.parameter.is_lazy(one)]
 
 

@@ -75,7 +75,7 @@ class ModelValues:
     found by name, so the module may replace them. Complex ones count as pairs of real numbers.
 
     Args:
-        optimizers: a parameter that none of them holds, as an `AveragedModel`'s, is announced as
+        optimizers: a parameter that none of them trains, as an `AveragedModel`'s, is announced as
             frozen: it travels, but gets no outer step.
 
     Attributes:

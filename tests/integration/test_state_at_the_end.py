@@ -150,11 +150,12 @@ class Averaged(s.Part):
         self.ema.update_parameters(self.net)
 
 
-def test_a_parameter_that_no_optimizer_holds_gets_no_outer_step(tmp_path):
+@pytest.mark.parametrize("is_in_optimizer", [False, True])
+def test_an_averaged_model_gets_no_outer_step(tmp_path, is_in_optimizer):
     model = s.model_of([Averaged])
 
     def learner(address):
-        optimizer = s.sgd(model[0].net)
+        optimizer = s.sgd(model if is_in_optimizer else model[0].net)
         with Learner(model, optimizer, syncer=address, learner="0") as one:
             s.train(model, optimizer, 3, 0, one.step)
 
