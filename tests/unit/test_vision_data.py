@@ -206,7 +206,8 @@ def test_another_file_than_the_known_digits_is_not_read(data, monkeypatch, tmp_p
     importlib.util.find_spec("sklearn") is None,
     reason="the digits lie in scikit-learn: pip install 'dd-lightning[vision]'",
 )
-def test_digits_are_read_without_importing_scikit_learn(data):
+def test_digits_are_read_without_importing_scikit_learn(data, monkeypatch):
+    monkeypatch.delitem(sys.modules, "sklearn", raising=False)  # other tests import it
     folder = data(source="digits", path="", classes=10, num_shards=64).prepare()
     samples = [s for split in ("train", "validation") for s in samples_of(folder, split)]
     assert len(samples) == 1797
