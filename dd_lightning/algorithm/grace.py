@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 ALPHA = 0.125
 KEPT_STEPS = 2048  # whose durations the quantiles are of
 OUTLIER = 5.0  # step durations above so many running medians are left out
+PROBE_AFTER = (4, 8, 16, 32, 64)  # missed rounds in a row; then after each multiple of the last
+PROBE_SAMPLES = 8  # which move a lateness far enough to cover them
 
 
 @dataclass(slots=True)
@@ -64,21 +66,35 @@ def quantile(values: Iterable[float], q: float) -> float | None:
 
 @dataclass(slots=True)
 class Lateness:
-    """How late after the quorum a member contributes: mean and mean absolute deviation."""
+    """How late after the quorum a member contributes: mean and mean absolute deviation.
+
+    A member that hears of a round's end during its step sends nothing, so a bound that is too low
+    gets no sample to correct it. After several such rounds the member is therefore probed, with
+    exponential backoff: its bound counts as unknown, and rounds wait for it up to the cap.
+    """
 
     mean: MovingAverage = field(default_factory=MovingAverage)
     deviation: MovingAverage = field(default_factory=MovingAverage)
+    missed: int = 0  # rounds since the last sample
+    probes_left: int = 0
 
     def add(self, seconds: float) -> None:
         """One contribution, in time or late; 0 at or before the quorum."""
         if self.mean.value is not None:
             self.deviation.add(abs(seconds - self.mean.value))
         self.mean.add(seconds)
+        self.missed, self.probes_left = 0, max(0, self.probes_left - 1)
+
+    def miss(self) -> None:
+        """A round that asked the member has closed without it."""
+        self.missed += 1
+        is_due = self.missed in PROBE_AFTER or self.missed % PROBE_AFTER[-1] == 0
+        self.probes_left = PROBE_SAMPLES if is_due else 0
 
     @property
     def bound(self) -> float | None:
-        """Mean + 3 mean absolute deviations; None without a sample."""
-        if self.mean.value is None:
+        """Mean + 3 mean absolute deviations; None without a sample, and while it is probed."""
+        if self.mean.value is None or self.probes_left:
             return None
         return self.mean.value + 3.0 * (self.deviation.value or 0.0)
 

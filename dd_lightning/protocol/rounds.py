@@ -441,6 +441,7 @@ class Rounds:
         while len(self.quorum_times) > 4 * len(run.versions):
             del self.quorum_times[next(iter(self.quorum_times))]
         for learner in round_.unanswered:
+            run.members[learner].lateness.miss()
             self._say_closed(run.members[learner], round_.fragment, round_.key)
         merge = Merge(
             round_.epoch,

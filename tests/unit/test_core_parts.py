@@ -59,6 +59,28 @@ def test_lateness_is_mean_and_three_deviations() -> None:
     assert late.bound == 1.125 + 3.0
 
 
+def test_lateness_is_measured_again_ever_more_rarely_while_rounds_are_missed() -> None:
+    late, unknown_after = Lateness(), []
+    late.add(0.0)
+    for missed in range(1, 193):
+        late.miss()
+        unknown_after += [missed] * (late.bound is None)
+    assert unknown_after == [4, 8, 16, 32, 64, 128, 192]
+    for _ in range(8):
+        assert late.bound is None
+        late.add(1.0)
+    assert late.bound > 1.0
+
+
+def test_a_member_whose_late_uploads_arrive_keeps_its_lateness() -> None:
+    late = Lateness()
+    late.add(9.0)
+    for _ in range(20):
+        late.miss()
+        assert late.bound == 9.0
+        late.add(9.0)
+
+
 @pytest.mark.parametrize(
     ("bounds", "window"),
     [([], 0.0), ([0.5, 1.5], 1.5), ([0.5, 9.0], 0.5), ([9.0], 0.0), ([0.5, None], 4.0)],

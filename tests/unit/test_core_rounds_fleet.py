@@ -180,6 +180,21 @@ def test_a_slower_learner_answers_every_pull_at_one_round_a_step(rtt) -> None:
     assert contributors(played, 60, 120) > 7.7
 
 
+@pytest.mark.parametrize("fault", ["restart of the syncer", "pause"])
+@pytest.mark.parametrize(("overlap", "merge_s"), [(1, 0.0), (2, 1.5)])
+def test_a_learner_that_has_become_later_is_waited_for_again(fault, overlap, merge_s) -> None:
+    """On a fast link it hears that the round has closed before its step ends, and sends nothing."""
+    specs = [Spec(start=start, latency=0.02) for start in (0.0, 0.2)]
+    played = fleet(specs, overlap=overlap)
+    played.merge_s = merge_s
+    played.advance(20)
+    if fault == "pause":
+        played.pause("0", 3.6)
+    else:
+        played.kill_syncer(3)
+    assert contributors(played.run(90), 50, 90) > 1.8
+
+
 def test_three_continents_and_a_straggler() -> None:
     """[contributors of 8: paper's rule 3.6, lateness 7.7; a 10x straggler is left out]."""
     specs = [Spec(steps=300, latency=(0.25, 0.75, 1.5)[i % 3], jitter=0.05) for i in range(8)]
