@@ -64,6 +64,8 @@ def test_it_goes_on_from_its_learners_and_from_an_older_backup(tmp_path, shards)
         run.start_syncers(*SETTINGS)
         run.start_learners()
         run.until_all_are_merged(epoch=1)
+        # until it applies a merge, a learner holds all of its work and none is `unrecorded`
+        until(lambda: any(one["version"][1] for one in run.events("apply")))
         run.kill_syncers()
         run_id = run.status()["run_id"]
         shutil.copytree(run.run_dir, tmp_path / "backup")
