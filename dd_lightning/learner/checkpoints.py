@@ -7,6 +7,7 @@ directories that sharded learners write instead of files. Importing it imports n
 from __future__ import annotations
 
 import contextlib
+import inspect
 import io
 import logging
 import os
@@ -294,6 +295,8 @@ def _owner(mark: Path, learner: str) -> str:
 
 def can_advance(scheduler: Any, steps: int, watches_metric: bool = False) -> bool:
     """Whether a scheduler can be stepped for steps that others have made; warns if not."""
+    metrics = inspect.signature(scheduler.step).parameters.get("metrics")
+    watches_metric = watches_metric or (metrics is not None and metrics.default is metrics.empty)
     if watches_metric or isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
         warnings.warn(
             f"this learner starts at step {steps} of the run; its {type(scheduler).__name__} "

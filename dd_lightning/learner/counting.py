@@ -88,7 +88,7 @@ class TokenCounter:
     def _guess(self, batch: Any) -> int | Tensor:
         if isinstance(batch, Mapping):
             mask, ids = batch.get(ATTENTION_MASK), batch.get(INPUT_IDS)
-            if isinstance(mask, Tensor):
+            if isinstance(mask, Tensor) and mask.dim() < 4:  # else it is of pairs of positions
                 return mask.sum()
             if isinstance(ids, Tensor):
                 return ids.numel()

@@ -8,6 +8,7 @@ packages, and imports neither unless a strategy is asked for by name.
 
 from __future__ import annotations
 
+import copy
 import functools
 import importlib
 import logging
@@ -108,6 +109,14 @@ class FabricStrategy:
         """For spawned ranks. The class is made at runtime: pickle keeps the two it is made of."""
         return _bare, type(self).__bases__, vars(self)
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        """A module that is set up holds its strategy. Its copies share it: there is one learner."""
+        if self._modules:
+            return self
+        other = memo[id(self)] = object.__new__(type(self))
+        vars(other).update(copy.deepcopy(vars(self), memo))
+        return other
+
     # ------------------------------------------------------------------ what a script may ask
 
     @property
@@ -183,7 +192,11 @@ class FabricStrategy:
                 self.learner.reseed(loader)
             return kind.__iter__(loader)  # type: ignore[no-any-return]
 
-        loader.__class__ = type(kind.__name__, (kind,), {"__iter__": iterate})
+        def reduce(loader: Any) -> tuple[Any, ...]:
+            """Pickle cannot name a class that is made at runtime."""
+            return object.__new__, (kind,), loader.__getstate__()
+
+        loader.__class__ = type(kind.__name__, (kind,), {"__iter__": iterate, "__reduce__": reduce})
         return loader
 
     @property
@@ -285,13 +298,13 @@ class FabricStrategy:
             learner.leave()
             raise SystemExit(0)
         self._start()
-        if self._batch is not None:  # `loss.backward()`, without Fabric
-            learner.saw(self._batch)
-        self._batch, self._passes_in_step = None, 0
+        self._count_open_batch()
+        self._passes_in_step = 0
         try:
             output = self._inner.optimizer_step(optimizer, **kwargs)
         finally:
             self._passes_in_step = None
+        self._count_open_batch()  # of a closure
         is_again = optimizer in self._stepped
         self._stepped.append(optimizer)
         if is_again or len(self._stepped) == len(self._optimizers):
@@ -300,6 +313,12 @@ class FabricStrategy:
             if learner.done:
                 learner.finish()
         return output
+
+    def _count_open_batch(self) -> None:
+        """After `loss.backward()`, without Fabric."""
+        if self._batch is not None:
+            self.learner.saw(self._batch)
+        self._batch = None
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -370,9 +389,17 @@ def _by_name(name: str, package: str | None) -> Any:
 
 
 @functools.cache
-def _combined(ours: type, inner: type) -> type:
+def _combined(ours: Any, inner: Any) -> type:
+    # Fabric refuses `torch.autograd.grad` and `loss.backward()` under a strategy with a `backward`
+    # of its own. Ours only counts, so it passes for the inner strategy's.
+    @functools.wraps(inner.backward)
+    def backward(*args: Any, **kwargs: Any) -> None:
+        ours.backward(*args, **kwargs)
+
     def fill(namespace: dict[str, Any]) -> None:
         namespace["__module__"] = __name__
+        if ours.backward is FabricStrategy.backward:
+            namespace["backward"] = backward
 
     return types.new_class(f"{ours.__name__}Over{inner.__name__}", (ours, inner), exec_body=fill)
 

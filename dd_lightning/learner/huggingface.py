@@ -108,6 +108,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if learner.done:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"  # as after its own last step
+            if args.eval_strategy == "steps" and args.eval_delay <= learner.steps:
+                control.should_evaluate = True
         self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
@@ -119,9 +121,15 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """The Trainer's mean loss goes to the syncer with the next step."""
-        loss = (parts.get("logs") or {}).get("loss")
-        if loss is not None and self._learner is not None and self._learner.counter is not None:
-            self._learner.counter.saw_loss(torch.tensor(float(loss), device="cpu"))
+        learner, logs = self._learner, parts.get("logs") or {}
+        if learner is None or learner.counter is None:
+            return
+        if (loss := logs.get("loss")) is not None:
+            learner.counter.saw_loss(torch.tensor(float(loss), device="cpu"))
+        # Early stopping may decide after `on_epoch_end`. The summary of the training is the last
+        # event before the best checkpoint is loaded.
+        if control.should_training_stop and "train_runtime" in logs:
+            learner.finish()
 
     def on_save(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Tell the syncer of the checkpoint."""

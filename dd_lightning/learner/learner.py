@@ -55,6 +55,11 @@ log = logging.getLogger(__name__)
 MOST_SKIPPED = 100  # steps in a row, by the gradient scaler; about 15 are normal at the start
 MOST_WITHOUT_STEP = 10_000  # calls of `step` in a row: more than anybody accumulates
 OBSERVERS = "dd_lightning.observers"  # entry points: Learner -> functions to call after each step
+UNCOUNTED = (
+    "the optimizer steps without a call of the model itself (only of its parts or methods?), so "
+    "no inputs are seen, and each such step counts as one token. Where learners differ in their "
+    "batch sizes, compute the loss through `model(...)`."
+)
 
 
 class Learner:
@@ -134,6 +139,8 @@ class Learner:
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._watch: RemovableHandle | None = None
+        self._is_plain = door is None
+        self._has_uncounted = False
         self._skipped = 0
         self._global: Mapping[str, Tensor] = {}  # the global weights at the end, on rank 0
         self._uploaded: Uploaded | None = None  # from `finish` to `leave`, on rank 0
@@ -313,6 +320,8 @@ class Learner:
             options, session.data_position, self.welcome.data_position
         )
         self._make_streams(session)
+        if self._is_plain:
+            self._watch_forward()
 
     def _place(self, session: Session, earlier: Finished | None) -> None:
         """Where in its schedule this learner begins. A second training begins its own."""
@@ -405,9 +414,13 @@ class Learner:
 
     def _advance_schedulers(self, steps: int) -> None:
         for scheduler in self.schedulers if steps and not self.has_checkpoint else ():
-            scheduler = getattr(scheduler, "scheduler", scheduler)  # of accelerate's wrapper
+            # accelerate's wrapper steps the scheduler in it once for each rank
+            by_rank = getattr(scheduler, "step_with_optimizer", False)
+            by_rank = by_rank and not scheduler.split_batches
+            target = steps * self.group.size if by_rank and self.group is not None else steps
+            scheduler = getattr(scheduler, "scheduler", scheduler)
             if checkpoints.can_advance(scheduler, steps):
-                for _ in range(steps - getattr(scheduler, "last_epoch", 0)):
+                for _ in range(target - getattr(scheduler, "last_epoch", 0)):
                     scheduler.step()
 
     def _observe(self) -> None:
@@ -420,6 +433,8 @@ class Learner:
 
     def _watch_forward(self) -> None:
         """The first forward passes: `start` comes before them, and their inputs are the batches."""
+        if self._watch is not None:
+            return
 
         def before(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             if torch.compiler.is_compiling() or module is not self.model:
@@ -428,7 +443,8 @@ class Learner:
                 self.start()
                 self._digest.add(batch_of(args, kwargs))
 
-        self._watch = self.model.register_forward_pre_hook(before, with_kwargs=True, prepend=True)
+        hook = _UncopiedHook(before)
+        self._watch = self.model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
 
     # ------------------------------------------------------------------ training
 
@@ -449,6 +465,8 @@ class Learner:
             raise RuntimeError("training goes on after this learner has handed in its last work.")
         if has_stepped:
             self._skipped = 0
+            if not door.is_trainer and not counter.in_the_middle:
+                self._count_unseen()
             is_last = self.is_done_at(session.steps + 1)
             tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
             self.trail.stepped()
@@ -466,6 +484,13 @@ class Learner:
             error = Terminated(LEFT_CODE)
             self.leave(error)
             raise error
+
+    def _count_unseen(self) -> None:
+        """A step of which no batch was seen. Work without tokens would never be merged."""
+        self.saw(None, tokens=1)
+        if not self._has_uncounted:
+            self._has_uncounted = True
+            self._warn(UNCOUNTED)
 
     def _after_step(self, session: Session) -> None:
         if not self._digest.is_over:
@@ -593,7 +618,7 @@ class Learner:
             hook.remove()
         if self.counter is not None:
             self.counter.close()
-        self.session = self.counter = None
+        self.session = self.counter = self._watch = None
         self.door.stop.release()
         session.close(reason if says_goodbye else "")
 
@@ -648,6 +673,20 @@ class Learner:
         for name in reversed(self.door.options.prefix.split(".")):
             module = nn.ModuleDict({name: module}) if name else module
         return module
+
+
+class _UncopiedHook:
+    """A module's hook that does nothing in copies and pickles of the module."""
+
+    def __init__(self, call: Callable[..., None] | None = None) -> None:
+        self._call = call
+
+    def __call__(self, *arguments: Any) -> None:
+        if self._call is not None:
+            self._call(*arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), ()
 
 
 def plain_door(model: nn.Module, options: Options, name: str = "PyTorch") -> Door:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import importlib
+import pickle
 import signal
 import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,6 +15,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import dd_lightning
 from dd_lightning.learner import CannotTakePart, Learner
+from dd_lightning.learner.checkpoints import can_advance
+from dd_lightning.learner.counting import TokenCounter
 from dd_lightning.protocol import SyncerConfig, TakeCut
 from tests import loops
 from tests.loops import ADDRESS, LOOPS, ROWS, SAVED_AT, Net, Rows
@@ -253,3 +258,164 @@ def test_hugging_faces_trainer_accumulates_and_evaluates(syncer):
     assert [row["state"] for row in running.events("state")].count("paused") == 2
     callback.load_global()
     assert_equal({f"net.{k}": one for k, one in values(model).items()}, running.parameters())
+
+
+def warnings_of(running):
+    return [row["text"] for row in running.events("warning")]
+
+
+def test_same_batches_are_warned_of_without_the_block(syncer):
+    running = syncer(config(2, wait="never", quorum=1, min_learners=1))
+    for name in "01":
+        optimizer, _ = loops.optimizer_of(model := Net())
+        learner = Learner(model, optimizer, max_steps=6, syncer=ADDRESS, learner=name)
+        while not learner.done:
+            train(learner, model, optimizer)
+        learner.end()
+    assert any("train on the same batches" in text for text in warnings_of(running))
+
+
+def test_a_model_and_its_copy_can_be_pickled_in_the_block(syncer):
+    syncer(config())
+    with Learner(model := Net(), sgd(model), syncer=ADDRESS) as learner:
+        for one in (model, copy.deepcopy(model)):
+            pickle.loads(pickle.dumps(one))(torch.ones(2, 3))
+        assert learner.counter is None
+
+
+@pytest.mark.parametrize("hidden", [True, torch.finfo().min])
+def test_a_mask_of_pairs_of_positions_is_no_token_count(hidden):
+    mask = torch.full((2, 1, 5, 5), hidden).triu(1)
+    assert TokenCounter(None, None)({"input_ids": torch.ones(2, 5), "attention_mask": mask}) == 10
+
+
+def test_any_scheduler_that_needs_a_metric_starts_anew():
+    with pytest.warns(UserWarning, match="starts anew"):
+        assert not can_advance(SimpleNamespace(step=lambda metrics: None), 8)
+    assert can_advance(SimpleNamespace(step=lambda metrics=None: None), 8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", [{}, {"split_batches": True}, {"step_with_optimizer": False}])
+def test_accelerates_scheduler_is_moved_on_as_far_as_its_ranks_move_it(monkeypatch, how):
+    from accelerate import scheduler as wrappers
+
+    monkeypatch.setattr(wrappers, "AcceleratorState", lambda: SimpleNamespace(num_processes=3))
+    monkeypatch.setattr(wrappers, "GradientState", lambda: SimpleNamespace(sync_gradients=True))
+    steady, late = (
+        wrappers.AcceleratedScheduler(loops.optimizer_of(Net())[1], [], **how) for _ in range(2)
+    )
+    for _ in range(5):
+        steady.scheduler.optimizer.step()
+        steady.step()
+    learner = Learner(Net(), late.scheduler.optimizer, scheduler=late, syncer=ADDRESS)
+    learner.group = SimpleNamespace(size=3)
+    learner._advance_schedulers(5)
+    assert late.get_last_lr() == steady.get_last_lr()
+
+
+@pytest.fixture
+def in_fabric(syncer):
+    """A syncer, and a Fabric with its model and optimizer."""
+    from lightning.fabric import Fabric
+
+    running, model = syncer(config(fragments=1)), Net()
+    strategy = dd_lightning.FabricStrategy(ADDRESS, package="lightning.fabric")
+    fabric = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+    yield running, fabric, *fabric.setup(model, loops.optimizer_of(model)[0])
+    strategy.learner.end()
+
+
+def test_fabrics_model_can_be_copied_before_and_during_training(in_fabric):
+    running, fabric, model, optimizer = in_fabric
+    teacher, x = copy.deepcopy(model).requires_grad_(False), torch.ones(2, 3)
+    for _ in range(4):
+        best = copy.deepcopy(model)
+        fabric.backward(model(x)["loss"] - teacher(x)["loss"])
+        optimizer.step()
+    fabric.strategy.learner.end()
+    assert not torch.equal(best.layers[0].weight, model.layers[0].weight)
+    assert merged_tokens(running) == [8] and len(running.events("join")) == 1
+
+
+def test_fabric_saves_a_loader_that_was_not_iterated(in_fabric, tmp_path):
+    _, fabric, *_ = in_fabric
+    fabric.save(tmp_path / "state.pt", {"loader": fabric.setup_dataloaders(DataLoader(range(3)))})
+    assert list(torch.load(tmp_path / "state.pt", weights_only=False)["loader"]) == [0, 1, 2]
+
+
+def test_fabric_merges_steps_that_call_only_a_part_of_the_model(in_fabric):
+    running, fabric, model, optimizer = in_fabric
+    for _ in range(4):
+        model.layers(torch.ones(2, 3)).sum().backward()
+        optimizer.step()
+    fabric.strategy.learner.end()
+    assert merged_tokens(running) == [4]
+
+
+def test_fabric_allows_a_gradient_penalty(in_fabric):
+    running, fabric, model, optimizer = in_fabric
+    for _ in range(4):
+        x = torch.ones(2, 3, requires_grad=True)
+        (slope,) = torch.autograd.grad(model(x)["loss"], x, create_graph=True)
+        fabric.backward(slope.square().mean())
+        optimizer.step()
+    fabric.strategy.learner.end()
+    assert merged_tokens(running) == [8]
+
+
+def test_fabric_counts_a_closure_that_calls_backward_itself(in_fabric):
+    running, fabric, model, optimizer = in_fabric
+    for _ in range(4):
+        optimizer.step(lambda: model(torch.ones(2, 3))["loss"].backward())
+    fabric.strategy.learner.end()
+    assert merged_tokens(running) == [8] and warnings_of(running) == []
+
+
+@pytest.mark.slow
+def test_hugging_faces_trainer_merges_steps_that_call_only_a_part_of_the_model(syncer, monkeypatch):
+    monkeypatch.setattr(
+        "transformers.Trainer.compute_loss",
+        lambda _, net, batch, **__: net.layers(batch["x"]).sum(),
+    )
+    running = syncer(config(fragments=1))
+    loops.hugging_face(Net(), Rows(0), 8)
+    assert merged_tokens(running) == [4, 8]
+    assert any("counts as one token" in text for text in warnings_of(running))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("saves", ["epoch", "best"])
+def test_early_stopping_after_an_epoch_uploads_before_the_best_is_loaded(syncer, tmp_path, saves):
+    from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+
+    running, rows = syncer(config(fragments=1)), [{"x": torch.ones(3)}] * 15
+    arguments = TrainingArguments(
+        str(tmp_path),
+        per_device_train_batch_size=1,
+        learning_rate=1e-3,
+        eval_strategy="epoch",
+        save_strategy=saves,
+        load_best_model_at_end=True,
+        metric_for_best_model="loss",
+        greater_is_better=True,  # so the first epoch is the best
+        label_names=["x"],
+        report_to=[],
+        use_cpu=True,
+    )
+    callbacks = [dd_lightning.DecoupledDiLoCoCallback(ADDRESS), EarlyStoppingCallback()]
+    Trainer(Net(), arguments, train_dataset=rows, eval_dataset=rows, callbacks=callbacks).train()
+    assert merged_tokens(running)[-1] == 30 and warnings_of(running) == []
+
+
+@pytest.mark.slow
+def test_hugging_faces_trainer_evaluates_its_last_step_after_a_late_start(syncer, monkeypatch):
+    syncer(config(fragments=1))
+    with pytest.raises(Killed):
+        loops.plain(Net(), Rows(0), 10, killed_at(8), learner="0")
+    evaluated, arguments = [], {"eval_strategy": "steps", "eval_steps": 5}
+    monkeypatch.setattr(
+        "transformers.Trainer.evaluate", lambda own, **_: evaluated.append(own.state.global_step)
+    )
+    loops.hugging_face(Net(), Rows(0), 10, arguments=arguments, learner="0")
+    assert set(evaluated) == {2}
