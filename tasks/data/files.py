@@ -23,7 +23,15 @@ from dd_lightning.records import Account
 
 from . import fetch, web
 from .progress import ProgressLog
-from .splits import TEST, TRAIN, VALIDATION, role_of_stem, role_of_words, roles_of_folders
+from .splits import (
+    TEST,
+    TRAIN,
+    VALIDATION,
+    paired_roles,
+    role_of_stem,
+    role_of_words,
+    roles_of_folders,
+)
 
 IMAGE_SUFFIXES = (
     *(".png", ".jpg", ".jpeg", ".jfif", ".webp", ".avif", ".gif"),
@@ -136,9 +144,15 @@ def by_role(files: Sequence[File], account: Account) -> Roles:
     left out, and so is a second link to a file. A file that the user has named is what the user
     says."""
     has_train = any(role_of(file, beside_train=True) == TRAIN for file in files)
+    paired = paired_roles(
+        file.name
+        for file in files
+        if not (file.has_suffix(*IMAGE_SUFFIXES) or {VALIDATION, TEST} & set(file.splits))
+    )
     found: dict[str, list[File]] = {TEST: [], VALIDATION: [], TRAIN: []}
     for file in files:
-        found[(None if file.named else role_of(file, has_train)) or TRAIN].append(file)
+        role = None if file.named else paired.get(file.name) or role_of(file, has_train)
+        found[role or TRAIN].append(file)
     keep(found[TEST], [], "a test set", account)
     held_out = {file.identity for file in found[TEST] + found[VALIDATION]}
     roles, seen = Roles([], found[VALIDATION]), set()
@@ -151,8 +165,8 @@ def by_role(files: Sequence[File], account: Account) -> Roles:
             account.note("left_out", "a second link to one file", file.name)
         else:
             seen.add(file.identity)
-            only_train = role_of(file, beside_train=True) in (None, TRAIN)
-            roles.train.append(replace(file, only_train=only_train))
+            role = paired.get(file.name) or role_of(file, beside_train=True)
+            roles.train.append(replace(file, only_train=role in (None, TRAIN)))
     return roles
 
 

@@ -50,7 +50,7 @@ OTHER_FORMATS = (
 )  # that images come in, and that are not read
 IMAGE_FIELDS = tuple(suffix[1:] for suffix in IMAGE_SUFFIXES)
 IMAGE_COLUMNS = ("filepath", "file_name", "filename", "image", "image_path", "path", "file")
-CAPTION_COLUMNS = ("title", "caption", "text", "txt")
+CAPTION_COLUMNS = ("caption", "title", "text", "txt")
 MAX_MEMBER_BYTES = 2**28  # of one file in a tar
 COUNTED_IMAGES = 10_000  # of a file; see `_Numbers`
 _HALF_CHARACTER = re.compile("[\ud800-\udc7f\udd00-\udfff]")  # of JSON; the others are stray bytes
@@ -378,8 +378,9 @@ def _from_row(
     if len(row) != columns:
         raise BadSample("not as many cells as columns", f"{len(row)}, not {columns}")
     check_split(file, None if split is None else row[split])
-    if not (isinstance(row[image], str) and isinstance(row[caption], str)):
-        raise BadSample("no string", "a row needs one path and one caption")
+    captions = row[caption] if isinstance(row[caption], list) else [row[caption]]
+    if not all(isinstance(cell, str) for cell in (row[image], *captions)):
+        raise BadSample("no string", "a row needs one path, and a caption or a list of them")
     path, folder = row[image].strip(), file.url.partition("?")[0].rpartition("/")[0]
     if is_url(path) or path.startswith(PIPE) or "\0" in path:  # a table is data: it asks nobody
         raise BadSample("an address, no path", "download the images first, as with img2dataset")
@@ -388,6 +389,6 @@ def _from_row(
         beside = f"{folder}/" + path.replace("\\", "/")
     if is_url(folder) or (not os.path.isabs(path) and os.path.exists(beside)):
         path = beside
-    words = _HALF_CHARACTER.sub("?", row[caption]).split()
-    text = " ".join(words).encode(errors="surrogateescape")
+    lines = (" ".join(_HALF_CHARACTER.sub("?", one).split()) for one in captions)
+    text = "\n".join(lines).encode(errors="surrogateescape")
     return _captioned(_read(path, "no such image"), text)

@@ -42,25 +42,40 @@ def role_of_words(name: str, beside_train: bool) -> str | None:
     return next((roles[word] for word in words if word in roles), None)
 
 
-def roles_of_folders(folders: Iterable[str]) -> dict[str, tuple[str | None, ...]]:
-    """For each path of a folder, the role of each name in it.
-
-    Besides `role_of_folder`, names have one that differ only in a word for a split, of which one is
-    for training: `cc3m_train` and `cc3m_val`, `split=train` and `split=test`.
-    """
-    paths = {folder: folder.split("/") if folder else [] for folder in folders}
+def paired_roles(names: Iterable[str]) -> dict[str, str]:
+    """Of the names that differ only in a word for a split, of which one is for training:
+    `cc3m_train` and `cc3m_val`, `training_data_train.jsonl` and `training_data_test.jsonl`."""
     alike: defaultdict[tuple[str, ...], dict[str, str]] = defaultdict(dict)
-    for name in sorted({name for names in paths.values() for name in names}):
+    for name in sorted(names):
         words = _words(name)
         for at, word in enumerate(words):
             if word in _ALL:
                 alike[*words[:at], "", *words[at + 1 :]][name] = _ALL[word]
     paired: dict[str, str] = {}
     for roles in alike.values():
-        if {TRAIN} < set(roles.values()):
-            paired |= roles
+        if {TRAIN} < set(roles.values()):  # what one word holds out stays held out
+            paired |= {name: roles[name] for name in roles if paired.get(name, TRAIN) == TRAIN}
+    return paired
+
+
+def roles_of_folders(folders: Iterable[str]) -> dict[str, tuple[str | None, ...]]:
+    """For each path of a folder, the role of each name in it: by `role_of_folder`, else by
+    `paired_roles`. A `training/` that holds `train/` and `val/` has none itself."""
+    paths = {folder: folder.split("/") if folder else [] for folder in folders}
+    every = {name for names in paths.values() for name in names}
+    paired = paired_roles(every)
+    roles = {name: role_of_folder(name) or paired.get(name) for name in every}
+    below: defaultdict[tuple[str, ...], set[str | None]] = defaultdict(set)
+    for names in paths.values():
+        for depth in range(1, len(names)):
+            if roles[names[depth - 1]] == TRAIN:
+                below[*names[:depth]].add(roles[names[depth]])
+    divided = {path for path, held in below.items() if {TRAIN} < held and None not in held}
     return {
-        folder: tuple(role_of_folder(name) or paired.get(name) for name in names)
+        folder: tuple(
+            None if tuple(names[:depth]) in divided else roles[name]
+            for depth, name in enumerate(names, 1)
+        )
         for folder, names in paths.items()
     }
 

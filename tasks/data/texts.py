@@ -92,13 +92,15 @@ class TextFormats:
 
     Args:
         field: the column of parquet, and the key of JSON, that holds the text.
-        token_dtype: of token files that do not say theirs; None: uint16.
+        token_dtype: of token files that do not say theirs; None: by `vocabulary` and their ids.
         passage_bytes: a file of plain text is one document, or several of at most this size.
+        vocabulary: its size; 0: unknown.
     """
 
     field: str = "text"
     token_dtype: str | None = None
     passage_bytes: int = PASSAGE_BYTES
+    vocabulary: int = 0
 
     def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
         """Those that hold the text. Raises ValueError where none does."""
@@ -108,7 +110,7 @@ class TextFormats:
         once = [file for file in found if file.named or _unpacked_url(file) not in urls]
         found = keep(found, once, "lies unpacked beside it", account)
         if any(format_of(file) != "plain" for file in found):
-            data = [file for file in found if file.named or not _CARD.search(file.name)]
+            data = [file for file in found if file.named or not _is_card(file)]
             found = keep(found, data, "describes the data", account)
         tokens = [file for file in found if format_of(file) == "tokens"]
         if any(role_of(file, beside_train=False) == TRAIN for file in tokens):
@@ -276,7 +278,22 @@ class TextFormats:
             return dtype, stream.tell()
         if (magic := int.from_bytes(head[:4], "little")) in _HEADERS:
             return np.dtype(_HEADERS[magic]), 1024
-        return np.dtype(_megatron_dtype(file) or self.token_dtype or "uint16"), 0
+        told = _megatron_dtype(file) or self.token_dtype
+        return np.dtype(told or _raw_dtype(head + stream.read(4096), self.vocabulary)), 0
+
+
+def _is_card(file: File) -> bool:
+    return format_of(file) == "plain" and bool(_CARD.search(file.name))
+
+
+def _raw_dtype(head: bytes, vocabulary: int) -> str:
+    """The narrowest type for the vocabulary, unless every second id would then be 0: numpy and
+    torch write 32 or 64 bits where nobody tells them otherwise."""
+    for name in ("uint16", "uint32") if vocabulary <= 2**16 else ("uint32",):
+        ids = np.frombuffer(head[: len(head) // 8 * 8], name)
+        if ids[1::2].any() or np.count_nonzero(ids) < 16:  # so few tell nothing
+            return name
+    return "int64"
 
 
 def _unpacked_url(file: File) -> str | None:

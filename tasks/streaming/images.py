@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ from .prepare import check_settings, whole_number
 from .sources import Source, Sources, class_names, find_training, find_validation
 from .text import stack_ids, text_ingredient
 
+log = logging.getLogger(__name__)
 Sample = tuple[Example, str, int]  # as `ImageFeed` gives it
 
 
@@ -137,6 +139,20 @@ class ClassStreamDataModule(_ImageDataModule):
 
     def val_dataloader(self) -> DataLoader[Any]:
         return self._loader(self._validation_set, self._collate(train=False))
+
+    @cached_property
+    def _validation_set(self) -> list[Sample]:
+        samples = super()._validation_set
+        labels = [example.label for example, _, _ in samples]
+        seen, is_cut = len(set(labels)), len(samples) == self.validation_samples
+        changes = np.count_nonzero(np.diff(labels))
+        if is_cut and seen < len(self.classes) and changes < min(seen, len(labels) // 8):
+            log.warning(
+                "data: the validation data is sorted by class, so its first %d images have only %d "
+                "of %d classes: set task.data.validation_samples=null",
+                *(len(samples), seen, len(self.classes)),
+            )
+        return samples
 
 
 class CaptionStreamDataModule(_ImageDataModule):

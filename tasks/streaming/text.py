@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, NoReturn
 
@@ -36,8 +37,7 @@ def text_ingredient(
     tokenizer = tokenizer or getattr(module, "tokenizer", None)
     encode = _no_tokenizer if tokenizer is None else DocumentEncoder(tokenizer)
     vocabulary = getattr(module, "vocab_size", None)
-    if formats.token_dtype is None and (vocabulary or getattr(encode, "vocabulary", 0)) > 2**16:
-        formats = TextFormats(formats.field, "uint32")
+    formats = replace(formats, vocabulary=vocabulary or getattr(encode, "vocabulary", 0))
     feed = partial(TextFeed, length=length, encode=encode, vocabulary=vocabulary)
     return Ingredient(sources, formats, feed, count)
 
@@ -56,8 +56,8 @@ class TextStreamDataModule(StreamDataModule):
         tokenizer: see `DocumentEncoder`; None: the LightningModule's `tokenizer`. Ids are checked
             against the module's `vocab_size`.
         text_field: the column of parquet, or the key of JSON.
-        token_dtype: of token files that do not say theirs. None: uint16, or uint32 where the
-            vocabulary needs it.
+        token_dtype: of token files that do not say theirs. None: uint16, or wider where the
+            vocabulary needs it or every second id would be 0.
         **common: those of `StreamDataModule`.
     """
 

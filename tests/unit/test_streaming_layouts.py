@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -71,6 +72,10 @@ def rows(form, numbers=range(40)):
         ("split=train/a.parquet", "split=validation/a.parquet", "split=test/a.parquet"),
         ("c4_train/a.txt", "c4_val/a.txt", "c4_test/a.txt"),
         ("Training Data/a.txt", "Dev Data/a.txt", "Test Data/a.txt"),
+        ("training_data_train.jsonl", "training_data_val.jsonl", "training_data_test.jsonl"),
+        ("unit_test_train.jsonl", "unit_test_val.jsonl", "unit_test_test.jsonl"),
+        ("training/train.jsonl", "training/val.jsonl", "training/test.jsonl"),
+        ("training/train/a.txt", "training/val/b.txt", "training/test/c.txt"),
     ],
 )
 def test_splits_are_known_beside_what_is_named_for_training(stream, tmp_path, names):
@@ -260,3 +265,38 @@ def test_a_long_skip_in_pipes_lands_within_one_of_them(stream, tmp_path, monkeyp
     )
     back.skip_to(25)
     assert abs(one_epoch(whole, 41).index(numbers_in(train(back, 1))[0]) - 100) <= 20
+
+
+def test_rows_are_data_though_their_file_is_named_like_a_licence(stream, tmp_path):
+    for name in ("news.jsonl", "licensed_books.jsonl", "LICENSE.txt"):
+        write_texts(tmp_path / "data" / name, DOCUMENTS)
+    files = stream(tmp_path / "data").sources.train[0].files
+    assert {file.name for file in files} == {"news.jsonl", "licensed_books.jsonl"}
+
+
+@pytest.mark.parametrize("dtype", ["int32", "int64"])
+def test_wide_token_ids_are_not_read_as_ids_with_zeros_between(stream, tmp_path, dtype):
+    file = put(tmp_path / "train.bin", np.arange(1, 999, dtype=dtype).tobytes())
+    assert train(stream(file), 1)[0]["input_ids"][0].tolist() == list(range(1, 33))
+    assert train(stream(file, token_dtype="uint16"), 1)[0]["input_ids"][0, 1] == 0
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [({"title": "1", "caption": "2"}, {2}), ({"caption": ["1", "2"]}, {1, 2})],
+)
+def test_the_captions_of_a_row(stream, photos, cells, expected):
+    lines = (json.dumps({"file_name": f"my photos/{n}.jpg", **cells}) for n in range(40))
+    put(photos / "metadata.jsonl", "\n".join(lines))
+    assert set(numbers_in(train(stream(photos, CaptionStreamDataModule), 12))) == expected
+
+
+@pytest.mark.parametrize(("run", "samples", "warns"), [(20, 16, 1), (20, None, 0), (1, 16, 0)])
+def test_validating_on_only_the_first_classes_is_told(
+    stream, tmp_path, caplog, run, samples, warns
+):
+    for name in ("train.tar", "val.tar"):
+        put(tmp_path / "data" / name, tar_of(pair(n, cls=b"%d" % (n // run)) for n in range(40)))
+    data = stream(tmp_path / "data", ClassStreamDataModule, classes=40, validation_samples=samples)
+    data.val_dataloader()
+    assert caplog.text.count("sorted by class") == warns
