@@ -40,13 +40,13 @@ def blocks_of(network: nn.Module) -> list[nn.Module]:
 def hidden_matrices(network: nn.Module) -> list[nn.Parameter]:
     """The weights that Muon trains: the blocks' matrices, convolution kernels and stacked experts.
 
-    Embeddings, heads, norms and biases are not among them.
+    Embeddings, heads, norms, biases and the decay rates of Mamba are not among them.
     """
     return [
         weight
         for block in blocks_of(network)
         for name, weight in block.named_parameters()
-        if weight.requires_grad and "bias" not in name
+        if weight.requires_grad and "bias" not in name and not name.endswith("A_log")
         if weight.ndim in (2, 4) or (weight.ndim == 3 and "experts" in name)
     ]
 

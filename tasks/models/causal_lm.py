@@ -120,7 +120,7 @@ class CausalLMModule(PretrainingModule):
         options = {"output_router_logits": True} if self._balance else {}
         output, total, count = self._predict(batch, **options)
         loss = total / count.clamp(min=1)
-        if self._balance:
+        if self._balance and output.get("aux_loss") is not None:  # Llama 4 has only the weight
             loss = loss + self._balance * output.aux_loss
         if self._z_loss:
             loss = loss + self._z_loss * output.logits.float().logsumexp(-1).square().mean()
@@ -145,9 +145,20 @@ class CausalLMModule(PretrainingModule):
         """
         if hasattr(self.model, "merge_and_unload"):
             self.model.save_pretrained(folder / "adapter", save_embedding_layers=False)
+            _untie_adapted(self.model)
             self.model = self.model.merge_and_unload()
         self.model.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
+
+
+def _untie_adapted(network: Any) -> None:
+    """Merged into a tied weight, an adapter of the head would change the embeddings too."""
+    layers = network.get_input_embeddings(), network.get_output_embeddings()
+    embeddings, head = (getattr(layer, "base_layer", layer) for layer in layers)
+    if (embeddings, head) != layers and head.weight is embeddings.weight:
+        head.weight = nn.Parameter(head.weight.detach().clone(), requires_grad=False)
+        for config in (network.config, network.config.get_text_config()):
+            config.tie_word_embeddings = False
 
 
 def _balancing_weight(config: Any) -> float:

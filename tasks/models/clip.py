@@ -24,6 +24,7 @@ from .settings import did_you_mean, require_packages
 LOSSES = ("clip", "siglip")
 MAX_LOGIT_SCALE = math.log(100)  # as in CLIP
 SIGLIP_START = {"init_logit_scale": math.log(10), "init_logit_bias": -10.0}  # as in SigLIP
+TOKENIZER_FIELDS = ("hf_tokenizer_name", "tokenizer_kwargs", "tokenizer_mode")  # of text_cfg
 PRESETS = Path(__file__).with_name("open_clip_configs")  # ours, in open_clip's format
 
 
@@ -63,6 +64,7 @@ class CLIPModule(PretrainingModule):
             raise ValueError(f"loss is {loss!r}; allowed: {', '.join(LOSSES)}.")
         self._name, self.config = _find(model)
         self._pretrained, self._loss = _checked_weights(self._name, pretrained), loss
+        _check_same_tokenizer(self.config["text_cfg"], (config or {}).get("text_cfg", {}))
         for name, value in (config or {}).items():
             is_part = isinstance(value, Mapping)
             self.config[name] = {**self.config.get(name, {}), **value} if is_part else value
@@ -85,14 +87,8 @@ class CLIPModule(PretrainingModule):
         """Build the network without memory, and return its settings for preprocessing."""
         import open_clip
 
-        theirs = logging.getLogger("open_clip.factory")
-        level = theirs.level
-        theirs.setLevel(logging.ERROR)  # it would warn that no weights are loaded
-        try:
-            with parameters_on_meta():
-                network = self.build(weights=False)
-        finally:
-            theirs.setLevel(level)
+        with parameters_on_meta():
+            network = self.build(weights=False)
         if type(network) not in (open_clip.CLIP, open_clip.CustomTextCLIP):
             raise ValueError(
                 f"model is {self._name!r}, a {type(network).__name__}; allowed: a contrastive "
@@ -113,16 +109,26 @@ class CLIPModule(PretrainingModule):
         config.pop("custom_text", None)  # open_clip chooses the class by its own copy
         tag = self._pretrained if isinstance(self._pretrained, str) else None
         loads = weights and bool(self._pretrained)
-        return open_clip.create_model(
-            self._name,
-            pretrained=tag,
-            load_weights=loads,
-            require_pretrained=loads,
-            pretrained_text=False,
-            device="cpu" if weights else "meta",
-            output_dict=True,
-            **config | {"nonscalar_logit_scale": True},  # FSDP2 cannot shard a scalar
-        )
+
+        def is_told(record: logging.LogRecord) -> bool:
+            # it warns of random weights, also where an export or a checkpoint is about to fill them
+            return loads or record.levelno >= logging.ERROR
+
+        theirs = logging.getLogger("open_clip.factory")
+        theirs.addFilter(is_told)
+        try:
+            return open_clip.create_model(
+                self._name,
+                pretrained=tag,
+                load_weights=loads,
+                require_pretrained=loads,
+                pretrained_text=False,
+                device="cpu" if weights else "meta",
+                output_dict=True,
+                **config | {"nonscalar_logit_scale": True},  # FSDP2 cannot shard a scalar
+            )
+        finally:
+            theirs.removeFilter(is_told)
 
     def _contrast(self, output: Mapping[str, Tensor], rank: int, ranks: int) -> Tensor:
         from open_clip.loss import ClipLoss, SigLipLoss
@@ -209,6 +215,16 @@ def _find(model: str) -> tuple[str, dict[str, Any]]:
         near = did_you_mean(model, open_clip.list_models())
         raise ValueError(f"model is {model!r}; allowed: {allowed}.{near}")
     return name, config
+
+
+def _check_same_tokenizer(own: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+    """Raises ValueError where the export would name another tokenizer than training has used."""
+    for name in TOKENIZER_FIELDS:
+        if name in fields and fields[name] != own.get(name):
+            raise ValueError(
+                f"config.text_cfg.{name} is set, but open_clip takes the tokenizer from the model; "
+                "name as model a folder with that tokenizer and an open_clip_config.json."
+            )
 
 
 def _checked_weights(name: str, pretrained: bool | str) -> bool | str:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from dd_lightning.tasks.data.encoder import END_TOKENS
 
 from .settings import did_you_mean
 
 BYTES = "bytes"  # the tokenizer that needs no download
 C4_TOKENIZER = "google-t5/t5-small"  # SentencePiece, 32,000 pieces learned from C4
 VOCABULARY_MULTIPLE = 128  # matrix products of such sizes are the fastest
+PER_LAYER = ("layer_types", "mlp_layer_types", "no_rope_layers")  # lists in a configuration
 
 
 def _transformer(layers: int, heads: int, width: int) -> dict[str, Any]:
@@ -91,10 +94,20 @@ def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
                 f"{setting}.{name} is no field of a {config.model_type} configuration."
                 + did_you_mean(name, values)
             )
-        values[config.attribute_map.get(name, name)] = value
-    if "layer_types" not in fields and values.get("layer_types"):
-        kinds, depth = values["layer_types"], values["num_hidden_layers"]
-        values["layer_types"] = [kinds[layer % len(kinds)] for layer in range(depth)]
+        if isinstance(value, Mapping) and hasattr(part := getattr(config, name), "to_dict"):
+            values[name] = with_fields(part, f"{setting}.{name}", value).to_dict()
+        else:
+            values[config.attribute_map.get(name, name)] = value
+    for name in PER_LAYER:
+        if name not in fields and values.get(name):
+            kinds, depth = values[name], values["num_hidden_layers"]
+            values[name] = [kinds[layer % len(kinds)] for layer in range(depth)]
+    heads, shared = values.get("num_attention_heads"), values.get("num_key_value_heads")
+    if isinstance(heads, int) and isinstance(shared, int) and shared and heads % shared:
+        raise ValueError(
+            f"{setting}.num_key_value_heads is {shared}; allowed: a divisor of "
+            f"num_attention_heads, which is {heads}."
+        )
     try:
         return type(config).from_dict(values)
     except Exception as error:  # its validators raise classes of their own
@@ -102,7 +115,7 @@ def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
 
 
 def load_tokenizer(name: str) -> Any:
-    """The tokenizer "bytes", or that of a hub model, a folder or a tokenizer.json in a folder.
+    """The tokenizer "bytes", or that of a hub model, a folder or a file of `tokenizers`.
 
     Raises:
         ValueError: it cannot be loaded, or has no token for the end of a document.
@@ -114,17 +127,31 @@ def load_tokenizer(name: str) -> Any:
     path = Path(located(name))
     source = str(path.parent) if path.is_file() else located(name)
     with loading("tokenizer", name, f"a hub name, a folder with a tokenizer, {BYTES}"):
-        tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        if (tokenizer := _lone_tokenizer(path)) is None:
+            tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
         if len(tokenizer) <= len(tokenizer.all_special_ids):  # made up from a config.json alone
             raise ValueError("it has no vocabulary")
     if tokenizer.eos_token_id is None and tokenizer.sep_token_id is not None:  # as BERT's
         tokenizer.eos_token = tokenizer.sep_token
+    if tokenizer.eos_token_id is None:
+        known = tokenizer.get_vocab()
+        tokenizer.eos_token = next((token for token in END_TOKENS if token in known), None)
     if tokenizer.eos_token_id is None:
         raise ValueError(
             f"tokenizer is {name!r}, which has no eos_token to end a document with; name one in "
             "its tokenizer_config.json."
         )
     return tokenizer
+
+
+def _lone_tokenizer(path: Path) -> Any:
+    """That of a file which transformers would overlook in its folder, by its name; else None."""
+    from transformers import PreTrainedTokenizerFast
+
+    if path.is_file() and path.name != "tokenizer.json":
+        with suppress(Exception):  # what `tokenizers` raises of a config.json or a vocab.txt
+            return PreTrainedTokenizerFast(tokenizer_file=str(path))
+    return None
 
 
 def _byte_tokenizer() -> Any:
@@ -157,7 +184,7 @@ def language_model(
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
     config = load_config(setting, name, {key: one[0] for key, one in LANGUAGE_PRESETS.items()})
-    if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING or _sees_ahead(config):
+    if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING or _sees_ahead(config, fields):
         raise ValueError(
             f"{setting} is {name!r}, a {config.model_type} model; allowed: a causal language "
             "model, such as GPT-2, Llama or Qwen."
@@ -178,12 +205,15 @@ def language_model(
     return config, loaded
 
 
-def _sees_ahead(config: Any) -> bool:
+def _sees_ahead(config: Any, fields: Mapping[str, Any]) -> bool:
     """Whether it is an encoder. BERT and its kin load as causal models, and then copy the label."""
-    return bool(config.is_encoder_decoder) or (
-        not getattr(config, "is_decoder", True)
-        and any("MaskedLM" in name for name in config.architectures or ())
-    )
+    from transformers import MODEL_FOR_MASKED_LM_MAPPING
+
+    if config.is_encoder_decoder or config.model_type == "xlnet":
+        return True
+    is_kin = type(config) in MODEL_FOR_MASKED_LM_MAPPING or config.model_type == "bert-generation"
+    switch = "causal" if config.model_type == "xlm" else "is_decoder"
+    return is_kin and not fields.get(switch, getattr(config, switch, False))
 
 
 def padded(vocabulary: int) -> int:

@@ -44,6 +44,7 @@ HAS_CLASS_TOKEN = {
 # of all others.
 UNUSED = ("post_layernorm.", "layernorm.", "pooler.", "embeddings.mask_token")
 PARTS = ("vision", "language")
+LOGIT_FACTORS = ("logit_scale", "logits_scaling", "lm_head_multiplier")  # that LLaVA ignores
 
 
 class VLMModule(PretrainingModule):
@@ -92,7 +93,8 @@ class VLMModule(PretrainingModule):
             )
             vision_config, images = _image_encoder(vision)
             self.processor = _processor(vision_config, images, self.tokenizer)
-            self.config = _llava_config(vision_config, self._text_config, self.processor)
+            text = _with_llava_head(language, self._text_config, "language" in self._sources)
+            self.config = _llava_config(vision_config, text, self.processor)
         if getattr(self.config.text_config, "router_aux_loss_coef", 0.0):
             raise ValueError(
                 f"language is {language!r}, a mixture of experts, whose balancing loss LLaVA does "
@@ -262,14 +264,36 @@ def _image_prefix(processor: Any) -> list[int]:
     return ids[: ids.index(processor.image_token_id) + ids.count(processor.image_token_id)]
 
 
+def _with_llava_head(name: str, text: Any, pretrained: bool) -> Any:
+    """The configuration of a language model whose head LLaVA replaces by a plain matrix.
+
+    Raises:
+        ValueError: its own head does more, so it would not predict what it has learned.
+    """
+    from transformers import AutoModelForCausalLM
+
+    with torch.device("meta"):
+        network = AutoModelForCausalLM.from_config(copy.deepcopy(text))
+    more = [field for field in LOGIT_FACTORS if getattr(text, field, None) not in (None, 1)]
+    if getattr(network.get_output_embeddings(), "bias", None) is not None:
+        more.append("bias")
+    if pretrained and more:
+        raise ValueError(
+            f"language is {name!r}, whose head has a {more[0]}, which LLaVA's has not; allowed "
+            "with pretrained=true: a model with a plain head, such as Llama, Qwen or GPT-2."
+        )
+    text = copy.deepcopy(text)
+    if not hasattr(network.base_model, "embed_tokens"):  # LLaVA ties its head to this name only
+        text.tie_word_embeddings = False
+    return text
+
+
 def _llava_config(vision: Any, text: Any, processor: Any) -> Any:
     from transformers import LlavaConfig
 
     text = copy.deepcopy(text)
     if processor.image_token_id >= text.vocab_size:
         text.vocab_size = hub.padded(processor.image_token_id + 1)
-    if text.model_type == "gpt2":  # LLaVA ties its head to embeddings of Llama's name only
-        text.tie_word_embeddings = False
     return LlavaConfig(
         vision_config=vision,
         text_config=text,
