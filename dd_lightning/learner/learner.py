@@ -145,6 +145,7 @@ class Learner:
         self._global: Mapping[str, Tensor] = {}  # the global weights at the end, on rank 0
         self._uploaded: Uploaded | None = None  # from `finish` to `leave`, on rank 0
         self._last_state: dict[str, Any] = {}
+        self._last_welcome: Welcome | None = None
 
     # ------------------------------------------------------------------ a loop of one's own
 
@@ -618,6 +619,7 @@ class Learner:
             hook.remove()
         if self.counter is not None:
             self.counter.close()
+        self._last_welcome = session.welcome
         self.session = self.counter = self._watch = None
         self.door.stop.release()
         session.close(reason if says_goodbye else "")
@@ -634,6 +636,8 @@ class Learner:
     @property
     def welcome(self) -> Welcome:
         """What the syncer said when it admitted this learner; joins if that has not happened."""
+        if self.session is None and self.has_finished and self._last_welcome is not None:
+            return self._last_welcome
         self.join()
         assert self._joined.welcome is not None  # an open session has one
         return self._joined.welcome

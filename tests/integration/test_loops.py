@@ -275,6 +275,29 @@ def test_same_batches_are_warned_of_without_the_block(syncer):
     assert any("train on the same batches" in text for text in warnings_of(running))
 
 
+def test_the_data_slot_is_known_after_the_block(syncer):
+    syncer(config())
+    optimizer, _ = loops.optimizer_of(model := Net())
+    with Learner(model, optimizer, syncer=ADDRESS) as learner:
+        during = learner.data_slot, learner.num_data_slots
+        train(learner, model, optimizer)
+    assert (learner.data_slot, learner.num_data_slots) == during
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_given", [True, False])
+def test_a_compiled_model_trains_as_one_graph(syncer, is_given):
+    running, net = syncer(config(fragments=1)), Net()
+    optimizer, _ = loops.optimizer_of(net)
+    compiled = torch.compile(net, backend="aot_eager", fullgraph=True)
+    with Learner(compiled if is_given else net, optimizer, max_steps=4, syncer=ADDRESS) as learner:
+        while not learner.done:
+            compiled(torch.randn(2, 3))["loss"].backward()
+            optimizer.step()
+            learner.step(tokens=2)
+    assert merged_tokens(running) == [8]
+
+
 def test_a_model_and_its_copy_can_be_pickled_in_the_block(syncer):
     syncer(config())
     with Learner(model := Net(), sgd(model), syncer=ADDRESS) as learner:

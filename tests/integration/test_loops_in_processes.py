@@ -145,6 +145,9 @@ def test_the_scripts_of_the_page_run_and_survive_a_kill(tmp_path, script):
     assert len(joins) == 3
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert summary["status"] == "finished" and (tmp_path / "run" / "report.html").exists()
+    for learner in summary["per_learner"].values():
+        assert learner["tokens_merged"] > 0
+        assert all(row["processed"] == row["merged"] + row["lost"] for row in learner["ledger"])
     assert all(tensor.isfinite().all() for tensor in exported(tmp_path).values())
 
 
