@@ -177,9 +177,11 @@ def role_of(file: File, beside_train: bool) -> str | None:
         beside_train: other files are named for training. Among notes, `blood_test.txt` is no test
             set; beside `wiki.train.txt`, `wiki.test.txt` is.
     """
-    if any(file.splits) or file.has_suffix(*IMAGE_SUFFIXES):
-        return next(filter(None, file.splits), None)
-    name = file.name.rpartition("/")[2]
+    role, name = next(filter(None, file.splits), None), file.name.rpartition("/")[2]
+    if role == TRAIN and not file.has_suffix(*IMAGE_SUFFIXES, *_PROSE):
+        return role_of_stem(name) or role  # `training/val.jsonl`, whatever lies beside it
+    if role or file.has_suffix(*IMAGE_SUFFIXES):
+        return role
     if file.has_suffix(*_PROSE) and not beside_train:
         return role_of_stem(name)
     return role_of_words(name, beside_train)

@@ -157,6 +157,9 @@ class ImageFormats:
         images = [file for file in files if file.has_suffix(*IMAGE_SUFFIXES)]
         if tars := [file for file in files if is_tar(file)]:
             return keep(files, tars, "no tar", account)
+        if self.classes is None and images:
+            kept = self._without_stray_tables(files, images)
+            files = keep(files, kept, "a table without paths and captions", account)
         if self.classes is None and (tables := [f for f in files if is_table(f)]):
             keep(files, tables + images, "no table and no image", account)
             return tables
@@ -179,6 +182,25 @@ class ImageFormats:
                 f"{setting} has images, as {images[0].name}, but not in a folder for each class"
             )
         return keep(images, found, "in no folder of a class", account)
+
+    def _without_stray_tables(self, files: Sequence[File], images: list[File]) -> Sequence[File]:
+        """All of them where nothing else has captions: reading then says which column to name."""
+        kept = [file for file in files if file.named or not self._is_stray(file)]
+        texts = {file.url for file in files if file.has_suffix(".txt")}
+        beside = (os.path.splitext(file.url)[0] + ".txt" in texts for file in images)
+        wants_table = self.image_column or self.caption_column
+        return kept if any(map(is_table, kept)) or (not wants_table and any(beside)) else files
+
+    def _is_stray(self, file: File) -> bool:
+        if is_table(file):
+            try:
+                with open_file(file.url) as stream, _rows(stream) as rows:
+                    self._header(file, rows)
+            except _NoColumn:
+                return True
+            except (BadFile, FileNotFoundError, PermissionError):
+                pass  # its readers count it as damaged
+        return False
 
     @contextmanager
     def __call__(self, file: File) -> Iterator[Chunks]:
@@ -236,15 +258,8 @@ class ImageFormats:
 
     def _table(self, file: File, stream: IO[bytes], part: Part) -> Iterator[Record]:
         """Rows of a path and a caption; paths are relative to the table, else to this process."""
-        head = stream.peek(256)[:256]  # type: ignore[attr-defined]
-        encoding = wide_encoding(head) or "utf-8-sig"
-        errors = "surrogateescape" if encoding == "utf-8-sig" else "replace"
-        text = io.TextIOWrapper(stream, encoding, errors, newline="")
-        try:
-            rows = table_rows(text)
-            columns = [name.strip().lower() for name in next(rows, [])]
-            image = _column(file, columns, "image_column", self.image_column, IMAGE_COLUMNS)
-            caption = _column(file, columns, "caption_column", self.caption_column, CAPTION_COLUMNS)
+        with _rows(stream) as rows:
+            columns, image, caption = self._header(file, rows)
             split = columns.index(SPLIT) if SPLIT in columns else None
             read = partial(_from_row, file, len(columns), image, caption, split)
             owns, numbers = part.owns(), _Numbers()
@@ -256,9 +271,26 @@ class ImageFormats:
                     load = partial(read, row)
                     done = stream.tell() / (file.size or np.inf)
                     yield self._record(f"{path} ({file.name} row {line})", 0, done, load)
-        finally:
-            if not stream.closed:
-                text.detach()  # the stream is its opener's to close
+
+    def _header(self, file: File, rows: Iterator[list[Any]]) -> tuple[list[str], int, int]:
+        """The columns, and which have the path and the caption. Raises ValueError without these."""
+        columns = [name.strip().lower() for name in next(rows, [])]
+        image = _column(file, columns, "image_column", self.image_column, IMAGE_COLUMNS)
+        caption = _column(file, columns, "caption_column", self.caption_column, CAPTION_COLUMNS)
+        return columns, image, caption
+
+
+@contextmanager
+def _rows(stream: IO[bytes]) -> Iterator[Iterator[list[Any]]]:
+    head = stream.peek(256)[:256]  # type: ignore[attr-defined]
+    encoding = wide_encoding(head) or "utf-8-sig"
+    errors = "surrogateescape" if encoding == "utf-8-sig" else "replace"
+    text = io.TextIOWrapper(stream, encoding, errors, newline="")
+    try:
+        yield table_rows(text)
+    finally:
+        if not stream.closed:
+            text.detach()  # the stream is its opener's to close
 
 
 class _Numbers:
@@ -360,13 +392,17 @@ def _read(url: str, missing: str) -> bytes:
         raise
 
 
+class _NoColumn(ValueError):
+    """A table has no column of paths, or none of captions."""
+
+
 def _column(
     file: File, columns: list[str], setting: str, given: str | None, usual: tuple[str, ...]
 ) -> int:
     for name in usual if given is None else (given.lower(),):
         if name in columns:
             return columns.index(name)
-    raise ValueError(
+    raise _NoColumn(
         f"{file.name} has the columns {columns} in its first line, not "
         f"{given or ' or '.join(usual)}: name the right one as task.data.{setting}"
     )

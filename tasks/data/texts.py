@@ -279,11 +279,21 @@ class TextFormats:
         if (magic := int.from_bytes(head[:4], "little")) in _HEADERS:
             return np.dtype(_HEADERS[magic]), 1024
         told = _megatron_dtype(file) or self.token_dtype
-        return np.dtype(told or _raw_dtype(head + stream.read(4096), self.vocabulary)), 0
+        return np.dtype(told or _raw_dtype(_without_padding(head, stream), self.vocabulary)), 0
 
 
 def _is_card(file: File) -> bool:
     return format_of(file) == "plain" and bool(_CARD.search(file.name))
+
+
+def _without_padding(head: bytes, stream: IO[bytes]) -> bytes:
+    """The first groups of 8 bytes that are not all 0, from one chunk at most."""
+    for _ in range(max(1, CHUNK_BYTES // 4096)):
+        if len(head) >= 1024 or not (block := stream.read(4096)):
+            break
+        groups = np.frombuffer(block, np.uint64, len(block) // 8)
+        head += groups[groups != 0].tobytes()
+    return head
 
 
 def _raw_dtype(head: bytes, vocabulary: int) -> str:

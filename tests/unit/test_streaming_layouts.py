@@ -75,6 +75,7 @@ def rows(form, numbers=range(40)):
         ("training_data_train.jsonl", "training_data_val.jsonl", "training_data_test.jsonl"),
         ("unit_test_train.jsonl", "unit_test_val.jsonl", "unit_test_test.jsonl"),
         ("training/train.jsonl", "training/val.jsonl", "training/test.jsonl"),
+        ("training/part_1.jsonl", "training/val.jsonl", "training/test.jsonl"),
         ("training/train/a.txt", "training/val/b.txt", "training/test/c.txt"),
     ],
 )
@@ -300,3 +301,27 @@ def test_validating_on_only_the_first_classes_is_told(
     data = stream(tmp_path / "data", ClassStreamDataModule, classes=40, validation_samples=samples)
     data.val_dataloader()
     assert caplog.text.count("sorted by class") == warns
+
+
+@pytest.mark.parametrize("dtype", ["uint16", "int32", "int64"])
+def test_padding_at_the_start_does_not_hide_the_width_of_ids(stream, tmp_path, dtype):
+    ids = np.pad(np.arange(1, 201, dtype=dtype), (3000, 0))
+    for name in ("train.bin", "val.bin"):
+        put(tmp_path / "data" / name, ids.tobytes())
+    batches = stream(tmp_path / "data").val_dataloader()
+    assert np.concatenate([one["input_ids"] for one in batches]).ravel().tolist() == ids.tolist()
+
+
+@pytest.mark.parametrize("captions", ["table", "beside"])
+def test_a_stray_table_is_left_out_where_the_captions_are_elsewhere(stream, photos, captions):
+    put(photos / "stats.csv", "file,width\n0.jpg,12\n")
+    with pytest.raises(ValueError, match="caption_column"):
+        stream(photos, CaptionStreamDataModule).prepare_data()
+    if captions == "table":
+        put(photos / "pairs.csv", "filepath\ttitle\n" + rows("my photos/{n}.jpg\t{n}\n"))
+    else:
+        for n in range(40):
+            put(photos / f"my photos/{n}.txt", str(n))
+    data = stream(photos, CaptionStreamDataModule)
+    assert set.union(*seen(data)) == set(range(40))
+    assert "stats.csv" in "".join(data.account().lines_of("left_out"))
