@@ -6,7 +6,9 @@ Shapes: B sequences, L tokens, V the vocabulary.
 from __future__ import annotations
 
 import copy
+import inspect
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,7 +21,7 @@ from dd_lightning.tasks.vision.extra import require
 
 from . import hub
 from .base import Batch, PretrainingModule, Sums
-from .settings import check_flag, check_number, require_packages
+from .settings import applying, check_fields, check_flag, check_number, require_packages
 
 IGNORED = -100  # a label that does not count
 
@@ -89,12 +91,12 @@ class CausalLMModule(PretrainingModule):
                 "or a folder as model, or pretrained=false."
             )
         self._z_loss = check_number("z_loss", z_loss, 0)
-        self._lora = None if lora is None else _lora_config(lora, pretrained)
+        self._lora = None if lora is None else _checked_lora(lora, pretrained)
         self.config, self.tokenizer = hub.language_model(
             "model", model, pretrained, tokenizer, config or {}
         )
         self.vocab_size: int = self.config.get_text_config().vocab_size
-        self._balance = _balancing_weight(self.config.get_text_config())
+        self._balance = balancing_weight(self.config.get_text_config())
 
     def build(self, weights: bool) -> nn.Module:
         from transformers import AutoModelForCausalLM
@@ -104,11 +106,7 @@ class CausalLMModule(PretrainingModule):
             network = hub.load_weights(AutoModelForCausalLM, "model", self._name, config)
         else:
             network = AutoModelForCausalLM.from_config(config, dtype=torch.get_default_dtype())
-        if self._lora is None:
-            return network
-        from peft import get_peft_model
-
-        return get_peft_model(network, copy.deepcopy(self._lora), autocast_adapter_dtype=False)
+        return network if self._lora is None else _with_adapters(network, self._lora)
 
     def _predict(self, batch: Batch, **options: Any) -> tuple[Any, Tensor, Tensor]:
         ids_BL = batch["input_ids"]
@@ -161,14 +159,14 @@ def _untie_adapted(network: Any) -> None:
             config.tie_word_embeddings = False
 
 
-def _balancing_weight(config: Any) -> float:
+def balancing_weight(config: Any) -> float:
     """0 also for the dense members of a family with experts, which keep its coefficient."""
     counts = (getattr(config, name, None) for name in ("num_local_experts", "num_experts"))
     is_dense = any(count in (0, 1) for count in counts)
     return 0.0 if is_dense else getattr(config, "router_aux_loss_coef", 0.0)
 
 
-def _lora_config(fields: Mapping[str, Any], pretrained: bool) -> Any:
+def _checked_lora(fields: Mapping[str, Any], pretrained: bool) -> Mapping[str, Any]:
     if not isinstance(fields, Mapping):
         raise ValueError(f"lora is {fields!r}; allowed: null, or fields of LoraConfig: {{r: 8}}.")
     if not pretrained:
@@ -179,4 +177,32 @@ def _lora_config(fields: Mapping[str, Any], pretrained: bool) -> Any:
     require("peft", "task.module.lora", "hf")
     from peft import LoraConfig
 
-    return LoraConfig(**{"task_type": "CAUSAL_LM", "target_modules": "all-linear", **fields})
+    check_fields("lora", fields, inspect.signature(LoraConfig).parameters)
+    return fields
+
+
+def _with_adapters(network: Any, fields: Mapping[str, Any]) -> nn.Module:
+    """The network with LoRA. Raises ValueError for fields that do not fit it."""
+    from peft import LoraConfig, get_peft_model
+    from transformers.pytorch_utils import Conv1D
+
+    layers = dict(network.named_modules())
+    linear = {name for name, one in layers.items() if isinstance(one, nn.Linear | Conv1D)}
+    mixers = [name for name, one in layers.items() if hasattr(one, "A_log") and hasattr(one, "D")]
+    # A router that chooses its experts returns several tensors. Mamba reads the weight of dt_proj
+    # past any adapter, and its fused kernels those of x_proj and out_proj too.
+    unfit = {name for name in linear if hasattr(layers[name], "top_k")}
+    unfit |= linear & {f"{name}.dt_proj" for name in mixers}
+    spared = unfit | linear & {f"{name}.{end}" for name in mixers for end in ("x_proj", "out_proj")}
+    names = ", ".join(sorted({name.rpartition(".")[2] for name in linear - spared}))
+    with applying("lora", fields, f"values of peft's LoraConfig; as target_modules {names}"):
+        defaults = {"task_type": "CAUSAL_LM", "target_modules": "all-linear"}
+        config: Any = LoraConfig(**defaults | copy.deepcopy(dict(fields)))
+        if spared and config.target_modules == "all-linear":
+            if isinstance(own := config.exclude_modules or (), str):
+                own = [name for name in linear if re.fullmatch(own, name)]
+            config.exclude_modules = {*own, *spared}
+        adapted = get_peft_model(network, config, autocast_adapter_dtype=False)
+        if wrong := unfit.intersection(adapted.targeted_module_names):
+            raise ValueError(f"{min(wrong)} cannot use an adapter")
+    return adapted

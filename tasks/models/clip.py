@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 import logging
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +22,7 @@ from .base import Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
 from .classifier import top_k_hits
 from .retrieval import recalls
-from .settings import did_you_mean, require_packages
+from .settings import applying, check_fields, did_you_mean, require_packages
 
 LOSSES = ("clip", "siglip")
 MAX_LOGIT_SCALE = math.log(100)  # as in CLIP
@@ -64,6 +67,7 @@ class CLIPModule(PretrainingModule):
             raise ValueError(f"loss is {loss!r}; allowed: {', '.join(LOSSES)}.")
         self._name, self.config = _find(model)
         self._pretrained, self._loss = _checked_weights(self._name, pretrained), loss
+        _check_config(self.config, config or {})
         _check_same_tokenizer(self.config["text_cfg"], (config or {}).get("text_cfg", {}))
         for name, value in (config or {}).items():
             is_part = isinstance(value, Mapping)
@@ -73,7 +77,9 @@ class CLIPModule(PretrainingModule):
         if isinstance(pretrained, str):
             tag = open_clip.get_pretrained_cfg(self._name, pretrained)
             self.config |= {"quick_gelu": True} if tag.get("quick_gelu") else {}
-        self._preprocess = self._check_model()
+        allowed = "values as in open_clip's model_configs"
+        with applying("config", config, allowed) if config else nullcontext():
+            self._preprocess = self._check_model()
         length = self.config["text_cfg"].get("context_length", 77)
         with hub.loading("model", model, "a model whose tokenizer can be read"):
             self.tokenizer = open_clip.get_tokenizer(self._name, context_length=length)
@@ -180,7 +186,7 @@ class CLIPModule(PretrainingModule):
             self._class_embeddings = open_clip.build_zero_shot_classifier(
                 self.model,
                 self.tokenizer,
-                [name.replace("_", " ") for name in classes],
+                _in_words(list(classes)),
                 open_clip.SIMPLE_IMAGENET_TEMPLATES,
                 device=self.device,
             )
@@ -215,6 +221,28 @@ def _find(model: str) -> tuple[str, dict[str, Any]]:
         near = did_you_mean(model, open_clip.list_models())
         raise ValueError(f"model is {model!r}; allowed: {allowed}.{near}")
     return name, config
+
+
+def _in_words(classes: list[str]) -> list[str]:
+    """The names of folders as a prompt has them. ImageNet's are ids of WordNet, as n01440764."""
+    words: dict[str, str] = {}
+    if any(re.fullmatch(r"n\d{8}", name) for name in classes):
+        from open_clip import IMAGENET_CLASSNAMES
+        from timm.data import ImageNetInfo
+
+        lemmas: Any = ImageNetInfo("imagenet-22k").label_descriptions(as_dict=True)
+        words = {name: text.partition(",")[0] for name, text in lemmas.items()}
+        words.update(zip(ImageNetInfo().label_names(), IMAGENET_CLASSNAMES, strict=True))
+    return [words.get(name, name.replace("_", " ")) for name in classes]
+
+
+def _check_config(own: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+    """Raises ValueError for a field that open_clip has not."""
+    from open_clip import CLIP, CLIPTextCfg, CLIPVisionCfg
+
+    check_fields("config", fields, {**own, **inspect.signature(CLIP).parameters})
+    for name, kind in (("vision_cfg", CLIPVisionCfg), ("text_cfg", CLIPTextCfg)):
+        check_fields(f"config.{name}", fields.get(name, {}), inspect.signature(kind).parameters)
 
 
 def _check_same_tokenizer(own: Mapping[str, Any], fields: Mapping[str, Any]) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
@@ -45,6 +46,27 @@ def check_number(name: str, value: object, low: float, high: float = float("inf"
         below = f" and < {high}" if high < float("inf") else ""
         raise ValueError(f"{name} is {value!r}; allowed: a number >= {low}{below}.")
     return value
+
+
+def check_fields(setting: str, fields: object, known: Collection[str]) -> None:
+    """Raises ValueError unless `fields` is a mapping with known keys."""
+    allowed = ", ".join(known)
+    if not isinstance(fields, Mapping):
+        raise ValueError(f"{setting} is {fields!r}; allowed: {{FIELD: VALUE}} of {allowed}.")
+    for name in fields:
+        if name not in known:
+            hint = did_you_mean(name, known) or f" Allowed: {allowed}."
+            raise ValueError(f"{setting}.{name} is no field.{hint}")
+
+
+@contextmanager
+def applying(setting: str, value: object, allowed: str) -> Iterator[None]:
+    """Turn a library's refusal of a setting's value into a ValueError of one line."""
+    try:
+        yield
+    except (TypeError, ValueError, AssertionError, ZeroDivisionError) as error:
+        reason = str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
+        raise ValueError(f"{setting} is {value}: {reason}. Allowed: {allowed}.") from error
 
 
 def did_you_mean(given: object, known: Collection[str]) -> str:

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from . import hub
 from .base import Batch, PretrainingModule, Sums
-from .causal_lm import IGNORED, check_length, next_token_loss, with_perplexity
+from .causal_lm import IGNORED, balancing_weight, check_length, next_token_loss, with_perplexity
 from .settings import check_flag, check_number, require_packages
 
 IMAGE_TOKEN = "<image>"
@@ -95,10 +95,10 @@ class VLMModule(PretrainingModule):
             self.processor = _processor(vision_config, images, self.tokenizer)
             text = _with_llava_head(language, self._text_config, "language" in self._sources)
             self.config = _llava_config(vision_config, text, self.processor)
-        if getattr(self.config.text_config, "router_aux_loss_coef", 0.0):
+        if _has_experts(self.config.text_config):
             raise ValueError(
-                f"language is {language!r}, a mixture of experts, whose balancing loss LLaVA does "
-                "not return; allowed: a dense model."
+                f"language is {language!r}, a mixture of experts, which LLaVA does not balance; "
+                "allowed: a dense model, such as Llama 3, SmolLM2 or GPT-2."
             )
         self._prefix = _image_prefix(self.processor)
         self.vocab_size: int = self.config.text_config.vocab_size
@@ -262,6 +262,15 @@ def _image_prefix(processor: Any) -> list[int]:
 
     ids = [*map(int, processor(Image.new("RGB", (64, 64)), IMAGE_TOKEN)["input_ids"][0])]
     return ids[: ids.index(processor.image_token_id) + ids.count(processor.image_token_id)]
+
+
+def _has_experts(text: Any) -> bool:
+    """Also where the configuration has no balancing loss, as DeepSeek-V3's."""
+    from transformers import AutoModel
+
+    with torch.device("meta"):
+        weights = AutoModel.from_config(copy.deepcopy(text)).state_dict()
+    return bool(balancing_weight(text)) or any(".experts." in name for name in weights)
 
 
 def _with_llava_head(name: str, text: Any, pretrained: bool) -> Any:

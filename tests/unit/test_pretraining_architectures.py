@@ -81,6 +81,10 @@ def test_lists_with_an_entry_for_each_layer_follow_the_depth(saved):
     [
         ("causal_lm", {"num_attention_heads": 2}, "num_key_value_heads"),
         ("clip", {"text_cfg": {"hf_tokenizer_name": "another"}}, "open_clip_config.json"),
+        ("clip", {"embed_dims": 8}, "Did you mean embed_dim"),
+        ("clip", {"vision_cfg": {"layer": 1}}, "Did you mean layers"),
+        ("clip", {"text_cfg": 1}, "text_cfg is 1; allowed"),
+        ("clip", {"text_cfg": {"heads": 7}}, "config is .*Allowed"),
     ],
 )
 def test_fields_that_cannot_work_are_refused(task, config, said):
@@ -131,3 +135,41 @@ def test_vlm_refuses_a_pretrained_head_that_llava_would_change(saved, kind, fiel
 def test_clip_does_not_call_a_network_random_that_an_export_is_about_to_fill(caplog):
     built("clip")
     assert "initialized randomly" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"), [("mamba", {}), ("llama4_text", {"num_local_experts": 2, "head_dim": 8})]
+)
+def test_every_default_adapter_is_trained_and_exported(saved, tmp_path, kind, fields):
+    module = built(model=saved(kind, **fields), pretrained=True, lora={"init_lora_weights": False})
+    module.loss({"input_ids": IDS}).backward()
+    assert all(one.grad is not None for one in module.parameters() if one.requires_grad)
+    expected = module(IDS).logits
+    module.export_hf(tmp_path / "export")
+    torch.testing.assert_close(logits_of(tmp_path / "export"), expected)
+
+
+@pytest.mark.parametrize(
+    ("lora", "said"),
+    [
+        ({"alpha": 8}, "Did you mean lora_alpha"),
+        ({"r": "many"}, "lora is .*Allowed"),
+        ({"target_modules": ["q_proj"]}, "as target_modules in_proj"),
+        ({"target_modules": ["dt_proj"]}, "dt_proj cannot use an adapter"),
+    ],
+)
+def test_adapters_that_cannot_work_are_refused(saved, lora, said):
+    with pytest.raises(ValueError, match=said):
+        built(model=saved("mamba"), pretrained=True, lora=lora)
+
+
+def test_vlm_refuses_experts_that_have_no_balancing_loss(saved):
+    folder = saved("deepseek_v3", n_routed_experts=8, moe_intermediate_size=8)
+    small("vlm", language=folder)  # its first layers are dense
+    with pytest.raises(ValueError, match="allowed: a dense model"):
+        small("vlm", language=folder, config={"first_k_dense_replace": 0})
+
+
+def test_zero_shot_prompts_have_words_for_the_folders_of_imagenet():
+    ids, words = ("n01440764", "n02084071", "sea_lion"), ("tench", "dog", "sea lion")
+    torch.testing.assert_close(*(built("clip")._embed_classes(one) for one in (ids, words)))
