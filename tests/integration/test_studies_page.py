@@ -7,9 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from study_lean import RESULTS, Results, Run, train, with_default_outer
 
 from dd_lightning.lab.report import report_study
-from dd_lightning.records import runs_in
+from dd_lightning.records import read_tape, runs_in
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 PAGE = Path(__file__).parents[2] / "docs" / "results" / "README.md"
@@ -21,6 +22,11 @@ def rows_of(table):
         line.strip("| ").split(" | ") for line in table.splitlines() if line.startswith("|")
     ]
     return [dict(zip(head, row, strict=True)) for row in rows]
+
+
+def warns_of_overshoot(run):
+    warnings = [row["text"] for row in read_tape(run / "tape.jsonl") if row["event"] == "warning"]
+    return any("merges keep making the learners' loss worse" in text for text in warnings)
 
 
 @pytest.mark.timeout(900)
@@ -36,3 +42,21 @@ def test_the_decoupled_row_of_compare_text_is_current(tmp_path):
     for column, tolerance in (("validation loss", 0.01), ("sent by learners (MiB)", 0.1)):
         means = [float(row[column].split()[0]) for row in (found, published)]
         assert means[0] == pytest.approx(means[1], abs=tolerance), STALE
+    assert not any(map(warns_of_overshoot, runs_in(tmp_path)))
+
+
+@pytest.mark.timeout(900)
+def test_the_papers_outer_step_is_warned_of_in_the_first_ninth_of_a_long_run(tmp_path):
+    command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=compare_text"]
+    command += ["arm=decoupled", "seed=11", "trainer.max_steps=7200", "budget.tokens=780000"]
+    command += ["task.module.optimizer.kind=muon", "task.module.optimizer.schedule=cosine"]
+    command += ["algorithm=paper", f"hydra.sweep.dir={tmp_path}"]
+    subprocess.run(command, check=True, timeout=800)
+    (run,) = runs_in(tmp_path)
+    assert warns_of_overshoot(run)
+
+
+@pytest.mark.timeout(900)
+def test_a_stored_loss_of_the_outer_step_is_current():
+    run = with_default_outer(Run("text", "adamw", steps=500, learners=4, seed=1))
+    assert train(run) == pytest.approx(Results(RESULTS).losses[run.key], abs=0.003)
