@@ -4,9 +4,7 @@ name: poisson  # the faults' name in reports
 poisson:
   mean_s: null  # mean seconds between two faults; null: from per_run
   per_run: 3  # about so many faults in the run
-  faults:
-    - {kind: kill, weight: 3}  # of a learner that is drawn too; target: 1 would fix it
-    - {kind: kill_syncer, weight: 1}
+  faults: [{kind: kill, weight: 3}, {kind: kill_syncer, weight: 1}]  # drawn by weight; target: 1 fixes the learner
 not_before: first_checkpoint  # as in none.yaml
 min_left_s: 0  # as in none.yaml
 seed: null  # of the gaps and targets; null: the run's

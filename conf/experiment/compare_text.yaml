@@ -1,6 +1,6 @@
 # @package _global_
 # dd-lightning launch experiment=compare_text
-# What a byte GPT of 20 thousand parameters loses by learning apart, and by kills on top.
+# What a byte GPT of 23 thousand parameters loses by learning apart, and by kills on top.
 defaults:
   - _self_
   - override /study: compare

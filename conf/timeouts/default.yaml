@@ -1,4 +1,4 @@
-# Every bound on waiting, in seconds (`dd-lightning doctor` explains them).
+# The protocol's bounds on waiting, in seconds (`dd-lightning doctor` explains them).
 heartbeat: 2.0
 silence: 2.0
 lease: 10.0

@@ -138,8 +138,9 @@ class Attachment:
             if part is not None:
                 warnings.warn(
                     f"the checkpoint is this learner's part of cut {part['id']}, but the run was "
-                    "not restored from that cut: it joins as from any checkpoint, and takes Θ. To "
-                    f"restore the whole, start the syncer with --resume --cut {part['id']}.",
+                    "not restored from that cut: it joins as from any checkpoint, and takes the "
+                    "global weights. To restore the whole, start the syncer with "
+                    f"--resume --cut {part['id']}.",
                     stacklevel=2,
                 )
         if welcome.reload:

@@ -371,7 +371,7 @@ def _end(learner: Learner, error: BaseException | None) -> None:
         return
     if learner.group is not None and not dist.is_initialized() and not learner.has_finished:
         log.warning(
-            "the process group is destroyed, so the last work cannot be handed in: call "
+            "the process group is destroyed, so the last work cannot be uploaded: call "
             "`fabric.strategy.learner.end()` before that, or give the strategy max_steps"
         )
         learner.leave()

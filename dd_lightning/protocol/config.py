@@ -384,7 +384,8 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     @classmethod
     def load(cls, values: Mapping[str, Any]) -> SyncerConfig:
-        """From plain nested values; `algorithm.preset` names the preset the rest overrides."""
+        """From plain nested values; `algorithm.preset` names the preset the rest overrides.
+        Without one it is `paper`; the commands choose `auto`."""
         values = dict(values)
         values.pop("max_message_mib", None)  # of older versions: any size travels now
         algorithm = _mapping("algorithm", values.get("algorithm"), "algorithm: {preset: short_run}")

@@ -138,8 +138,9 @@ class _Process:
 def _tell(resumed: dict[str, Any]) -> None:
     if resumed["checkpoint"] is None:
         log.warning(
-            "resumed as epoch %d before its first checkpoint: Θ starts from the first learner that "
-            "joins; what was merged is in the values of learners that go on, and counts as lost",
+            "resumed as epoch %d before its first checkpoint: the global weights come from the "
+            "first learner that joins; what was merged is in the values of learners that go on, "
+            "and counts as lost",
             resumed["epoch"],
         )
         return

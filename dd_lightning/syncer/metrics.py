@@ -39,7 +39,7 @@ OF_RUN = {
     "effective_sync_every_steps": ("effective_h", "Steps between two merges of a fragment."),
     "merged_tokens": ("tokens_merged", "Tokens in the global weights."),
     "refusals_total": ("refusals", "Joins and contributions that were refused."),
-    "malformed_total": ("malformed", "Messages of strangers."),
+    "malformed_total": ("malformed", "Messages of unauthenticated peers."),
 }
 OF_LEARNER = {
     "steps": ("step", "Inner steps done."),

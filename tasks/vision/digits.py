@@ -48,7 +48,7 @@ def digits_pictures(size: int) -> Iterator[Picture]:
     if (digest := hashlib.sha256(text).hexdigest()) != SHA256:
         raise ValueError(
             f"{path} holds text of sha256 {digest}, expected {SHA256}: reinstall scikit-learn, or "
-            "use task.data.source=folder with pictures of your own"
+            "use task.data.source=folder with images of your own"
         )
     rows = np.loadtxt(text.decode("ascii").splitlines(), delimiter=",", dtype=np.int64)
     for row in rows:

@@ -168,9 +168,9 @@ def _build(data: VisionData, folder: Path) -> None:
         train = [one for one in pictures if not is_validation(one, VALIDATION_PERCENT)]
     if len(train) < data.num_shards or len(held_out) < VALIDATION_SHARDS:
         raise ValueError(
-            f"{len(pictures)} different pictures are too few: {VALIDATION_PERCENT}% of them are "
+            f"{len(pictures)} different images are too few: {VALIDATION_PERCENT}% of them are "
             f"held out, in {VALIDATION_SHARDS} shards, and the others must fill "
-            f"task.data.num_shards={data.num_shards}: lower that or add pictures"
+            f"task.data.num_shards={data.num_shards}: lower that or add images"
         )
     shards = {
         "train": write_shards(folder, "train", _records(train), data.num_shards),

@@ -62,8 +62,8 @@ def main(argv: list[str] | None = None) -> None:
     arguments = parser.parse_args(argv)
     if "DD_SYNCER" not in os.environ:
         parser.error("DD_SYNCER is not set; give the syncer's address or the run folder")
+    values = _stored_settings(arguments.config)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    values = yaml.safe_load(arguments.config.read_text())
     folder = arguments.config.absolute().parent / "learners" / arguments.learner
     address, checkpoint = os.environ["DD_SYNCER"], arguments.checkpoint
     signal.signal(signal.SIGINT, lambda *_: os.kill(os.getpid(), signal.SIGTERM))
@@ -76,6 +76,19 @@ def main(argv: list[str] | None = None) -> None:
         if own_rank() != 0:
             leave_at_once(FINISHED_CODE)
         leave_at_once(MOVED_CODE if is_started_again(default=False) else LEFT_CODE)
+
+
+def _stored_settings(file: Path) -> dict[str, Any]:
+    """Read by PyYAML's own rules, by which `launch` wrote them. Raises ValueError."""
+    advice = "give the config.yaml in the folder of a `dd-lightning launch`."
+    try:
+        with file.open("rb") as stream:
+            values = yaml.safe_load(stream)
+    except (OSError, yaml.YAMLError) as error:
+        raise ValueError(f"{file} cannot be read ({error}); {advice}") from error
+    if not isinstance(values, dict) or not {"learner", "task", "trainer"} <= values.keys():
+        raise ValueError(f"{file} does not hold an experiment's settings; {advice}")
+    return values
 
 
 def train(

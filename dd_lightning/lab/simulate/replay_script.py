@@ -195,7 +195,7 @@ class Script:
         if event["action"] == "poison" and event["fired"] is not None:
             raise CannotReplay(
                 f"the chaos plan overwrote parameters of learner {event['target']} (poison), after "
-                "which it took Θ anew: that is not replayed in this version"
+                "which it took the global weights anew: that is not replayed in this version"
             )
 
     # Lives of learners.
@@ -279,7 +279,7 @@ class Script:
         if event["verdict"] == "non-finite":
             raise CannotReplay(
                 f"learner {event['learner']} diverged (a contribution was not finite) and may "
-                "have been told to take Θ anew: that is not replayed in this version"
+                "have been told to reload the global weights: that is not replayed in this version"
             )
         if event["verdict"] not in ("accepted", "late"):
             return
