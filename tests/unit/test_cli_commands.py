@@ -128,3 +128,14 @@ def test_doctor_says_how_to_get_what_is_missing(monkeypatch):
 
     monkeypatch.setattr(doctor, "_version", version)
     assert doctor.examine()["missing"] == ["ray: pip install 'dd-lightning[ray]'"]
+
+
+@pytest.mark.parametrize("content", [None, b"a:\n\tb: 1", b"learners: 2", b"", b"\x80\x02"])
+def test_learner_refuses_what_is_no_runs_config(content, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("DD_SYNCER", str(tmp_path))
+    file = tmp_path / "given.yaml"
+    if content is not None:
+        file.write_bytes(content)
+    assert main(["learner", str(file), "--learner", "0"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert str(file) in line and "give the config.yaml" in line
