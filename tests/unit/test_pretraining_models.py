@@ -83,7 +83,7 @@ def test_bf16_learns(task, precision):
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch hides it itself
 @pytest.mark.parametrize(
-    ("task", "recomputes", "graphs"), [("causal_lm", True, 1), ("clip", False, 2)]
+    ("task", "recomputes", "graphs"), [("causal_lm", True, 1), ("clip", False, 2), ("vlm", True, 2)]
 )
 def test_compiled_blocks_give_the_same_losses_and_share_their_code(task, recomputes, graphs):
     expected = losses(small(task), 3)
