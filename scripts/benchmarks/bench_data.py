@@ -4,7 +4,7 @@ python bench_data.py [--megabytes 100 1000] [--images 1000 10000] [--tokenizer g
 
 Text is the documentation of the installed packages, repeated, in one parquet and one jsonl file;
 images are JPEGs of 256 pixels in tars of 1,000. Each start is measured in a process of its own,
-after its imports. Rates are by the CPU time of one thread, in turns with the peer's.
+after its imports. Rates are by the CPU time of one thread, batch by batch in turns with the peer.
 """
 
 from __future__ import annotations
@@ -162,24 +162,26 @@ def compare_starts(sources: list[Path], tokenizer: Path, count: int) -> None:
         )
 
 
-def rate(counts: Iterator[int], seconds: float) -> float:
-    """A CPU second."""
-    began_s, total = time.process_time(), 0
-    while (used_s := time.process_time() - began_s) < seconds:
-        total += next(counts)
-    return total / used_s
+def rates(sources: list[Iterator[int]], seconds: float) -> list[float]:
+    """Of each, in a CPU second. Whichever has used the least time gives its next batch, so a
+    machine whose speed drifts slows all alike."""
+    used_s, totals = [0.0] * len(sources), [0] * len(sources)
+    while (least_s := min(used_s)) < seconds:
+        at, began_s = used_s.index(least_s), time.process_time()
+        totals[at] += next(sources[at])
+        used_s[at] += time.process_time() - began_s
+    return [total / used for total, used in zip(totals, used_s, strict=True)]
 
 
 def compare(name: str, ours: Iterator[int], peer: Iterator[int], options: Any) -> None:
     """Print the ratio of our rate to the peer's."""
-    for counts in (ours, peer):
-        rate(counts, options.seconds)  # fills buffers and the tokenizer's cache
-    turns = [(rate(ours, options.seconds), rate(peer, options.seconds)) for _ in range(5)]
-    mine, theirs = (statistics.mean(rates) for rates in zip(*turns, strict=True))
-    ratios = [one / other for one, other in turns]
+    rates([ours, peer], options.seconds)  # fills buffers and the tokenizer's cache
+    rounds = [rates([ours, peer], options.seconds) for _ in range(5)]
+    mine, theirs = (statistics.mean(found) for found in zip(*rounds, strict=True))
+    ratios = [one / other for one, other in rounds]
     print(
         f"{name}: {mine:,.0f} a CPU second, the peer {theirs:,.0f}: {mine / theirs:.2f} "
-        f"({min(ratios):.2f} to {max(ratios):.2f} in five turns)"
+        f"({min(ratios):.2f} to {max(ratios):.2f} in five rounds)"
     )
 
 
@@ -188,7 +190,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, nargs="+", default=[100, 1000])
     parser.add_argument("--images", type=int, nargs="+", default=[1000, 10_000])
     parser.add_argument("--tokenizer", default="openai-community/gpt2", help="name or .json")
-    parser.add_argument("--seconds", type=float, default=2.0, help="of CPU time, of a turn")
+    parser.add_argument("--seconds", type=float, default=4.0, help="of CPU time, of a round")
     parser.add_argument("--starts", type=int, default=7, help="of each size; the median counts")
     options = parser.parse_args()
     os.environ |= {"TOKENIZERS_PARALLELISM": "false", "OMP_NUM_THREADS": "1"}

@@ -3,8 +3,8 @@
 python scripts/benchmarks/bench_overhead.py [--away stop|kill] [--frozen 2000] [SETTING=VALUE ...]
 python scripts/benchmarks/bench_overhead.py --loop plain|fabric|hugging_face
 
-The learner and the plain loop take turns on one core, step by step (with --away, run by run); the
-real syncer and proxy are processes on another. --control times the plain loop against itself.
+The learner and the plain loop take turns on one core, step by step; the real syncer and proxy are
+processes on another. --control times the plain loop against itself.
 The network has a round trip of 200 ms, and a fragment's transfer takes as long as ten steps.
 """
 
@@ -16,6 +16,7 @@ import gc
 import itertools
 import json
 import logging
+import multiprocessing
 import os
 import platform
 import signal
@@ -27,6 +28,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from multiprocessing.synchronize import Event
 from pathlib import Path
 from typing import Any
 
@@ -132,18 +134,15 @@ class StepDurations(pl.Callback):
 
     def __init__(self) -> None:
         self.ends: list[tuple[float, float]] = []  # by the clock, and CPU time so far
-        self.warm = threading.Event()
 
     def on_train_batch_end(self, *_: Any) -> None:
         if len(self.ends) == WARM_UP_STEPS - 1:
             gc.collect()  # of what start-up left: it takes ten steps' time, in one arm or the other
         self.ends.append((time.monotonic(), time.process_time()))
-        if len(self.ends) == WARM_UP_STEPS:
-            self.warm.set()
 
-    def since(self, moment_s: float = 0.0) -> Steps:
-        """Steps that began after `moment_s` (of the monotonic clock) and the warm-up."""
-        ends = [end for end in self.ends[WARM_UP_STEPS - 1 :] if end[0] >= moment_s]
+    def since(self) -> Steps:
+        """The steps since the warm-up."""
+        ends = self.ends[WARM_UP_STEPS - 1 :]
         seconds = [later[0] - end[0] for end, later in itertools.pairwise(ends)]
         return Steps(seconds, ends[-1][1] - ends[0][1])
 
@@ -240,26 +239,30 @@ class Overhead:
             )
         return steps
 
-    def learner(self, step_s: float, away: str | None = None) -> Steps:
-        """A run with the strategy; its steps from the moment on that the syncer goes away.
+    def in_turns(self, step_s: float, control: bool = False, away: str | None = None) -> Pair:
+        """A plain run and a learner's that alternate after each step.
 
         Args:
             step_s: duration of a step, from which the bandwidth follows.
+            control: both runs are plain.
             away: None, or "stop" or "kill": that is done to the syncer for `AWAY_S`.
         """
-        steps = self._steps
+        steps, warm = self._steps, multiprocessing.get_context("fork").Event()
         if away is not None:
-            steps = max(steps, round((AWAY_AFTER_S + AWAY_S + BACK_S) / step_s))
-        times = StepDurations()
-        with self._syncer(step_s) as (syncer, address), syncer.outage(away, times.warm):
-            self._train(steps, address, times.on_train_batch_end)
-        return times.since(syncer.away_since_s)
+            steps = max(steps, round((AWAY_AFTER_S + AWAY_S + BACK_S) / (2 * step_s)))
 
-    def in_turns(self, step_s: float, control: bool = False) -> Pair:
-        """A plain run and a learner's that alternate after each step; `control`: two plain ones."""
-        with self._syncer(2 * step_s) as (_, address):
-            syncers = (None, None if control else address)
-            loops = [partial(self._train, self._steps, syncer) for syncer in syncers]
+        def loop(address: str | None, end_turn: Callable[[], None]) -> None:
+            count = itertools.count(1)
+
+            def stepped() -> None:
+                if next(count) == WARM_UP_STEPS:
+                    warm.set()
+                end_turn()
+
+            self._train(steps, address, stepped)
+
+        with self._syncer(2 * step_s) as (syncer, address), syncer.outage(away, warm):
+            loops = [partial(loop, None), partial(loop, None if control else address)]
             return Pair(*map(Steps.of, in_turns(loops, WARM_UP_STEPS)))
 
     @contextlib.contextmanager
@@ -277,11 +280,10 @@ class AwaySyncer:
     """Syncer and proxy as the launcher starts them, on one core; the syncer can go away."""
 
     def __init__(self, settings: Settings, folder: Path, core: int) -> None:
-        self.away_since_s = 0.0
         self._starter = ProcessStarter(settings, folder, Interrupt())
         self._core = core
         self._children: list[Child] = []
-        self._over = threading.Event()
+        self._over, self._went_away = threading.Event(), False
         write_configs(settings, folder)
 
     @contextlib.contextmanager
@@ -300,7 +302,7 @@ class AwaySyncer:
             end_all([[child] for child in self._children], END_S, END_S)
 
     @contextlib.contextmanager
-    def outage(self, kind: str | None, warm: threading.Event) -> Iterator[None]:
+    def outage(self, kind: str | None, warm: Event) -> Iterator[None]:
         """In the block, once `warm`, the syncer is away for `AWAY_S`; None: never."""
         thread = threading.Thread(target=self._go_away, args=(kind, warm), daemon=True)
         if kind is not None:
@@ -311,15 +313,16 @@ class AwaySyncer:
             self._over.set()
             if kind is not None:
                 thread.join(END_S)
+        if kind is not None and not self._went_away:
+            raise RuntimeError(f"no outage was made: the warm-up took over {FIRST_STEPS_S:g} s.")
 
-    def _go_away(self, kind: str, warm: threading.Event) -> None:
+    def _go_away(self, kind: str, warm: Event) -> None:
         """The thread lives to the end of the block, because the kernel ends a child together with
         the thread that started it."""
         os.sched_setaffinity(0, {self._core})
         if not warm.wait(FIRST_STEPS_S) or self._over.wait(AWAY_AFTER_S):
             return
-        self.away_since_s = time.monotonic()
-        syncer = self._children[0]
+        syncer, self._went_away = self._children[0], True
         if kind == "stop":
             os.killpg(syncer.pid, signal.SIGSTOP)
         else:
@@ -382,10 +385,7 @@ def measure(arguments: argparse.Namespace, cores: tuple[int, int]) -> dict[str, 
         pairs = []
         step_s = overhead.plain(PROBE_STEPS).percentile(50)
         for _ in range(arguments.pairs):
-            if arguments.away:
-                pairs.append(Pair(overhead.plain(), overhead.learner(step_s, arguments.away)))
-            else:
-                pairs.append(overhead.in_turns(step_s, arguments.control))
+            pairs.append(overhead.in_turns(step_s, arguments.control, arguments.away))
             print(json.dumps(pairs[-1].ratios()), file=sys.stderr, flush=True)
     return {
         "away": arguments.away and {"kind": arguments.away, "seconds": AWAY_S},

@@ -49,8 +49,7 @@ def test_a_fragment_takes_so_many_steps_to_transfer():
         assert 250_000 * 8e-6 / mbit_s == pytest.approx(TRANSFER_STEPS * 0.025)
 
 
-def test_the_warm_up_and_steps_before_the_moment_do_not_count():
+def test_the_warm_up_does_not_count():
     times = StepDurations()
     times.ends = [(float(i), i / 2) for i in range(WARM_UP_STEPS + 10)]
     assert times.since() == Steps([1.0] * 10, 5.0)
-    assert times.since(WARM_UP_STEPS + 4.5) == Steps([1.0] * 4, 2.0)
