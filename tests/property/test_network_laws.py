@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -64,6 +64,13 @@ def test_never_faster_than_propagation_and_serialization(link, chunks, waits) ->
 
 
 @given(links(), sizes, gaps, st.floats(0, 5), st.floats(0.1, 5))
+@example(  # goes on at the very end of an outage
+    Link(rtt_ms=400, up_mbit_s=1, down_mbit_s=1, tcp="reno", window_mib=1, slow_start=False),
+    [482667],
+    [0.0],
+    0.0,
+    5.0,
+)
 def test_order_is_kept_and_outages_deliver_nothing(link, chunks, waits, start, seconds) -> None:
     outage = Outage(start, seconds, every_s=seconds + link.rtt_ms / 1e3 + 1, region="a")
     tape = arrivals(model(link, outages=(outage,)).path("a", "up"), chunks, waits)

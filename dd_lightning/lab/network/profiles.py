@@ -99,6 +99,8 @@ class Outage(msgspec.Struct, frozen=True):
         start = self.start_s
         if self.every_s is not None and begin_s >= start + self.seconds:
             start += ((begin_s - start - self.seconds) // self.every_s + 1) * self.every_s
+            if begin_s >= start + self.seconds:  # at a window's very end the quotient rounds down
+                start += self.every_s
         over = begin_s >= start + self.seconds or end_s < start
         return None if over else (start, start + self.seconds)
 
