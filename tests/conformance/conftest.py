@@ -18,9 +18,9 @@ def syncer(monkeypatch):
         yield start
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def two_processes():
-    """For all groups of all tests."""
+    """For all groups of a file. No longer: each gloo group that they made keeps polling."""
     ranks = Ranks()
     yield ranks
     ranks.close()
