@@ -23,7 +23,7 @@ lint: $(STAMP)
 	$(BIN)/codespell
 	$(BIN)/python scripts/check_types.py
 
-# Two at a time where the clock has no say, then the rest, each with the processors for itself.
+# Tests that depend on timing run one at a time; then those with these marks, two at a time.
 TOGETHER := unit or property or virtual or patient
 # Without stored bytecode each of some hundred processes would compile the package anew.
 PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
@@ -32,8 +32,8 @@ test: ONLY := not slow and
 test: PYTEST += --hypothesis-profile=quick
 test test-all: lint
 	@failed=0; set -x; \
-	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder -m "$(ONLY) ($(TOGETHER))" || failed=1; \
 	$(PYTEST) -m "$(ONLY) not ($(TOGETHER))" || failed=1; \
+	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder -m "$(ONLY) ($(TOGETHER))" || failed=1; \
 	exit $$failed
 
 # What `make test` runs on emulated GPUs, on those of this machine; without any it is skipped.
