@@ -254,7 +254,7 @@ def _one_status(parts: Sequence[Mapping[str, Any]], away: Sequence[OSError]) -> 
         },
     }
     whole["averaged"] = sorted(set(whole["averaged"]))
-    missing = [f"a syncer is away, and its part stands still: {_one_line(one)}" for one in away]
+    missing = [f"a syncer is away, and its part is stalled: {_one_line(one)}" for one in away]
     whole["warnings"] += missing
     whole["problems"] = list(dict.fromkeys(whole["problems"] + missing))
     whole["merge_age_s"] = max(part["merge_age_s"] for part in parts)

@@ -463,7 +463,7 @@ class Learner:
         assert counter is not None  # started
         has_stepped = counter.has_stepped()
         if self.has_finished:
-            raise RuntimeError("training goes on after this learner has handed in its last work.")
+            raise RuntimeError("training goes on after this learner has made its last upload.")
         if has_stepped:
             self._skipped = 0
             if not door.is_trainer and not counter.in_the_middle:
@@ -501,7 +501,7 @@ class Learner:
         self.streams.make_own()
         for syncer in session.syncers if session.cut_is_ordered else ():
             syncer.cuts.refuse(
-                f"its loop ({self.door.name}) writes its own checkpoints; consistent cuts need "
+                f"its loop ({self.door.name}) writes its own checkpoints; cuts need "
                 "Lightning's Trainer"
             )
         for observer in self._observers:
@@ -549,7 +549,7 @@ class Learner:
 
     def finish(self, has_stopped: bool | None = None) -> None:
         """Hand in the work that is not merged yet, unless that is done. Weights that have taken the
-        place of the trained ones are not handed in.
+        place of the trained ones are not uploaded.
 
         Args:
             has_stopped: the loop ends before its schedule does, so others need not end with it.

@@ -137,7 +137,7 @@ class Admission:
                 return "another process has joined under this id since, so this one is over"
             return (
                 f"another process (host {holder.join.host or '?'}, pid {holder.join.pid}) has "
-                "joined under this id since, so this one is over, and what it had not handed in "
+                "joined under this id since, so this one is over, and what it had not uploaded "
                 "is lost. Start it anew, with takeover=true, if it is to replace that one"
             )
         if run.layout is None:

@@ -224,7 +224,9 @@ def find_costly(connections: list[Connection], drained: bool) -> None:
         if total <= MOST_STRANGE_BYTES:
             break
         total -= unread
-        connection.verdict = f"strangers hold over {MOST_STRANGE_BYTES} bytes, it the most of them"
+        connection.verdict = (
+            f"unauthenticated peers hold over {MOST_STRANGE_BYTES} bytes, and this one the most"
+        )
     for connection in silent[: max(0, len(silent) - MOST_SILENT)]:
         connection.verdict = f"over {MOST_SILENT} connections that have said nothing"
 
@@ -473,7 +475,7 @@ class SyncerChannel:
         connection = self._connection_of(identity, _descriptor(parts))
         if connection is not None:
             shut_down(connection)
-        peer = connection.peer if connection is not None else "a stranger"
+        peer = connection.peer if connection is not None else "an unknown peer"
         return Malformed(peer, f"an identity of {len(identity)} bytes: no learner of this version")
 
     def _connection_of(self, identity: bytes, fd: int) -> Connection | None:

@@ -32,7 +32,7 @@ def build_once(
     build removes its files. Another process's build is waited for however long it takes.
 
     Raises:
-        TimeoutError: the process that holds the lock has stood still for `timeout_s`.
+        TimeoutError: the process that holds the lock has stalled for `timeout_s`.
     """
     if (folder / MANIFEST).is_file():
         return folder
@@ -61,7 +61,7 @@ def locked(path: Path, timeout_s: float) -> Iterator[None]:
     """Hold an advisory lock that the kernel drops when its process dies.
 
     Raises:
-        TimeoutError: the process that holds it has stood still for `timeout_s`.
+        TimeoutError: the process that holds it has stalled for `timeout_s`.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     released = threading.Event()
@@ -95,7 +95,7 @@ def _acquire(descriptor: int, path: Path, timeout_s: float) -> None:
                 heard, deadline = beat, time.monotonic() + timeout_s
             if time.monotonic() > deadline:
                 raise TimeoutError(
-                    f"another process is preparing data but has stood still for {timeout_s:g} s "
+                    f"another process is preparing data but has stalled for {timeout_s:g} s "
                     f"(lock {path}): end it, or choose another task.data.cache_dir"
                 ) from None
             progress.advance(0)

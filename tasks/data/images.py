@@ -251,7 +251,7 @@ class ImageFormats:
             raise BadSample("no class", f"it holds {sorted(fields)}; needed: a number in cls")
         if int(label) >= len(self.classes):
             raise ValueError(
-                f"task.data.classes is {len(self.classes)}, but there are pictures of class "
+                f"task.data.classes is {len(self.classes)}, but there are images of class "
                 f"{int(label)}: set task.data.classes={int(label) + 1} or more"
             )
         return Example(image, label=int(label))

@@ -342,7 +342,7 @@ def test_what_is_not_replayed_is_refused_by_name(capsys, restarted, tmp_path):
 
     for number, (change, text) in enumerate(
         [(poisoned, "overwrote parameters of learner 1"), (grouped, "a group of 2 ranks"),
-         (cut, "consistent cut cut-7"), (baseline, "algorithm=data_parallel")]
+         (cut, "from the cut cut-7"), (baseline, "algorithm=data_parallel")]
     ):  # fmt: skip
         to = tmp_path / str(number)
         to.mkdir()

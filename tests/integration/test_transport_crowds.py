@@ -63,7 +63,7 @@ def test_a_message_without_end_is_cut_off(named):
         events += until(syncer, lambda more: reasons(events + more))
         until(syncer, lambda _: len(syncer._connections.open) == 2)
         # of this connection alone, or of all strangers together, whichever is noticed first
-        cut_off = ("wait unread", "strangers hold over")
+        cut_off = ("wait unread", "unauthenticated peers hold over")
         assert any(word in reason for reason in reasons(events) for word in cut_off), events
         assert MOST_UNREAD_BYTES < sent < 500 * MIB
         unharmed(syncer, learner)
@@ -84,7 +84,7 @@ def test_strangers_hold_little_all_together(monkeypatch):
             connection = close.enter_context(dial(syncer.port, identity(seed)))
             connection.sendall(frame(bytes(2 * MIB), MORE))
         events = until(syncer, count(Malformed, 2))
-        assert all("strangers hold over" in reason for reason in reasons(events))
+        assert all("unauthenticated peers hold over" in reason for reason in reasons(events))
         until(syncer, lambda _: len(syncer._connections.open) == 2 + 2)
         unharmed(syncer, learner)
 

@@ -59,7 +59,7 @@ def test_bytes_that_are_no_greeting(garbage):
             stranger.sendall(garbage)
         events = until(syncer, count(Malformed, 1))
         # ZMTP 1.0 is what random bytes may look like; the library does not tell where from
-        assert {e.peer for e in events} <= {peer, "a stranger"}
+        assert {e.peer for e in events} <= {peer, "an unknown peer"}
         unharmed(syncer, learner)
 
 

@@ -123,7 +123,7 @@ def test_waiting_for_another_build_is_bounded(tmp_path):
     descriptor = os.open(tmp_path / ".set.lock", os.O_RDWR | os.O_CREAT)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        with pytest.raises(TimeoutError, match=r"stood still for 0.2 s.*cache_dir"):
+        with pytest.raises(TimeoutError, match=r"stalled for 0.2 s.*cache_dir"):
             build_once(tmp_path / "set", build, timeout_s=0.2)
     finally:
         os.close(descriptor)

@@ -154,7 +154,7 @@ def test_a_webdataset_becomes_shards_too(data, tmp_path, field):
 
 def test_a_class_beyond_the_models_is_refused(data, tmp_path):
     urls = write_tars(tmp_path, [{**one, "cls": 7} for one in records()])
-    with pytest.raises(ValueError, match=r"pictures of class 7: set task.data.classes=8"):
+    with pytest.raises(ValueError, match=r"images of class 7: set task.data.classes=8"):
         data(source="webdataset", path=urls, classes=3).prepare()
 
 

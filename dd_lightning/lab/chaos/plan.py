@@ -267,7 +267,7 @@ class FaultPlan:
         return [
             *lines,
             f"chaos {self.name}: Poisson faults, mean {mean_s:.1f} s, seconds from {since} on: "
-            f"{what} (a clock that stands still while nobody steps)",
+            f"{what} (a clock that stops while no learner steps)",
         ]
 
     # ------------------------------------------------------------------ checks of the whole

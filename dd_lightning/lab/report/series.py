@@ -108,7 +108,7 @@ class Faults(Observer):
 # --- Everything else ------------------------------------------------------------------------------
 
 SPANS = "virtual_steps.csv"  # in a simulated learner's folder, if launcher.step_log is true
-STEPPING, PAUSED, HANDING_IN, AWAY = "stepping", "paused", "handing in", "away"
+STEPPING, PAUSED, HANDING_IN, AWAY = "stepping", "paused", "last upload", "away"
 MOST_BINS, LEAST_BIN_S = 120, 2.0  # of the figure of bytes per second
 SHOWN_AS = {"training": STEPPING, "paused": PAUSED, "finishing": HANDING_IN, "lost": AWAY}
 

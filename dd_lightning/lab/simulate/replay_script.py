@@ -179,7 +179,7 @@ class Script:
     def _on_syncer_start(self, event: Event) -> None:
         if event["restored_from"]:
             raise CannotReplay(
-                f"the run was gone on with from the consistent cut {event['restored_from']}; only "
+                f"the run was resumed from the cut {event['restored_from']}; only "
                 "restarts from ordinary checkpoints are replayed in this version"
             )
         merges = tuple(number for _, number in event["versions"])
@@ -209,7 +209,7 @@ class Script:
             )
         if event["former"]:
             raise CannotReplay(
-                f"learner {learner} carries on its part of a consistent cut; only restarts from "
+                f"learner {learner} was restored from its part of a cut; only restarts from "
                 "ordinary checkpoints are replayed in this version"
             )
         life = self.lives.setdefault(name, LifeScript(learner, name))
