@@ -83,10 +83,10 @@ def main() -> None:
     cpu_s, wall_s, steps_s = (after - before for before, after in zip(short, long, strict=True))
     num_steps = (LONGER - 1) * arguments.steps * arguments.learners
     print(f"learners             {arguments.learners:>8}")
-    print(f"a step               {1000 * steps_s / num_steps:>8.2f} ms of processor time")
+    print(f"a step               {1000 * steps_s / num_steps:>8.2f} ms of CPU time")
     print(f"all else, per step   {1000 * (cpu_s - steps_s) / num_steps:>8.2f} ms")
     print(f"overhead             {cpu_s / steps_s - 1:>8.1%} (promised: {PROMISED:.0%} at 20 ms)")
-    print(f"processor / wall     {cpu_s / wall_s:>8.1%} (below 100%: the machine was busy)")
+    print(f"CPU / wall           {cpu_s / wall_s:>8.1%} (below 100%: the machine was busy)")
 
 
 if __name__ == "__main__":

@@ -145,7 +145,7 @@ def _parser() -> argparse.ArgumentParser:
         epilog="Kept in a what-if: when each contribution arrived, at which step each snapshot was "
         "taken and\neach version applied. Another quorum takes those that had arrived when the "
         "N-th did, plus the\ngrace that the round spent; re-anchors and last rounds stay as they "
-        "were. Not replayed, and\nrefused by name: groups of ranks, runs resumed from a consistent "
+        "were. Not replayed, and\nrefused by name: groups of ranks, runs resumed from a "
         "cut, learners that diverged.",
     )
     parser.add_argument("tape", type=Path, help="a tape.jsonl, or the run folder that has it")
