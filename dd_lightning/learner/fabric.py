@@ -188,7 +188,7 @@ class FabricStrategy:
 
         def iterate(loader: Any) -> Iterator[Any]:
             if self._trained and not (self._learner is not None and self._learner.has_finished):
-                loader.__class__ = kind
+                _set_class(loader, kind)
                 self.learner.reseed(loader)
             return kind.__iter__(loader)  # type: ignore[no-any-return]
 
@@ -196,7 +196,8 @@ class FabricStrategy:
             """Pickle cannot name a class that is made at runtime."""
             return object.__new__, (kind,), loader.__getstate__()
 
-        loader.__class__ = type(kind.__name__, (kind,), {"__iter__": iterate, "__reduce__": reduce})
+        hooks = {"__iter__": iterate, "__reduce__": reduce}
+        _set_class(loader, type(kind.__name__, (kind,), hooks))
         return loader
 
     @property
@@ -356,6 +357,12 @@ class FabricStrategy:
     def _inner(self) -> Any:
         """The hooks of the user's own strategy."""
         return super()
+
+
+def _set_class(loader: Any, kind: type) -> None:
+    """Under `fabric.launch(function)` a plain assignment would be recorded in the loader, to be
+    pickled with it and repeated on its copies."""
+    object.__setattr__(loader, "__class__", kind)
 
 
 def _has_optimizer(state: Any) -> bool:

@@ -367,6 +367,18 @@ def test_fabric_saves_a_loader_that_was_not_iterated(in_fabric, tmp_path):
     assert list(torch.load(tmp_path / "state.pt", weights_only=False)["loader"]) == [0, 1, 2]
 
 
+@pytest.mark.parametrize("is_iterated", [False, True])
+def test_fabric_saves_a_loader_of_a_function_that_it_launched(in_fabric, tmp_path, is_iterated):
+    def train(fabric):
+        loader = fabric.setup_dataloaders(DataLoader(range(3)))
+        if is_iterated:
+            next(iter(loader))
+        fabric.save(tmp_path / "state.pt", {"loader": loader})
+
+    in_fabric[1].launch(train)
+    assert list(torch.load(tmp_path / "state.pt", weights_only=False)["loader"]) == [0, 1, 2]
+
+
 def test_fabric_merges_steps_that_call_only_a_part_of_the_model(in_fabric):
     running, fabric, model, optimizer = in_fabric
     for _ in range(4):
