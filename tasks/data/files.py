@@ -178,10 +178,10 @@ def role_of(file: File, beside_train: bool) -> str | None:
             set; beside `wiki.train.txt`, `wiki.test.txt` is.
     """
     role, name = next(filter(None, file.splits), None), file.name.rpartition("/")[2]
-    if role == TRAIN and not file.has_suffix(*IMAGE_SUFFIXES, *_PROSE):
-        return role_of_stem(name) or role  # `training/val.jsonl`, whatever lies beside it
-    if role or file.has_suffix(*IMAGE_SUFFIXES):
+    if role in (VALIDATION, TEST) or file.has_suffix(*IMAGE_SUFFIXES):
         return role
+    if role == TRAIN:
+        return role_of_stem(name) or role  # `training/val.txt`, whatever lies beside it
     if file.has_suffix(*_PROSE) and not beside_train:
         return role_of_stem(name)
     return role_of_words(name, beside_train)

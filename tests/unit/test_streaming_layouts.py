@@ -76,6 +76,7 @@ def rows(form, numbers=range(40)):
         ("unit_test_train.jsonl", "unit_test_val.jsonl", "unit_test_test.jsonl"),
         ("training/train.jsonl", "training/val.jsonl", "training/test.jsonl"),
         ("training/part_1.jsonl", "training/val.jsonl", "training/test.jsonl"),
+        ("training/corpus.txt", "training/val.txt", "training/test.txt"),
         ("training/train/a.txt", "training/val/b.txt", "training/test/c.txt"),
     ],
 )
