@@ -83,9 +83,11 @@ def test_bf16_learns(task, precision):
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch hides it itself
 @pytest.mark.parametrize(
-    ("task", "recomputes", "graphs"), [("causal_lm", True, 1), ("clip", False, 2), ("vlm", True, 2)]
+    ("task", "recomputes", "graphs"), [("causal_lm", True, 1), ("clip", False, 2), ("vlm", True, 3)]
 )
 def test_compiled_blocks_give_the_same_losses_and_share_their_code(task, recomputes, graphs):
+    """One graph for each kind of block. The image encoder of `vlm` needs a second one to recompute,
+    when transformers does not collect its hidden states."""
     expected = losses(small(task), 3)
     torch._dynamo.reset()
     torch._dynamo.utils.counters.clear()
