@@ -2,7 +2,7 @@
 
 Fabric has no loop, so the learner follows what the script does: it joins when a loader is first
 iterated, starts at the first forward pass with gradients, has a step boundary in
-`optimizer.step()`, and hands in its work when the script ends. It works with both of Fabric's
+`optimizer.step()`, and uploads its work when the script ends. It works with both of Fabric's
 packages, and imports neither unless a strategy is asked for by name.
 """
 
@@ -131,7 +131,7 @@ class FabricStrategy:
         return self._learner
 
     def load_global(self, module: nn.Module | None = None) -> None:
-        """Hand in the last work, and put the global weights into the model. All ranks call it."""
+        """Upload the last work, and put the global weights into the model. All ranks call it."""
         self.learner.load_global(module)
 
     # ------------------------------------------------------------------ setting up
@@ -331,7 +331,7 @@ class FabricStrategy:
         self._inner.save_checkpoint(path, state, *args, **kwargs)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Before training the learner goes on from it. After training its work is handed in first:
+        """Before training the learner goes on from it. After training its work is uploaded first:
         the weights are about to be others, for a test."""
         learner = self._learner
         if learner is not None and learner.counter is not None:

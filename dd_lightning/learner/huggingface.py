@@ -113,7 +113,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Hand in before the last evaluation, and before the best checkpoint is loaded."""
+        """Upload before the last evaluation, and before the best checkpoint is loaded."""
         if control.should_training_stop:
             self.learner.finish()
         elif control.should_evaluate or control.should_save:

@@ -72,8 +72,8 @@ class Learner:
                 learner.step(tokens=n)
 
     Entering joins the run. The model takes over the global weights when `done` or `steps` is first
-    read, or at its first forward pass; the run's first learner hands in its own then. Leaving
-    hands in the work that is not merged yet. Where `torch.distributed` is initialized all its
+    read, or at its first forward pass; the run's first learner uploads its own then. Leaving
+    uploads the work that is not merged yet. Where `torch.distributed` is initialized all its
     ranks are one learner, and each makes the same calls.
 
     A syncer that is away costs nothing. A learner that is killed loses its tokens since its last
@@ -359,7 +359,7 @@ class Learner:
             self.streams.make_own()
 
     def start(self) -> None:
-        """Right before the first forward pass, unless that is done: hand in the first weights or
+        """Right before the first forward pass, unless that is done: upload the first weights or
         take over the global ones, and another learner's optimizer state if this one has none."""
         if self.counter is not None:
             return
@@ -548,7 +548,7 @@ class Learner:
     # ------------------------------------------------------------------ end
 
     def finish(self, has_stopped: bool | None = None) -> None:
-        """Hand in the work that is not merged yet, unless that is done. Weights that have taken the
+        """Upload the work that is not merged yet, unless that is done. Weights that have taken the
         place of the trained ones are not uploaded.
 
         Args:
