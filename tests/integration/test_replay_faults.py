@@ -260,6 +260,7 @@ def test_two_lives_of_a_learner_are_merged_in_one_round(capsys, simulate):
     assert (code, found["equal"]) == (0, True), found
 
 
+@pytest.mark.slow
 def test_a_learner_that_waits_is_cut_off_and_goes_on_once_it_is_back(capsys, simulate):
     folder, summary = simulate(
         "trainer.max_steps=40",
@@ -272,6 +273,7 @@ def test_a_learner_that_waits_is_cut_off_and_goes_on_once_it_is_back(capsys, sim
     assert (code, found["equal"]) == (0, True), found
 
 
+@pytest.mark.slow
 def test_a_finished_learner_tells_a_restarted_syncer_what_it_holds_now(capsys, simulate):
     """Not what it held at its last step: the undone merges would count as work that it kept."""
     steps = ["trainer.max_steps=27", "simulate.speeds=[1, 0.8]", "algorithm.quorum=1"]

@@ -59,6 +59,7 @@ def run(folder, *arguments):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(TIMEOUT_S + 10)
 def test_a_program_that_does_not_take_part_is_told_its_strategy(tmp_path):
     (tmp_path / "train.py").write_text("print('trained alone')")

@@ -60,6 +60,7 @@ def test_a_killed_syncer_resumes_in_a_new_epoch_and_learners_train_on_meanwhile(
     assert run.summary["uptime"] == pytest.approx(1.0)
 
 
+@pytest.mark.slow
 def test_a_learner_that_waits_for_the_others_gives_its_optimizer_state_meanwhile(play):
     """The round that it waits for begins only once the killed one trains, with that state."""
     run = play(
@@ -77,6 +78,7 @@ def test_a_learner_that_waits_for_the_others_gives_its_optimizer_state_meanwhile
     assert main(["replay", str(run.folder)]) == 0  # where the donor waits, too
 
 
+@pytest.mark.slow
 def test_a_pause_longer_than_the_lease_is_a_loss_and_a_return(play):
     run = play(
         "simulate.step_s=0.2",

@@ -68,6 +68,7 @@ def test_transfer_times_are_the_link_models_own(simulate, monkeypatch):
     assert len(errors) > 20 and max(errors) < 0.02 and median(errors) < 0.001, errors
 
 
+@pytest.mark.slow
 def test_after_an_outage_a_learner_is_back_at_once_and_has_lost_no_step(simulate):
     begin_s, seconds = 20.0, 10.0
     outage = f"{{region: eu_west, start_s: {begin_s}, seconds: {seconds}}}"

@@ -64,6 +64,7 @@ def test_a_larger_quorum_takes_late_ones_in_but_none_of_the_last_rounds(script):
     assert more
 
 
+@pytest.mark.slow
 def test_a_what_if_that_changes_nothing_is_the_run_and_says_so(capsys, run):
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")

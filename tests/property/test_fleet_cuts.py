@@ -70,7 +70,7 @@ def play(seed: int, wait: str, faults: tuple[str, ...] = (), left_out=()) -> tup
     return fleet, said
 
 
-@pytest.mark.parametrize("wait", ["never", "overlap"])
+@pytest.mark.parametrize("wait", ["never", pytest.param("overlap", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("ten", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_fleet_goes_on_from_its_cut(wait, ten) -> None:
     total: Counter[str] = Counter()

@@ -449,6 +449,7 @@ def test_a_syncer_killed_after_everyone_was_released_ends_as_finished() -> None:
     assert total(ledgers, "pending") == 0 and causes(played) <= {"overlap", "absent"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [Spec(step_s=100.0, steps=60), Spec(transfer=90.0, steps=3000)])
 def test_rounds_wait_as_long_as_a_step_and_an_upload_take(spec: Spec) -> None:
     """Above timeouts.round; how long an upload takes is known once one has come."""

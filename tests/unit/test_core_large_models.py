@@ -82,6 +82,7 @@ def test_after_an_outage_a_learner_goes_on_in_four_bits(steps):
     assert fleet.whole["up"] == FRAGMENTS  # the first weights
 
 
+@pytest.mark.slow
 def test_a_finished_learner_waits_for_one_that_validates_and_keeps_its_work_meanwhile():
     fleet, waiting = LargeFleet(20, 22), []
     fleet.at(TRAINS_S + 195, lambda _: fleet.pause("1", 150.0))

@@ -136,6 +136,7 @@ def test_last_work_that_waits_for_room_is_not_overwritten(codec) -> None:
     loses_no_more(specs, codec, fragments=24, sync_every=24)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", ["never", "overlap"])
 @pytest.mark.parametrize("codec", ["none", "int4"])
 def test_rare_rounds_cost_nobody_its_work_and_later_ones_keep_their_time(codec, wait) -> None:
