@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.netns,
     pytest.mark.skipif(bool(unavailable()), reason=unavailable()),
 ]
-ROUND_TRIP_S, RATE_BIT_S = 0.15, 200e6
+ROUND_TRIP_S = 0.15
 PAYLOAD_BYTES = 64 << 20
 REPORT_S = 0.1
 WARM_S, MEASURED_S = 4.0, 18.0
@@ -110,9 +110,11 @@ def own_bit_s(link: Link) -> tuple[float, float]:
     return 8 * carried / MEASURED_S, max(gaps)
 
 
-@pytest.mark.parametrize("loss", [0.0, 0.01])
-def test_uploads_get_nine_tenths_of_what_plain_sockets_get(loss: float) -> None:
-    shape = Shape(rate_bit_s=RATE_BIT_S, delay_s=ROUND_TRIP_S / 2, loss=loss)
+# With loss, the emulated link needs nearly a whole core for 200 Mbit/s: at that rate the result
+# would depend on the machine.
+@pytest.mark.parametrize(("loss", "rate_bit_s"), [(0.0, 200e6), (0.01, 100e6)])
+def test_uploads_get_nine_tenths_of_what_plain_sockets_get(loss: float, rate_bit_s: float) -> None:
+    shape = Shape(rate_bit_s=rate_bit_s, delay_s=ROUND_TRIP_S / 2, loss=loss)
     with joined_namespaces(shape) as link:
         with inside(link.names[0]):
             # as on most machines, BBR is not the default: the channel has to ask for it
