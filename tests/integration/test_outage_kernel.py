@@ -157,8 +157,11 @@ def test_the_first_contribution_after_an_outage_does_not_wait_for_tcp(tmp_path, 
 
 
 def contributed(run_dir: Path, learner: str, started: float) -> list[float]:
-    """Wall times at which contributions were received."""
-    found = of(run_dir, "contribution")
+    """Wall times at which contributions were received over the learner's new connections.
+
+    The kernel may still deliver what was written to the old ones before the learner closed them.
+    """
+    found = [event for event in of(run_dir, "contribution") if event["generation"] > 1]
     return [started + event["t_s"] for event in found if event["learner"] == learner]
 
 
