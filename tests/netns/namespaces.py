@@ -69,15 +69,6 @@ class Link:
         """Seconds by which that share of the packets was late at most, since it was last asked."""
         return self._do("lateness", share)
 
-    def take_a_core(self) -> None:
-        """Leave one core to the link, and the others to this thread and those that it starts.
-
-        The link is nearly always busy and has priority: a thread beside it would wait for its turn.
-        """
-        own, *others = sorted(os.sched_getaffinity(0))
-        os.sched_setaffinity(self._process.pid, [own])
-        os.sched_setaffinity(0, others or [own])
-
     def _do(self, *order: Any) -> float:
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(order) + "\n")

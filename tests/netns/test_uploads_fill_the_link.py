@@ -110,8 +110,8 @@ def own_bit_s(link: Link) -> tuple[float, float]:
     return 8 * carried / MEASURED_S, max(gaps)
 
 
-# With loss, the emulated link needs nearly a whole core for 200 Mbit/s: at that rate the result
-# would depend on the machine.
+# With loss, the emulated link needs nearly a whole core for 200 Mbit/s, and the result at that rate
+# varies widely on two cores (docs/measurements.md).
 @pytest.mark.parametrize(("loss", "rate_bit_s"), [(0.0, 200e6), (0.01, 100e6)])
 def test_uploads_get_nine_tenths_of_what_plain_sockets_get(loss: float, rate_bit_s: float) -> None:
     shape = Shape(rate_bit_s=rate_bit_s, delay_s=ROUND_TRIP_S / 2, loss=loss)
