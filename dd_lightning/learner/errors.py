@@ -37,6 +37,7 @@ class NotARun(PrintedAlone, ValueError):
 
 def _print_alone(others: Callable[..., Any], kind: Any, error: BaseException, trace: Any) -> None:
     if isinstance(error, PrintedAlone) and not wants_traceback():
-        print(error, file=sys.stderr, flush=True)
+        sys.stderr.write(f"{error}\n")  # one write: all ranks say it at once, in the same log
+        sys.stderr.flush()
     else:
         others(kind, error, trace)

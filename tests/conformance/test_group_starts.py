@@ -88,5 +88,5 @@ def test_what_goes_wrong_on_rank_0_is_raised_on_every_rank(tmp_path):
     )
     assert done.returncode == 1
     lines = done.stderr.splitlines()
-    assert sum(line.startswith("no syncer at tcp://127.0.0.1:1: ") for line in lines) == 2
+    assert sum(line.startswith("no syncer at tcp://127.0.0.1:1: ") for line in lines) == 2, lines
     assert "Traceback" not in done.stderr
