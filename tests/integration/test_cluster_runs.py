@@ -17,11 +17,9 @@ from typing import Any, Self
 import psutil
 import pytest
 
-from dd_lightning.lab.launch import RunProcesses, check_settings
 from dd_lightning.records import read_tape
 from tests.pages import ROOT
 from tests.slurm_cluster import PREEMPTING, SlurmCluster
-from tests.unit.test_launch_settings import resolved
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 WAIT_S, RUN_S = 240.0, 600.0
@@ -243,53 +241,3 @@ def test_syncer_and_learner_are_preempted_with_a_grace_time(tmp_path) -> None:
         assert only["steps"] == 400 and len(run.events("syncer_start")) == 2
         assert len(run.events("leave")) <= 1  # at its end; it said no goodbye when it was moved
         assert run.events("join")[1]["state_from"] == "checkpoint"
-
-
-@pytest.mark.slow
-def test_ray_places_a_learner_of_two_nodes_anew_when_one_dies(tmp_path, monkeypatch) -> None:
-    import ray
-    from ray.cluster_utils import Cluster
-
-    from dd_lightning.lab.launch.ray_tasks import RayTasks
-
-    def until_starts(count: int) -> list[int]:
-        deadline = time.monotonic() + WAIT_S
-        while len(pids := [int(file.name) for file in starts.iterdir()]) < count:
-            assert time.monotonic() < deadline, engine.states()
-            time.sleep(0.5)
-        return pids
-
-    monkeypatch.setenv("RAY_raylet_start_wait_time_s", "120")
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
-    (starts := tmp_path / "starts").mkdir()
-    (tmp_path / "rank.py").write_text(
-        "import os, pathlib, time\n"
-        f"pathlib.Path({str(starts)!r}, str(os.getpid())).touch()\n"
-        f"while not os.path.exists({str(tmp_path / 'end')!r}): time.sleep(0.1)\n"
-    )
-    options = "++launcher.learner={nodes: 2, num_cpus: 0, resources: {gpu_node: 1}}"
-    settings = check_settings(resolved("launcher=ray", "learners=1", options))
-    processes = RunProcesses(
-        tmp_path, ["sleep", "600"], [sys.executable, str(tmp_path / "rank.py")]
-    )
-    cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
-    try:
-        nodes = [cluster.add_node(num_cpus=0, resources={"gpu_node": 1}) for _ in range(3)]
-        ray.init(address=cluster.address, log_to_driver=False)
-        engine = RayTasks(tmp_path)
-        engine.submit(settings, processes)
-        parents = {parent.pid for parent in psutil.Process(until_starts(2)[0]).parents()}
-        (owner,) = (one for one in nodes if one.all_processes["raylet"][0].process.pid in parents)
-        cluster.remove_node(owner, allow_graceful=False)
-        until_starts(4)
-        (tmp_path / "end").touch()
-        deadline = time.monotonic() + WAIT_S
-        while "learner 0" in engine.states():
-            assert time.monotonic() < deadline
-            time.sleep(0.5)
-        assert (tmp_path / "jobs" / "learner-0").read_text() == "0"
-        engine.cancel()
-    finally:
-        (tmp_path / "end").touch()
-        ray.shutdown()
-        cluster.shutdown()

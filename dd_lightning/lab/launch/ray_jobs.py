@@ -10,6 +10,7 @@ import shlex
 import signal
 import socket
 import time
+import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -17,7 +18,7 @@ from typing import Any
 
 import ray
 from ray import exceptions
-from ray.util.placement_group import placement_group, remove_placement_group
+from ray.util.placement_group import get_placement_group, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from dd_lightning.files import write_atomically
@@ -56,11 +57,13 @@ class Nodes:
     Args:
         ranks: processes on each.
         options: of a Ray task, for each.
+        name: of the placement group that reserves them.
     """
 
     count: int
     ranks: int
     options: Mapping[str, Any]
+    name: str = field(default_factory=lambda: f"dd-lightning-{uuid.uuid4().hex}")
 
     def bundle(self) -> dict[str, float]:
         """What these options take of a node, as a placement group names it."""
@@ -74,6 +77,17 @@ class Nodes:
         if kind := options.get("accelerator_type"):
             bundle[f"accelerator_type:{kind}"] = 0.001  # as Ray asks for it itself
         return {name: amount for name, amount in bundle.items() if amount}
+
+    def release(self) -> None:
+        """Remove their placement group, if there is one.
+
+        Ray keeps a group until the launcher ends, even if the task that made it was killed.
+        """
+        try:
+            group = get_placement_group(self.name)
+        except ValueError:  # there is none
+            return
+        remove_placement_group(group)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +144,9 @@ class Job:
         """As `start`, on so many nodes; the first part that fails is the end of all."""
         labels = nodes.options.get("label_selector")
         selectors = {"bundle_label_selector": [labels] * nodes.count} if labels else {}
-        group = placement_group([nodes.bundle()] * nodes.count, "STRICT_SPREAD", **selectors)
+        bundles = [nodes.bundle()] * nodes.count
+        nodes.release()  # an earlier attempt of this task may have died with its node
+        group = placement_group(bundles, "STRICT_SPREAD", name=nodes.name, **selectors)
 
         def on(index: int, function: Any) -> Any:
             place = PlacementGroupSchedulingStrategy(group, index)

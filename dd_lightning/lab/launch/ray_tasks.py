@@ -19,6 +19,7 @@ from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 
 FOLDER = "ray"  # of logs
+CANCEL_S = 10.0  # at most, for cancelled tasks to end
 # a lost node or worker is retried by Ray itself; `Job.run` says when else
 RETRIES = {"max_retries": -1, "retry_exceptions": [ProcessDied]}
 
@@ -34,6 +35,7 @@ class RayTasks:
     def __init__(self, run: Path) -> None:
         self._run = run
         self._tasks: dict[str, Any] = {}
+        self._nodes: list[Nodes] = []
 
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
         """Ray waits until a node has what a task needs; an autoscaler adds one."""
@@ -57,6 +59,8 @@ class RayTasks:
             )
             task = ray.remote(Job.run).options(**{"name": role, **RETRIES, **options})
             self._tasks[role] = task.remote(job)
+            if job.nodes is not None:
+                self._nodes.append(job.nodes)
 
         start(SYNCER, processes.head, launcher.syncer or {})
         given = dict(launcher.learner or {})
@@ -91,10 +95,14 @@ class RayTasks:
         return f"waits for a node that has launcher.{asked}; {free.get('CPU', 0)} CPUs are free"
 
     def cancel(self) -> None:
-        """Their processes get SIGTERM."""
+        """Their processes get SIGTERM, and their nodes are free for the next run."""
         for task in self._tasks.values():
             ray.cancel(task, force=True)
+        if self._nodes and self._tasks:  # a task that still runs could reserve its nodes again
+            ray.wait(list(self._tasks.values()), num_returns=len(self._tasks), timeout=CANCEL_S)
         self._tasks.clear()
+        while self._nodes:
+            self._nodes.pop().release()
 
     def log(self, role: str) -> Path:
         """In `RUN/ray`."""
