@@ -333,6 +333,13 @@ def test_a_planned_fault_that_did_not_fire_fails_a_whole_run_only(ended, when):
     assert ended(False, faults=[fault])[1] == []  # it was interrupted, or has failed anyway
 
 
+@pytest.mark.parametrize(("not_before", "advised"), [("first_checkpoint", True), ("start", False)])
+def test_a_fault_that_did_not_fire_says_how_to_skip_the_wait(ended, not_before, advised):
+    fault = {"kind": "kill", "target": 1, "at_step": 700}
+    _, (problem,), _ = ended(True, faults=[fault], not_before=not_before)
+    assert ("add chaos.not_before=start" in problem) == advised
+
+
 def test_a_poisson_process_that_drew_none_says_so_and_fails_nothing(ended):
     (warning,), problems, said = ended(True, poisson={"mean_s": 9.0, "faults": [{"kind": "kill"}]})
     assert (problems, warning["event"]) == ([], "warning")

@@ -301,10 +301,12 @@ class RunChaos:
         events = [
             {"event": "fault", **row} for row in fault_rows(name, new, self._fired, self._now_s)
         ]
+        waits = settings.not_before == "first_checkpoint"
+        advice = ". For a short run, add chaos.not_before=start" if waits else ""
         problems = [
             f"chaos {name}: a planned fault did not fire: {fault.describe()}; faults fire "
             f"from {settings.since} on (chaos.not_before={settings.not_before}) and with "
-            f"chaos.min_left_s={settings.min_left_s:g} s of steps left"
+            f"chaos.min_left_s={settings.min_left_s:g} s of steps left{advice}"
             for fault in new
             if whole and fault.number not in self._fired
         ]
