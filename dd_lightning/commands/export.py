@@ -9,6 +9,7 @@ PEFT, if the module holds such a model. Whatever the export lacks of the learner
 from __future__ import annotations
 
 import argparse
+import inspect
 import json
 import os
 import sys
@@ -20,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import build, canonical_name, import_class, split_name
+from dd_lightning.algorithm import canonical_name, import_class, split_name
 from dd_lightning.commands.export_folder import save_as_described, save_from_module
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.commands.parsing import OneLineParser
@@ -221,6 +222,19 @@ def _find_config(arguments: argparse.Namespace) -> Path | None:
     return config
 
 
+def _build_module(path: str) -> Any:
+    """The module that --module names. Raises ValueError if it needs arguments."""
+    cls = import_class("--module", path)
+    try:
+        inspect.signature(cls).bind()
+    except TypeError as error:
+        raise ValueError(
+            f"--module is {path!r}; allowed: a module built without arguments ({error}). "
+            "Give --learner FILE instead, a checkpoint that a learner's Trainer wrote."
+        ) from error
+    return cls()
+
+
 def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out: Path) -> int:
     """The export; how many tensors the model has. Raises ValueError."""
     form, prefix = arguments.format, arguments.strip_prefix.rstrip(".")
@@ -232,7 +246,7 @@ def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out
         file = local_path("--learner", arguments.learner)
         checkpoint = from_learner(file, state, arguments.trust)
     elif arguments.module is not None:
-        module = build("--module", import_class("--module", arguments.module), {})
+        module = _build_module(arguments.module)
     else:
         module = task_module(config)
     if module is not None:

@@ -153,6 +153,11 @@ def test_a_checkpoint_of_a_newer_format_is_refused(run):
         load_parameters(run)
 
 
+def test_export_of_a_module_that_needs_arguments_points_to_a_learners_checkpoint(run):
+    with pytest.raises(ValueError, match=r"without arguments.*'in_features'.*--learner FILE"):
+        command.main([str(run), "--module", "torch.nn.Linear"])
+
+
 def test_export_refuses_what_it_cannot_use(run, tmp_path):
     with pytest.raises(ValueError, match="shape"):
         command.main([str(run), "--module", "dd_lightning.tasks.text.GPTModule"])
