@@ -137,3 +137,12 @@ def test_a_mistake_in_typing_is_one_line_and_makes_no_folder(
 def test_a_url_is_no_folder_of_a_script_s_run():
     with pytest.raises(ValueError, match="--folder is 's3://bucket/run'"):
         run.to_overrides(["--folder", "s3://bucket/run", "train.py"])
+
+
+@pytest.mark.parametrize(
+    ("status", "said"), [("finished", "finished, but with a problem"), ("failed", "failed")]
+)
+def test_the_last_line_agrees_with_the_status(tmp_path, status, said):
+    with pytest.raises(launch.RunFailed) as raised:
+        launch._conclude(launch.Outcome(status, ["learner 1 died"]), tmp_path, {})
+    assert str(raised.value) == f"the run in {tmp_path} {said}: learner 1 died"

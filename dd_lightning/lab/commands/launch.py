@@ -213,7 +213,8 @@ def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
         raise KeyboardInterrupt
     if outcome.status == "failed" or outcome.problems:
         reason = outcome.problems[0].partition("; end of ")[0]
-        raise RunFailed(f"the run in {folder} failed: {reason}")
+        how = "finished, but with a problem" if outcome.status == "finished" else "failed"
+        raise RunFailed(f"the run in {folder} {how}: {reason}")
     return objective_of(folder, values)
 
 
