@@ -46,6 +46,8 @@ def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> S
         config = msgspec.structs.replace(settings.config, run_id="unknown")
         listening = SyncerRuntime().listen(settings, config, close)
         announce(listening.address)
+        if listening.caution:
+            log.warning(listening.caution)
         log.info(WAITING)
         join = _best_join(listening.channel, settings.config)
     config, given = settings.config, settings.given

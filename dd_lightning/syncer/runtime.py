@@ -28,6 +28,12 @@ from dd_lightning.transport import (
     rendezvous_values,
 )
 
+MOVED = (
+    "the syncer listens at {new}, because its earlier port {old.port} or the next one is taken. "
+    "Learners that were given the run's folder find it. Restart the others with the new address, "
+    "or free those ports and restart the syncer with --listen {old}."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Listening:
@@ -72,43 +78,57 @@ class SyncerRuntime:
         """Bind the given port, and the one after it for the messages' channel.
 
         Port 0 means any two that are free. A resumed syncer then takes its old ones, so that
-        learners find it again; not on another machine, where they may be others'.
+        learners find it again; not on another machine. If they are taken it moves, and warns.
 
         Raises:
-            OSError: the address is taken.
+            OSError: the given address is taken.
             ValueError: it is open to other hosts without keys.
         """
-        folder, keys = settings.run_dir / "syncer", settings.keys
-        may_be_open = config.insecure or keys is not None
-        address = parse_address(settings.listen)
-        host, port = address.host, address.port
-        name = config.advertise or socket.gethostname()
-        if not port and settings.resume:
-            port = _old_port(folder, name)
-        port = port or free_pair(host)
+        folder, given = settings.run_dir / "syncer", parse_address(settings.listen)
+        host, name = given.host, config.advertise or socket.gethostname()
+        old_port = _old_port(folder, name) if settings.resume and not given.port else 0
+        address = Address(host, given.port or old_port or free_pair(host))
+        cautions = []
         try:
-            channel = SyncerChannel(host, port + 1, insecure=config.insecure, keys=keys)
-        except OSError as error:
-            raise OSError(f"{Address(host, port)} needs the port after it too. {error}") from None
-        close.callback(channel.close)
-        reach("start.channel_bound")
-        fingerprint = keys.fingerprint if keys is not None else ""
-        values = rendezvous_values(config.run_id, channel.port, fingerprint, config.advertise or "")
-        # plain by nature: it tells where the channel is, and nothing in it is trusted
-        store = StoreServer(str(Address(host, port)), values, insecure=may_be_open)
-        close.callback(store.close)
-        reach("start.store_serves")
-        caution = ""
+            channel = _bind(address, settings, config, close)
+        except OSError:
+            if not old_port:
+                raise
+            address = Address(host, free_pair(host))
+            channel = _bind(address, settings, config, close)
+            cautions.append(MOVED.format(old=Address(host, old_port), new=address))
         try:
-            Ports(store.address, name).write(folder)
+            Ports(str(address), name).write(folder)
         except OSError as error:
-            caution = (
+            cautions.append(
                 f"ports.json cannot be written ({error.strerror}): a resumed syncer will listen on "
                 "other ports, unless it is given these with --listen. Free space in the run's "
                 "folder."
             )
         reach("start.ports_written")
-        return Listening(channel, store.address, caution)
+        return Listening(channel, str(address), " ".join(cautions))
+
+
+def _bind(
+    address: Address, settings: SyncerSettings, config: SyncerConfig, close: contextlib.ExitStack
+) -> SyncerChannel:
+    """The store at `address` and the channel at the next port: both, or neither and OSError."""
+    host, keys = address.host, settings.keys
+    with contextlib.ExitStack() as bound:
+        try:
+            channel = SyncerChannel(host, address.port + 1, insecure=config.insecure, keys=keys)
+        except OSError as error:
+            raise OSError(f"{address} needs the port after it too. {error}") from None
+        bound.callback(channel.close)
+        reach("start.channel_bound")
+        fingerprint = keys.fingerprint if keys is not None else ""
+        values = rendezvous_values(config.run_id, channel.port, fingerprint, config.advertise or "")
+        # plain by nature: it tells where the channel is, and nothing in it is trusted
+        store = StoreServer(str(address), values, insecure=config.insecure or keys is not None)
+        bound.callback(store.close)
+        reach("start.store_serves")
+        close.push(bound.pop_all())
+    return channel
 
 
 def _old_port(folder: Path, name: str) -> int:

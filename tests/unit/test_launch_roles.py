@@ -38,6 +38,13 @@ def test_the_newest_checkpoints_need_no_more_than_resume(commands):
     assert "--resume" in command and "--cut" not in command
 
 
+def test_a_restarted_syncer_is_given_the_address_that_its_learners_dial(commands):
+    starter = commands("launcher.resume=last")
+    assert "tcp://127.0.0.1:0" in starter.start_syncer(resume=True)
+    starter.address = "tcp://127.0.0.1:21000"
+    assert starter.address in starter.start_syncer(resume=True)
+
+
 def test_a_cut_is_restored_until_there_is_a_checkpoint_after_it(commands, tmp_path):
     syncer, cut = tmp_path / "syncer", tmp_path / "learners" / "0" / "cuts" / "c2.ckpt"
     for folder in (syncer, cut.parent):

@@ -193,11 +193,11 @@ class ProcessStarter:
         """Start the syncer; it listens once it has printed "listening".
 
         Args:
-            resume: continue the run of the folder, on the same ports.
+            resume: continue the run of the folder; within one launch on the same ports.
         """
         settings, folder = self._settings, self._folder
         command = _python("-m", "dd_lightning.cli", "syncer")
-        command += ["--listen", settings.launcher.listen, "--run-dir", str(folder)]
+        command += ["--listen", self.address or settings.launcher.listen, "--run-dir", str(folder)]
         command += ["--config", str(folder / SYNCER_CONFIG), *(["--resume"] if resume else [])]
         if (keys := folder / KEYS / SYNCER_FILE).exists():
             command += ["--key", str(keys), "--allow", str(folder / KEYS / ALLOWED_FILE)]
