@@ -55,7 +55,13 @@ from dd_lightning.protocol import (
     Welcome,
     checksum,
 )
-from dd_lightning.transport import KeptPayloads, LearnerChannel, Rendezvous, SyncerChannel
+from dd_lightning.transport import (
+    KeptPayloads,
+    LearnerChannel,
+    Rendezvous,
+    SyncerChannel,
+    free_pair,
+)
 
 MOST_BYTES = 128 << 20
 BOUND_S = 60.0  # on every wait of the tests: loose, for a busy machine
@@ -239,8 +245,7 @@ def open_descriptors() -> int:
 
 def free_port() -> int:
     """A port of 127.0.0.1 where nobody listens."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return taken.getsockname()[1]
+    return free_pair("127.0.0.1")
 
 
 @contextmanager

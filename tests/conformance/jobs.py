@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
 
 from dd_lightning.lab.launch import scrubbed_environment
 from dd_lightning.protocol import SyncerConfig
+from dd_lightning.transport import free_pair
 from tests.conformance.learner_job import DIED, main
 from tests.forked import Forked
 from tests.socket_run import run_over_sockets
@@ -81,9 +81,7 @@ def learner(job, start_ranks=None):
 
 def _forked_ranks(job):
     """Started as Lightning starts them; its own launcher is in `test_group_starts.py`."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
+    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_pair("127.0.0.1"))}
     module, log = "tests.conformance.learner_job", Path(job["folder"]) / f"{job['learner']}.log"
     ranks = []
     try:

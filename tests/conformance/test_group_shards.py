@@ -5,7 +5,6 @@ cut's, written by every rank at once; both bit for bit.
 from __future__ import annotations
 
 import os
-import socket
 import time
 from contextlib import nullcontext
 from datetime import timedelta
@@ -35,6 +34,7 @@ from dd_lightning.learner import (
 )
 from dd_lightning.learner import shards as flat_shards
 from dd_lightning.protocol import TransferError
+from dd_lightning.transport import free_pair
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(180)]
 WAIT = timedelta(seconds=60)
@@ -200,7 +200,5 @@ def rank(number, port, folder):
 
 
 def test_state_goes_through_shards_bit_for_bit(tmp_path):
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_pair("127.0.0.1")
     start_processes(rank, (port, tmp_path), 2, start_method="forkserver")

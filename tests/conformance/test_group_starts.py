@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 
 import pytest
 
 from dd_lightning.lab.launch import scrubbed_environment
+from dd_lightning.transport import free_pair
 from tests.conformance.jobs import JOB, JOB_S, ROOT, run, said, start_by_lightning
 
 pytestmark = [
@@ -44,9 +44,7 @@ def test_spawned_ranks(tmp_path):
 
 @pytest.mark.parametrize("job", ["torchrun", "slurm"])
 def test_ranks_of_a_job_take_part_as_one_learner(tmp_path, job):
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_pair("127.0.0.1")
 
     def environment(rank):
         if job == "torchrun":

@@ -12,7 +12,6 @@ import inspect
 import os
 import pickle
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -23,6 +22,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from dd_lightning.transport import free_pair
 from tests.gpu import emulator
 
 IS_REAL = os.environ.get("TEST_GPUS") == "real"
@@ -152,8 +152,7 @@ def serve():
         importlib.import_module(name)
     for line in sys.stdin:
         ranks, folder = line.rstrip("\n").split(" ", 1)
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_pair("127.0.0.1")
         running = {start_rank(rank, int(ranks), port, Path(folder)) for rank in range(int(ranks))}
         codes = []
         while running:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -18,6 +17,7 @@ import pytest
 
 from dd_lightning.lab.report import aim_overview
 from dd_lightning.records import check_loggers, close_logs, open_logs
+from dd_lightning.transport import free_pair
 from tests.fleet_tapes import fleet_tape
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
@@ -41,9 +41,7 @@ def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) 
         log.event(event)
     close_logs([log], 60.0)
     assert not log.failure and not log.dropped
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_pair("127.0.0.1")
     command = [sys.executable, str(SCRIPT), "--repo", str(tmp_path), "--port", str(port)]
     dashboard = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:

@@ -4,7 +4,6 @@ batches. Run as a module, this file is one of the ranks."""
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from dd_lightning.transport import free_pair
 from tests.small_models import QUICK, SMALL, batch_for, fit, loader, small, trainer, validate
 
 pytestmark = [
@@ -73,9 +73,7 @@ def folder(tmp_path_factory):
     base = small("causal_lm")
     base.configure_model()
     base.export_hf(folder)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_pair("127.0.0.1"))}
     # DDP would seed the ranks with what an earlier test has given to `seed_everything`
     inherited = {name: value for name, value in os.environ.items() if name != "PL_GLOBAL_SEED"}
     ranks = [

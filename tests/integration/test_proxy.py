@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from validate_wan import AckServer, expected_request_s, request_times
 
 from dd_lightning.lab.network import ShapingProxy, WanProfile
+from dd_lightning.transport import free_pair
 from tests.timing import ATTEMPTS, assert_times
 
 pytestmark = pytest.mark.integration
@@ -58,7 +59,7 @@ async def shaped(
         finally:
             await hang_up(writer)
 
-    server = await asyncio.start_server(handle, "127.0.0.1", 0)
+    server = await asyncio.start_server(handle, "127.0.0.1", free_pair("127.0.0.1"))
     port = server.sockets[0].getsockname()[1]
     proxy = proxy_to(port, wan, regions)
     await proxy.start()
@@ -357,7 +358,7 @@ def test_new_connections_do_not_hold_up_the_others() -> None:
 
 def test_a_syncer_that_is_away_is_a_closed_connection() -> None:
     async def scenario() -> None:
-        server = await asyncio.start_server(swallow, "127.0.0.1", 0)
+        server = await asyncio.start_server(swallow, "127.0.0.1", free_pair("127.0.0.1"))
         port = server.sockets[0].getsockname()[1]
         server.close()
         await server.wait_closed()

@@ -12,6 +12,7 @@ import pytest
 from validate_wan import AckServer, request_times
 
 from dd_lightning.lab.network import ShapingProxy, WanProfile
+from dd_lightning.transport import free_pair
 
 pytestmark = pytest.mark.integration
 WAIT_S = 60.0
@@ -28,7 +29,7 @@ class Talk:
     """Learners 0 and 1 behind one controlled proxy, each with a connection that is echoed."""
 
     async def __aenter__(self):
-        self.server = await asyncio.start_server(echo, "127.0.0.1", 0)
+        self.server = await asyncio.start_server(echo, "127.0.0.1", free_pair("127.0.0.1"))
         port = self.server.sockets[0].getsockname()[1]
         hosts = {str(k): f"127.0.1.{k + 1}" for k in range(2)}
         profile = WanProfile.from_config(NONE)

@@ -4,7 +4,6 @@ both. Run as a module, this file is one of the ranks."""
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +14,7 @@ import torch
 
 from dd_lightning.records import read_account
 from dd_lightning.tasks.streaming import TextStreamDataModule
+from dd_lightning.transport import free_pair
 from tests.streamed_data import document, numbers_in, word_tokenizer, write_texts
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -52,9 +52,7 @@ def fit(folder, name, steps, checkpoint=None):
 
 def test_each_rank_goes_on_exactly_and_the_accounts_add_up(tmp_path):
     write_texts(tmp_path / "a.parquet", map(document, range(2000)))
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_pair("127.0.0.1"))}
     ranks = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.integration.test_streaming_ranks", str(tmp_path)],
