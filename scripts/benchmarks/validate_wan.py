@@ -23,6 +23,7 @@ from hydra import compose, initialize_config_dir
 from omegaconf import OmegaConf
 
 from dd_lightning.lab.network import LINK_SETTINGS, LinkModel, WanProfile
+from dd_lightning.transport import free_pair
 
 SIZES = (10_000, 100_000, 1_000_000, 8_000_000)
 REPEATS = 5
@@ -50,7 +51,7 @@ class AckServer:
 
     def __init__(self, host: str = "127.0.0.1", receive_bytes: int | None = None) -> None:
         self.sources: list[str] = []
-        self._listener = socket.create_server((host, 0))
+        self._listener = socket.create_server((host, free_pair(host)))
         if receive_bytes is not None:  # accepted sockets inherit it
             self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
         self.host, self.port = self._listener.getsockname()[:2]
