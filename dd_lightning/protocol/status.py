@@ -94,6 +94,7 @@ class Advice:
         step_s = median_step(run.training) or 0.0
         if effective > SPARSE_FACTOR * every and step_s * every > QUICK_S and not run.reanchor:
             remedy = f"give the links {effective / every:.1f} times the bandwidth"
+            remedy += " (if they are not full, give the syncer more CPU time)"
             if self.schedule.room.num_fitting < (wanted := self.schedule.most_in_flight):
                 remedy = f"allow the syncer more memory with algorithm.max_in_flight={wanted}"
             run.warn_once(

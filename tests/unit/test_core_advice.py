@@ -30,7 +30,7 @@ def test_merges_that_come_too_seldom_are_named_with_the_bandwidth_that_would_do(
     specs = [Spec(steps=200, transfer=6.0) for _ in range(2)]
     fleet = Fleet(specs, algorithm={"fragments": 4, "sync_every": 8}).run()
     (text,) = said(fleet, "is merged every")
-    assert "times the bandwidth" in text
+    assert "times the bandwidth" in text and "CPU time" in text
 
 
 @pytest.mark.parametrize("most", ["auto", 4])
