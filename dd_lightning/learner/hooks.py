@@ -349,18 +349,17 @@ class LearnerHooks(Strategy):
         self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
         """Then the step boundary; under manual optimization that comes before the next batch."""
-        session = self._session
-        if session is None or not self._is_training:
+        if self._session is None or not self._is_training:
             return super().optimizer_step(optimizer, closure, model, **kwargs)
         if not self._automatic:
-            session.copies.settle()
+            self._joined.before_step()
             output = super().optimizer_step(optimizer, closure, model, **kwargs)
             self._joined.trail.stepped()
             return output
 
         def with_copies_finished() -> Any:
             output = closure()  # forward and backward, beside which copies go on
-            session.copies.settle()
+            self._joined.before_step()
             return output
 
         output = super().optimizer_step(optimizer, with_copies_finished, model, **kwargs)

@@ -27,6 +27,7 @@ from dd_lightning.learner import checkpoints
 from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
 from dd_lightning.learner.entries import stepped_by, stepped_outside
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.first_pass import OVERWRITTEN, FirstPass, with_outer_step
 from dd_lightning.learner.global_weights import load_shared
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
@@ -136,6 +137,7 @@ class Learner:
         self.schedulers, self._scaler = _several(scheduler), scaler
         self._earlier: Finished | None = None  # a training of this process in the same run
         self._digest = BatchDigest()
+        self._first_pass: FirstPass | None = None  # from `start` to `leave`, on rank 0
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._watch: RemovableHandle | None = None
@@ -376,6 +378,9 @@ class Learner:
         self._warn_of_outsiders(optimizers)
         if session.syncers and self._earlier is None:  # else training may have changed them
             self._say(unsaved_buffers(module, session.config.algorithm))
+        if session.syncers:
+            names = with_outer_step(session.syncers[0].join.tensors, session.config.algorithm)
+            self._first_pass = FirstPass(module, names)
         self.trail = Trail(stepped_by(optimizers, module))
         self.counter = StepCounter(
             TokenCounter(self._bare, door.options.tokens),
@@ -385,8 +390,7 @@ class Learner:
             batches=session.data_position,
         )
         if not door.is_trainer:
-            settle = session.copies.settle  # what is copied beside a step, before it changes
-            self._hooks = [one.register_step_pre_hook(lambda *_: settle()) for one in optimizers]
+            self._hooks = [one.register_step_pre_hook(self.before_step) for one in optimizers]
             self._advance_schedulers(session.steps)
             self._observe()
         self.streams.make_own()
@@ -457,6 +461,12 @@ class Learner:
         if self._watch is None and batch is not None:
             self._digest.add(batch)
 
+    def before_step(self, *_: Any) -> None:
+        """An optimizer is about to change the weights: copies of them must be complete."""
+        self._joined.copies.settle()
+        if self._first_pass is not None:
+            self._first_pass.before_step()
+
     def boundary(self) -> None:
         """Between two optimizer steps: all that learner and syncer have for each other."""
         session, counter, door = self._joined, self.counter, self.door
@@ -496,6 +506,8 @@ class Learner:
     def _after_step(self, session: Session) -> None:
         if not self._digest.is_over:
             self._report_batches()
+        if self._first_pass is not None and (names := self._first_pass.overwritten()):
+            self._warn(OVERWRITTEN.format(names=some_names(names, 4)))
         if self.door.is_trainer:
             return
         self.streams.make_own()
@@ -620,7 +632,7 @@ class Learner:
         if self.counter is not None:
             self.counter.close()
         self._last_welcome = session.welcome
-        self.session = self.counter = self._watch = None
+        self.session = self.counter = self._watch = self._first_pass = None
         self.door.stop.release()
         session.close(reason if says_goodbye else "")
 

@@ -60,6 +60,24 @@ def test_a_learner_on_the_second_device_leaves_the_first_alone(gpus):
     assert gpus.run(trained, {}, devices=[1])[1] == [1]
 
 
+class FromFirstBatch(Net):
+    def training_step(self, batch, index):
+        if not self.global_step:
+            self.net[0].bias.data.fill_(5.0)
+        return super().training_step(batch, index)
+
+
+def warnings_of_the_first_pass():
+    with syncer() as running:
+        fit(FromFirstBatch())
+        return {one["text"] for one in running.events("warning") if "first step" in one["text"]}
+
+
+def test_a_parameter_that_the_first_batch_overwrites_is_named(gpus):
+    (warning,) = gpus.run(warnings_of_the_first_pass)
+    assert "(net.0.bias)" in warning
+
+
 def around_boundaries(wrap):
     """From now on `wrap(strategy, boundary)` is called in the place of each step boundary."""
     boundary = LearnerHooks._boundary

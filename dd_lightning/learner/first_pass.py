@@ -1,0 +1,73 @@
+"""Notices trained parameters that the first forward pass overwrites, as ActNorm does.
+
+The run has its first weights by then, so the outer optimizer takes the jump for an update.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+
+import torch
+from torch import Tensor, nn
+
+from dd_lightning.learner.entries import Entries, is_plain
+from dd_lightning.learner.transfers import Late
+from dd_lightning.learner.watch import SAMPLE, sample_of
+from dd_lightning.protocol import AlgorithmConfig, TensorInfo
+
+EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
+LEAST_JUMP = 0.1  # of a tensor's norm; a clamp or a rounding moves it less
+OVERWRITTEN = (
+    "trained parameters changed before the optimizer's first step ({names}): initialized from the "
+    "first batch? The outer optimizer takes that for an update, and scales it by "
+    "lr / (1 - momentum). Initialize them before training starts, as with one forward pass."
+)
+
+
+def with_outer_step(tensors: Iterable[TensorInfo], algorithm: AlgorithmConfig) -> Iterator[str]:
+    """Names of those that are trained, and not kept by each learner."""
+    for one in tensors:
+        is_local = algorithm.local_tensors and re.search(algorithm.local_tensors, one.name)
+        if one.is_trained and not is_local:
+            yield one.name
+
+
+class FirstPass:
+    """Compares a few elements of the named parameters, now and before the first optimizer step.
+
+    Never waits for the device. FSDP's shards are left out: a forward pass works on copies of them.
+    So are embeddings with `max_norm`, which every forward pass rescales.
+    """
+
+    def __init__(self, module: nn.Module, names: Iterable[str]) -> None:
+        self._entries = Entries(module)
+        tables = (one for one in module.modules() if isinstance(one, EMBEDDINGS) and one.max_norm)
+        rescaled = {id(weight) for one in tables for weight in one.parameters()}
+        names = (name for name in names if id(self._entries.find(name)) not in rescaled)
+        self._before = dict(self._samples(names))
+        self._has_jumped: dict[str, Late] = {}
+
+    def before_step(self) -> None:
+        """The gradients are there, and no optimizer has used them. Only the first call counts."""
+        if not self._before:
+            return
+        before, self._before = self._before, {}
+        for name, now in self._samples(before):
+            then = before[name]
+            if (now.shape, now.device) == (then.shape, then.device):
+                self._has_jumped[name] = Late((now - then).norm() > LEAST_JUMP * then.norm())
+
+    def overwritten(self) -> list[str]:
+        """After a step: the names of those that had jumped; once, as soon as all are known."""
+        self._before = {}
+        if not all(answer.has_come for answer in self._has_jumped.values()):
+            return []
+        answers, self._has_jumped = self._has_jumped, {}
+        return [name for name, answer in answers.items() if answer.value]
+
+    def _samples(self, names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:
+        for name in names:
+            one = self._entries.find(name)
+            if one is not None and is_plain(one) and not self._entries.by_name[name].is_pinned:
+                yield name, sample_of(one, SAMPLE).to(torch.float32, copy=True)
