@@ -6,7 +6,8 @@ The run has its first weights by then, so the outer optimizer takes the jump for
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,9 +21,11 @@ EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 LEAST_JUMP = 0.1  # of a tensor's norm; a clamp or a rounding moves it less
 OVERWRITTEN = (
     "trained parameters changed before the optimizer's first step ({names}): initialized from the "
-    "first batch? The outer optimizer takes that for an update, and scales it by "
-    "lr / (1 - momentum). Initialize them before training starts, as with one forward pass."
+    "first batch, clipped or masked? The outer optimizer takes that for an update, and scales it "
+    "by lr / (1 - momentum). Do it once before `fit`, `fabric.setup` or `with Learner`, for "
+    "example with a forward pass."
 )
+Closure = Callable[..., Any]
 
 
 def with_outer_step(tensors: Iterable[TensorInfo], algorithm: AlgorithmConfig) -> Iterator[str]:
@@ -48,10 +51,27 @@ class FirstPass:
         self._before = dict(self._samples(names))
         self._has_jumped: dict[str, Late] = {}
 
-    def before_step(self) -> None:
-        """The gradients are there, and no optimizer has used them. Only the first call counts."""
+    def before_step(self, closure: Closure | None) -> Closure | None:
+        """An optimizer begins a step. Only the first call counts.
+
+        Returns:
+            A closure to use in place of the step's own, where that makes the first gradients.
+        """
         if not self._before:
-            return
+            return None
+        parameters = self._entries.module.parameters()
+        if closure is None or any(one.is_leaf and one.grad is not None for one in parameters):
+            self._compare()
+            return None
+
+        def compared(*args: Any, **kwargs: Any) -> Any:
+            loss = closure(*args, **kwargs)
+            self._compare()
+            return loss
+
+        return compared
+
+    def _compare(self) -> None:
         before, self._before = self._before, {}
         for name, now in self._samples(before):
             then = before[name]

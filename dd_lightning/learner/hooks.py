@@ -352,7 +352,7 @@ class LearnerHooks(Strategy):
         if self._session is None or not self._is_training:
             return super().optimizer_step(optimizer, closure, model, **kwargs)
         if not self._automatic:
-            self._joined.before_step()
+            closure = self._joined.before_step(closure) or closure
             output = super().optimizer_step(optimizer, closure, model, **kwargs)
             self._joined.trail.stepped()
             return output

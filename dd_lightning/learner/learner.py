@@ -27,7 +27,7 @@ from dd_lightning.learner import checkpoints
 from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
 from dd_lightning.learner.entries import stepped_by, stepped_outside
 from dd_lightning.learner.errors import CannotTakePart
-from dd_lightning.learner.first_pass import OVERWRITTEN, FirstPass, with_outer_step
+from dd_lightning.learner.first_pass import OVERWRITTEN, Closure, FirstPass, with_outer_step
 from dd_lightning.learner.global_weights import load_shared
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
@@ -390,7 +390,7 @@ class Learner:
             batches=session.data_position,
         )
         if not door.is_trainer:
-            self._hooks = [one.register_step_pre_hook(self.before_step) for one in optimizers]
+            self._hooks = [one.register_step_pre_hook(self._step_hook) for one in optimizers]
             self._advance_schedulers(session.steps)
             self._observe()
         self.streams.make_own()
@@ -461,11 +461,23 @@ class Learner:
         if self._watch is None and batch is not None:
             self._digest.add(batch)
 
-    def before_step(self, *_: Any) -> None:
-        """An optimizer is about to change the weights: copies of them must be complete."""
+    def before_step(self, closure: Closure | None = None) -> Closure | None:
+        """An optimizer is about to change the weights: copies of them must be complete.
+
+        Returns:
+            A closure to use in place of the step's own, or None.
+        """
         self._joined.copies.settle()
-        if self._first_pass is not None:
-            self._first_pass.before_step()
+        return None if self._first_pass is None else self._first_pass.before_step(closure)
+
+    def _step_hook(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """`before_step` as an optimizer's hook, whose `args` begin with the optimizer."""
+        is_positional = len(args) == 2 and callable(args[1]) and not isinstance(args[1], nn.Module)
+        if closure := self.before_step(args[1] if is_positional else kwargs.get("closure")):
+            if is_positional:
+                return (args[0], closure), kwargs
+            return args, kwargs | {"closure": closure}
+        return None
 
     def boundary(self) -> None:
         """Between two optimizer steps: all that learner and syncer have for each other."""

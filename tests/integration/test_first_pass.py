@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from dd_lightning.learner import Learner
 from dd_lightning.records import read_tape
 from tests.integration.test_state_at_the_end import Manual, alone, fit
 from tests.loops import LOOPS, Net, Rows
@@ -50,16 +51,45 @@ def test_the_run_names_the_parameter_whose_jump_is_scaled(tmp_path, loop):
     assert "(net.shift)" in warning and shift == pytest.approx(50, abs=1)
 
 
-def test_under_manual_optimization_too(tmp_path):
+@pytest.mark.parametrize("in_closure", [False, True])
+def test_under_manual_optimization_too(tmp_path, in_closure):
     class Module(Manual):
         def training_step(self, batch, batch_idx):
-            if not self.global_step:
-                self.net[0].bias.data.fill_(5.0)
-            super().training_step(batch, batch_idx)
+            def closure():
+                if not self.global_step:
+                    self.net[0].bias.data.fill_(5.0)
+                self.optimizers().zero_grad()
+                self.manual_backward(self.net(batch[0]).square().mean())
+
+            if not in_closure:
+                closure()
+            self.optimizers().step(closure if in_closure else None)
 
     fit(tmp_path, Module())
     (warning,) = warnings_in(tmp_path)
     assert "(net.0.bias)" in warning
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_a_forward_pass_in_the_optimizers_closure(tmp_path, by_name):
+    model = ActNorm()
+    optimizer = torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=3)
+
+    def closure():
+        optimizer.zero_grad()
+        loss = model(torch.eye(3))["loss"]
+        loss.backward()
+        return loss
+
+    def learner(address):
+        with Learner(model, optimizer, syncer=address, learner="0", max_steps=2) as one:
+            while not one.done:
+                optimizer.step(closure=closure) if by_name else optimizer.step(closure)
+                one.step()
+
+    alone(tmp_path, learner)
+    (warning,) = warnings_in(tmp_path)
+    assert "(shift)" in warning
 
 
 def test_a_forward_pass_before_training_puts_it_right(tmp_path):
