@@ -30,8 +30,9 @@ from dd_lightning.transport import (
 
 MOVED = (
     "the syncer listens at {new}, because its earlier port {old.port} or the next one is taken. "
-    "Learners that were given the run's folder find it. Restart the others with the new address, "
-    "or free those ports and restart the syncer with --listen {old}."
+    "Learners of `run` and `launch` find it, as do those that were given the run's folder. If "
+    "others dial the earlier address, restart them with the new one, or free those ports and "
+    "restart the syncer with --listen {old}."
 )
 
 
