@@ -61,6 +61,10 @@ UNCOUNTED = (
     "no inputs are seen, and each such step counts as one token. Where learners differ in their "
     "batch sizes, compute the loss through `model(...)`."
 )
+NEVER_STEPPED = (
+    "this learner saw batches but no step of its optimizer, so none of its training is merged. "
+    "Give it the optimizer whose `step()` is called: of a wrapper such as SAM, the inner one."
+)
 
 
 class Learner:
@@ -142,7 +146,7 @@ class Learner:
         self._observers: list[Callable[[], None]] = []
         self._watch: RemovableHandle | None = None
         self._is_plain = door is None
-        self._has_uncounted = False
+        self._has_uncounted = self._has_stepped = False
         self._skipped = 0
         self._global: Mapping[str, Tensor] = {}  # the global weights at the end, on rank 0
         self._uploaded: Uploaded | None = None  # from `finish` to `leave`, on rank 0
@@ -487,7 +491,7 @@ class Learner:
         if self.has_finished:
             raise RuntimeError("training goes on after this learner has made its last upload.")
         if has_stepped:
-            self._skipped = 0
+            self._skipped, self._has_stepped = 0, True
             if not door.is_trainer and not counter.in_the_middle:
                 self._count_unseen()
             is_last = self.is_done_at(session.steps + 1)
@@ -591,6 +595,8 @@ class Learner:
             has_stopped = self.max_steps is not None
         is_early = has_stopped and not self.is_done_at(session.steps)
         leads = self.group is None or self.group.leads
+        if leads and counter.in_the_middle and not self._has_stepped:
+            self._warn(NEVER_STEPPED)
         if (withholds := self.holds_other_weights()) and leads:
             self._warn(SWAPPED)
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)

@@ -181,6 +181,20 @@ def test_a_trained_parameter_outside_the_model_is_warned_of(tmp_path, caplog, is
     assert ("not in the model (shapes: [7, 3])" in caplog.text) != is_in_model
 
 
+@pytest.mark.parametrize("is_stepped", [False, True])
+def test_a_loop_that_never_steps_the_learners_optimizer_is_warned_of(tmp_path, caplog, is_stepped):
+    model = s.model_of([s.Part])
+    given, other = s.sgd(model), s.sgd(model)
+
+    def learner(address):
+        with Learner(model, given, syncer=address, learner="0") as one:
+            s.train(model, given if is_stepped else other, 3, 0, one.step)
+            one.step()  # a last micro-batch
+
+    alone(tmp_path, learner)
+    assert ("none of its training is merged" in caplog.text) != is_stepped
+
+
 class RandomFeatures(s.Part):
     def build(self, seed):
         self.register_buffer("features", s.random(seed, 3, 2), persistent=False)
