@@ -144,7 +144,10 @@ def _read_settings(
             override = f"algorithm.preset={value}"
         try:
             values = OmegaConf.merge(values, OmegaConf.from_dotlist([override]))
-        except (OmegaConfBaseException, yaml.YAMLError) as error:
+        except yaml.YAMLError as error:
+            fix = "The value is not valid YAML. Put text in quotes, as \"KEY='TEXT'\"."
+            raise refuse("override", override, "key=value", fix) from error
+        except OmegaConfBaseException as error:
             fix = f"It does not fit what is there: {error}"
             raise refuse("override", override, "key=value", fix) from error
     plain = OmegaConf.to_container(OmegaConf.create(values), resolve=True)
