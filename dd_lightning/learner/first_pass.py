@@ -18,7 +18,7 @@ from dd_lightning.learner.watch import SAMPLE, sample_of
 from dd_lightning.protocol import AlgorithmConfig, TensorInfo
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
-LEAST_JUMP = 0.1  # of a tensor's norm; a clamp or a rounding moves it less
+LEAST_JUMP = 0.1  # of a tensor's norm; smaller changes, as from rounding, are ignored
 OVERWRITTEN = (
     "trained parameters changed before the optimizer's first step ({names}): initialized from the "
     "first batch, clipped or masked? The outer optimizer takes that for an update, and scales it "
