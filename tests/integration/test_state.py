@@ -143,9 +143,11 @@ def test_float64_is_said_to_be_rounded(tmp_path):
 
 @pytest.mark.parametrize("where", ["state", "list"])
 def test_master_weights_move_with_a_merge(tmp_path, where):
-    plain, _ = run(tmp_path / "plain", pair(s.Part, seeds=(0, 1))).export()
+    # The runs end on a merge: leftover steps are merged together or in turn, depending on timing.
+    ends = {"fragments": 1, "steps": 16}
+    plain, _ = run(tmp_path / "plain", pair(s.Part, seeds=(0, 1)), **ends).export()
     models = pair(s.Part, seeds=(0, 1))
-    got, _ = run(tmp_path / where, models, lambda model: s.Master(model, where)).export()
+    got, _ = run(tmp_path / where, models, lambda model: s.Master(model, where), **ends).export()
     torch.testing.assert_close(got, plain)
 
 
