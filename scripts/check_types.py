@@ -23,6 +23,7 @@ def sources() -> dict[str, str]:
         for folder, place in INSTALLED_AS.items()
         for path in sorted((ROOT / folder).rglob("*.py*"))
         if path.suffix in (".py", ".pyi") and not path.is_symlink()
+        if not Path(f"{path}i").exists()  # a stub takes its file's place
     }
 
 

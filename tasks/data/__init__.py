@@ -3,25 +3,4 @@ datamodule over them."""
 
 import lazy_loader
 
-__getattr__, __dir__, __all__ = lazy_loader.attach(
-    __name__,
-    submod_attrs={
-        "cache": ["build_once"],
-        "datamodule": ["ShardDataModule"],
-        "loading": ["read_settings"],
-        "groups": ["Groups", "in_shard_order", "number_groups"],
-        "npm": ["NpmPackage"],
-        "origin": ["Origin"],
-        "ready": ["ReadyShards", "check_settings", "warn_without_effect"],
-        "shards": [
-            "Manifest",
-            "Shard",
-            "read_manifest",
-            "read_shard",
-            "write_manifest",
-            "write_shards",
-        ],
-        "split": ["Split"],
-        "stream": ["ShardStream", "StreamPlan"],
-    },
-)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -2,13 +2,4 @@
 
 import lazy_loader
 
-__getattr__, __dir__, __all__ = lazy_loader.attach(
-    __name__,
-    submod_attrs={
-        "base": ["PretrainingModule"],
-        "causal_lm": ["CausalLMModule"],
-        "classifier": ["ClassifierModule"],
-        "clip": ["CLIPModule"],
-        "vlm": ["VLMModule"],
-    },
-)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -2,14 +2,4 @@
 
 import lazy_loader
 
-__getattr__, __dir__, __all__ = lazy_loader.attach(
-    __name__,
-    submod_attrs={
-        "datamodule": ["TextDataModule"],
-        "gpt": ["GPT"],
-        "module": ["GPTModule", "OptimizerConfig"],
-        "moe_module": ["MoEModule"],
-        "prepare": ["TextData"],
-        "settings": ["GPTConfig", "MoEConfig"],
-    },
-)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -33,13 +33,12 @@ MODULES = parse_modules()
 
 
 def find_homes() -> dict[str, str]:
-    """`package.name` to the module that defines `name`, as the packages' `__init__.py` say."""
+    """`package.name` to the module that defines `name`, as the packages' `__init__.pyi` say."""
     homes = {}
-    for package, tree in MODULES.items():
-        for node in ast.walk(tree):
-            if isinstance(node, ast.keyword) and node.arg == "submod_attrs":
-                for module, names in ast.literal_eval(node.value).items():
-                    homes |= {f"{package}.{name}": f"{package}.{module}" for name in names}
+    for stub in (ROOT / "dd_lightning").rglob("__init__.pyi"):
+        package = ".".join(stub.parent.relative_to(ROOT).parts)
+        for node in ast.parse(stub.read_text()).body:
+            homes |= {f"{package}.{one.name}": f"{package}.{node.module}" for one in node.names}
     return homes
 
 
