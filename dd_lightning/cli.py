@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 import sys
 
-from dd_lightning.algorithm import wants_traceback
-from dd_lightning.extras import missing_extra
+from dd_lightning.algorithm import check_choice
+from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.version import __version__
 
 COMMANDS = {
@@ -40,7 +40,6 @@ COMMANDS = {
     "keys": ("dd_lightning.commands.keys", "key files for an encrypted run"),
     "export": ("dd_lightning.commands.export", "a syncer checkpoint as a Lightning checkpoint"),
 }
-WRONG_SETTING = 2
 
 
 def usage() -> str:
@@ -61,25 +60,16 @@ def main(argv: list[str] | None = None) -> int:
     arguments = sys.argv[1:] if argv is None else argv
     if not arguments or arguments[0] in ("-h", "--help"):
         print(usage())
-        return 0 if arguments else WRONG_SETTING
+        return 0 if arguments else ExitCode.WRONG_SETTING
     name, *rest = arguments
     if name == "--version":
         print(f"dd-lightning {__version__}")
         return 0
-    if name not in COMMANDS:
-        return _refuse(f"command is {name!r}; allowed: {' | '.join(COMMANDS)}.")
     try:
+        check_choice("command", name, COMMANDS)
         return importlib.import_module(COMMANDS[name][0]).main(rest) or 0
     except Exception as error:
-        said = str(error) if isinstance(error, ValueError) else missing_extra(error)
-        if said is None or wants_traceback():
-            raise
-        return _refuse(" ".join(said.split()))
-
-
-def _refuse(text: str) -> int:
-    print(text, file=sys.stderr, flush=True)
-    return WRONG_SETTING
+        return report_error(error)
 
 
 if __name__ == "__main__":

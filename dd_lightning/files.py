@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import unquote
 
+from dd_lightning.errors import SettingError
+
 PARTIAL = ".partial"  # end of the name under which a file is written
 # one slash is enough, since `Path` makes one of two; "a::b://" is a chain of fsspec's
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+(::[A-Za-z0-9+.-]+)*:/")
@@ -35,7 +37,7 @@ def local_path(name: str, value: str | os.PathLike[str], fix: str = "") -> Path:
     if found := _FILE_URL.fullmatch(text):
         return Path(unquote(found[1]))
     if is_url(text):
-        raise ValueError(
+        raise SettingError(
             f"{name} is {text!r}; allowed: a path on this machine or on mounted storage, not a "
             f"URL. {fix}".rstrip()
         )

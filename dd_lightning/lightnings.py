@@ -13,6 +13,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from dd_lightning.errors import SettingError
+
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 FABRICS = ("lightning.fabric", "lightning_fabric")
 _chosen = ""
@@ -43,7 +45,7 @@ def use(package: str) -> str:
     """
     global _chosen
     if _chosen and package != _chosen:
-        raise ValueError(
+        raise SettingError(
             f"a Trainer or strategy of `{package}` meets a learner that was made for `{_chosen}`, "
             f"and the two do not fit together: change `import {package}` to `import {_chosen}`."
         )
@@ -81,7 +83,7 @@ def _of_the_project() -> str:
     users = {name: file for name in PACKAGES if (file := _project_file_with(name))}
     if len(users) == 2:
         used, given = PACKAGES
-        raise ValueError(
+        raise SettingError(
             f"{users[given]} imports `{given}` and {users[used]} imports `{used}`, which do not "
             f"fit together: change `import {given}` to `import {used}`."
         )

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.errors import SettingError
 
 LIBRARIES = ("peft", "transformers", "diffusers")
 
@@ -76,7 +77,7 @@ def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
     try:
         library = importlib.import_module(LIBRARIES[LIBRARIES.index(name)])
     except ImportError as error:
-        raise ValueError(f"the run's model needs {name}: pip install {name}") from error
+        raise SettingError(f"the run's model needs {name}: pip install {name}") from error
     if name == "peft":
         return _rebuild_adapters(library, described)
     class_: Any = getattr(library, described["class"], None)
@@ -112,7 +113,7 @@ def _rebuild_adapters(peft: Any, described: Mapping[str, Any]) -> Any:
 
 
 def _own_class() -> ValueError:
-    return ValueError(
+    return SettingError(
         "the run's model is of a class of your own, which export cannot build by itself; give "
         "--module your_package.YourModule, or use --format safetensors with --strip-prefix."
     )

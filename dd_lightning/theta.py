@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name, join_rows, split_name
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol import Extra, Layout
 from dd_lightning.transport import as_real
 
@@ -85,12 +86,12 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
     if path.is_file() and zipfile.is_zipfile(path):
         loaded = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
     if STATE_KEY not in loaded:
-        raise ValueError(
+        raise SettingError(
             f"checkpoint is {str(path)!r}; allowed: a file that a syncer wrote "
             "(RUN/syncer/step-<epoch>-<merges>.ckpt)."
         )
     if (found := loaded[STATE_KEY].get("format", 1)) > FORMAT:
-        raise ValueError(
+        raise SettingError(
             f"{path} has checkpoint format {found}; this version reads up to {FORMAT}. Open it "
             "with the version of dd_lightning that wrote it."
         )
@@ -116,7 +117,7 @@ def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
     shards = [part.shard for part in parts]
     count = int(shards[0].partition("/")[2])
     if shards != [f"{index}/{count}" for index in range(count)]:
-        raise ValueError(
+        raise SettingError(
             f"{parts[0].path} has a part of the model ({shards[0]}); allowed: all of it. "
             "`dd-lightning export FOLDER` makes one model of a folder that holds the parts of all "
             f"syncers, shard-0-of-{count} and so on."
@@ -125,7 +126,7 @@ def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
         return parts[0]
     runs = {part.state["core"].get("first_run") or part.state["run_id"] for part in parts}
     if len(runs) > 1:
-        raise ValueError(f"the syncers' checkpoints are of different runs: {sorted(runs)}.")
+        raise SettingError(f"the syncers' checkpoints are of different runs: {sorted(runs)}.")
     parameters, buffers = {}, {}
     for part in parts:
         parameters |= part.parameters
@@ -194,12 +195,12 @@ def load_into(own: Mapping[str, Tensor], theta: Mapping[str, Tensor], whose: str
     """
     for name, value in theta.items():
         if name not in own:
-            raise ValueError(
+            raise SettingError(
                 f"the global weights hold {name}, which {whose} does not have; give the module "
                 "(and its settings) that the learners trained."
             )
         if value.shape not in (own[name].shape, as_real(own[name]).shape):
-            raise ValueError(
+            raise SettingError(
                 f"the global weights hold {name} in shape {tuple(value.shape)}, {whose} has "
                 f"{tuple(own[name].shape)}; give it the arguments of the learners' module "
                 "(`dd-lightning export --learner CHECKPOINT` takes them from a learner's own)."

@@ -15,6 +15,8 @@ from typing import Any
 
 import yaml
 
+from dd_lightning.errors import SettingError
+
 MAX_BYTES = 2**20  # of a file, and of its values once every alias is expanded
 MAX_VALUES = 50_000  # keys, scalars, lists and mappings, once every alias is expanded
 MAX_DEPTH = 32
@@ -56,16 +58,16 @@ def read_text(path: str | os.PathLike[str]) -> str:
         with open(path, "rb") as file:
             data = file.read(MAX_BYTES + 1)
     except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}.") from error
+        raise SettingError(f"{path} cannot be read: {error.strerror}.") from error
     if len(data) > MAX_BYTES:
-        raise ValueError(f"{path} is too large; allowed: {MAX_BYTES // 2**20} MiB of YAML.")
+        raise SettingError(f"{path} is too large; allowed: {MAX_BYTES // 2**20} MiB of YAML.")
     marked = (name for name, marks in _BYTE_ORDER_MARKS.items() if data.startswith(marks))
     encoding = next(marked, "utf-8")
     try:
         return data.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(
+        raise SettingError(
             f"{path}, line {line}: this is not {encoding.upper()}; save the file as UTF-8."
         ) from None
 
@@ -74,7 +76,7 @@ def parse_yaml(text: str, name: str) -> Any:
     """The values of a YAML text, read as `read_yaml` does; `name` stands for it in errors."""
 
     def refusal(line: int, problem: str) -> ValueError:  # no excerpt: the line may hold a secret
-        return ValueError(f"{name}, line {line + 1}: {' '.join(problem.split())}.")
+        return SettingError(f"{name}, line {line + 1}: {' '.join(problem.split())}.")
 
     if odd := _ODD_SPACES.search(text) or yaml.reader.Reader.NON_PRINTABLE.search(text):
         problem = f"the invisible character U+{ord(odd[0][-1]):04X}; use plain spaces, and UTF-8"

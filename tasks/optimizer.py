@@ -9,6 +9,7 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.deprecated import also_with_kind_first
+from dd_lightning.errors import SettingError
 
 if TYPE_CHECKING:  # else imported where it is used: settings are checked before torch is there
     import lightning.pytorch as pl
@@ -50,29 +51,29 @@ class OptimizerConfig:
 
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
-            raise ValueError(f"optimizer.kind is {self.kind!r}, allowed are {KINDS}")
+            raise SettingError(f"optimizer.kind is {self.kind!r}, allowed are {KINDS}")
         for name in sorted(self.__dataclass_fields__.keys() - {"kind", "schedule"}):
             if not isinstance(value := getattr(self, name), Real):
-                raise ValueError(f"optimizer.{name} is {value!r}, allowed is a number")
+                raise SettingError(f"optimizer.{name} is {value!r}, allowed is a number")
         for name in ("lr", "muon_lr", "eps"):
             if not getattr(self, name) > 0:
-                raise ValueError(f"optimizer.{name} is {getattr(self, name)!r}, allowed is > 0")
+                raise SettingError(f"optimizer.{name} is {getattr(self, name)!r}, allowed is > 0")
         if self.schedule not in SCHEDULES:
-            raise ValueError(f"optimizer.schedule is {self.schedule!r}, allowed are {SCHEDULES}")
+            raise SettingError(f"optimizer.schedule is {self.schedule!r}, allowed are {SCHEDULES}")
         for name in ("warmup_steps", "total_steps", "weight_decay"):
             if getattr(self, name) < 0:
-                raise ValueError(f"optimizer.{name} is {getattr(self, name)!r}, allowed is >= 0")
+                raise SettingError(f"optimizer.{name} is {getattr(self, name)!r}, allowed is >= 0")
         for name in ("beta1", "beta2"):
             if not 0 <= getattr(self, name) < 1:
-                raise ValueError(
+                raise SettingError(
                     f"optimizer.{name} is {getattr(self, name)!r}, allowed is 0 <= {name} < 1"
                 )
         if not 0 <= self.final_ratio <= 1:
-            raise ValueError(
+            raise SettingError(
                 f"optimizer.final_ratio is {self.final_ratio!r}, allowed is 0 <= final_ratio <= 1"
             )
         if not 0 < self.decay_share <= 1:
-            raise ValueError(
+            raise SettingError(
                 f"optimizer.decay_share is {self.decay_share!r}, allowed is 0 < decay_share <= 1"
             )
 
@@ -151,7 +152,7 @@ def _muon(
         others = [group for group in _adamw_groups(module, config, matrices) if group["params"]]
         optimizer = MuonWithAdamW(matrices, others or [{"params": []}], **options)
     else:
-        raise ValueError(
+        raise SettingError(
             "optimizer.kind is 'muon', but the model trains no matrix in repeated blocks; allowed "
             "for it is 'adamw'"
         )
@@ -168,7 +169,7 @@ def _total_steps(module: pl.LightningModule, config: OptimizerConfig) -> int:
     if steps < 0:
         steps = module.trainer.estimated_stepping_batches
     if not 0 < steps < math.inf:
-        raise ValueError(
+        raise SettingError(
             f"optimizer.schedule={config.schedule} needs to know where it ends, but the Trainer's "
             f"number of steps is {steps}: set Trainer(max_steps=...), optimizer.total_steps, or "
             "optimizer.schedule=constant"
@@ -184,5 +185,5 @@ def build_config(config: type, name: str, fields: Mapping[str, Any]) -> Any:
     """
     allowed = sorted(config.__dataclass_fields__)
     if unknown := sorted(set(fields) - set(allowed)):
-        raise ValueError(f"{name} has no field {', '.join(unknown)}; allowed are {allowed}")
+        raise SettingError(f"{name} has no field {', '.join(unknown)}; allowed are {allowed}")
     return config(**fields)

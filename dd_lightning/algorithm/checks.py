@@ -9,10 +9,12 @@ from __future__ import annotations
 import importlib
 import inspect
 import math
-import os
 from collections.abc import Collection, Mapping
 from numbers import Real
 from typing import Any
+
+from dd_lightning.errors import SettingError
+from dd_lightning.errors import wants_traceback as wants_traceback  # released under this name
 
 # --------------------------------------------------------------------- what settings may name
 
@@ -80,15 +82,10 @@ FRAGMENTERS: dict[str, Any] = {
 # --------------------------------------------------------------------- single values
 
 
-def refuse(name: str, value: object, allowed: str, fix: str = "") -> ValueError:
-    """Return (not raise) the ValueError that says `name`, the `value` given and what is allowed."""
+def refuse(name: str, value: object, allowed: str, fix: str = "") -> SettingError:
+    """Return (not raise) the error that says `name`, the `value` given and what is allowed."""
     message = f"{name} is {value!r}; allowed: {allowed}."
-    return ValueError(f"{message} {fix}" if fix else message)
-
-
-def wants_traceback() -> bool:
-    """Whether the user asks for whole tracebacks, where a wrong setting is told in one line."""
-    return os.environ.get("HYDRA_FULL_ERROR", "") not in ("", "0")
+    return SettingError(f"{message} {fix}" if fix else message)
 
 
 def check_number(
@@ -184,7 +181,7 @@ def resolve(kind: str, spec: Any, registry: Mapping[str, Any]) -> Any:
         allowed = f"{' | '.join(registry)}, a mapping with _target_, or an object with "
         raise refuse(kind, spec, allowed + ", ".join(methods))
     if is_codec and getattr(spec, "makes_up", False) and not hasattr(spec, "open"):
-        raise ValueError(
+        raise SettingError(
             f"{kind} {type(spec).__name__} has makes_up = True and no method `open`, which error "
             "feedback needs. Add `open` (see dd_lightning.algorithm.InPieces), or remove makes_up."
         )

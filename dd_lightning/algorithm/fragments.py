@@ -24,6 +24,8 @@ from typing import Protocol, runtime_checkable
 import torch
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
+
 # --------------------------------------------------------------------- names
 
 
@@ -260,7 +262,7 @@ def check_partition(parts: list[list[str]], sizes: Mapping[str, int], source: st
     if empty or placed != sorted(sizes):
         twice = sorted({name for name in placed if placed.count(name) > 1})
         missing, unknown = sorted(set(sizes) - set(placed)), sorted(set(placed) - set(sizes))
-        raise ValueError(
+        raise SettingError(
             f"{source} gave no partition: empty fragments {empty}, missing tensors {missing}, "
             f"unknown {unknown}, placed twice {twice}. Put every tensor into exactly one fragment."
         )

@@ -19,6 +19,7 @@ from torch.optim import AdamW, Muon, Optimizer
 from dd_lightning.algorithm.checks import DEFAULT_AVERAGE_PATTERN
 from dd_lightning.algorithm.fragments import canonical_name, embedding_names
 from dd_lightning.algorithm.heads import head_names
+from dd_lightning.errors import SettingError
 
 Split = tuple[list[nn.Parameter], list[dict[str, Any]]]
 
@@ -160,7 +161,7 @@ def muon(module: nn.Module, **options: Any) -> MuonWithAdamW:
     trained = {canonical_name(n): p for n, p in module.named_parameters() if p.requires_grad}
     matrices, others = _split(trained, embeddings | head_names(module))
     if not matrices:
-        raise ValueError(
+        raise SettingError(
             "Muon found no matrix to train: it works on weights with two dimensions that are no "
             'embedding or head. Under inner="fsdp" use "fsdp2", which does not flatten them; else '
             "use torch.optim.AdamW."

@@ -20,6 +20,7 @@ from typing import Any
 import zmq
 
 from dd_lightning.commands.parsing import OneLineParser
+from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.protocol import Timeouts
 
@@ -169,7 +170,7 @@ def _rehearse(arguments: argparse.Namespace) -> int:
     from dd_lightning.commands.rehearsal import Rank, rehearse  # it imports torch
 
     if not arguments.timeout > 0:
-        raise ValueError(f"--timeout is {arguments.timeout:g}; allowed: seconds above 0.")
+        raise SettingError(f"--timeout is {arguments.timeout:g}; allowed: seconds above 0.")
     rank, findings = Rank.of_job(), []
     for one in rehearse(rank, arguments.syncer, arguments.key, arguments.timeout):
         findings.append(one)

@@ -25,6 +25,7 @@ from dd_lightning.algorithm import canonical_name, import_class, split_name
 from dd_lightning.commands.export_folder import save_as_described, save_from_module
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.commands.parsing import OneLineParser
+from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
 from dd_lightning.theta import (
@@ -51,7 +52,7 @@ def find_checkpoints(run: Path, cut: str | None = None) -> list[Path]:
     ValueError where there is none."""
     if cut is not None:
         if not run.is_dir():
-            raise ValueError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
+            raise SettingError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
         folders = [Path(folder) / "syncer" for folder in each_syncer(str(run))]
         for folder in folders:
             read_manifest(folder, cut)  # it refuses what is not complete
@@ -62,7 +63,7 @@ def find_checkpoints(run: Path, cut: str | None = None) -> list[Path]:
     for folder in map(Path, each_syncer(str(run))):
         newest = newest_checkpoint(folder / "syncer") or newest_checkpoint(folder)
         if newest is None:
-            raise ValueError(
+            raise SettingError(
                 f"{str(folder)!r} has no checkpoint of a syncer; allowed: a run's folder "
                 "(--run-dir of `dd-lightning syncer`) after its first checkpoint, or "
                 "RUN/syncer/step-*.ckpt itself."
@@ -108,14 +109,14 @@ def from_learner(
     try:
         found = torch.load(file, map_location="cpu", weights_only=not trusted)
     except OSError as error:
-        raise ValueError(f"--learner is {str(file)!r}: {error.strerror}") from error
+        raise SettingError(f"--learner is {str(file)!r}: {error.strerror}") from error
     except UnpicklingError as error:
-        raise ValueError(
+        raise SettingError(
             f"--learner is {str(file)!r}, which holds more than plain values (a class among the "
             "hyperparameters?); add --trust to load it all the same, if the file is your own."
         ) from error
     if "state_dict" not in found:
-        raise ValueError(f"--learner is {str(file)!r}; allowed: a checkpoint of Lightning's.")
+        raise SettingError(f"--learner is {str(file)!r}; allowed: a checkpoint of Lightning's.")
     state = theta if isinstance(theta, TrainedState) else TrainedState.of(theta)
     whose = f"the learner's checkpoint {file.name}"
     state.warn(state.into_checkpoint(found["state_dict"], whose), f"left out: {whose} lacks them")
@@ -127,7 +128,7 @@ def save_lightning(module: Any, out: Path) -> None:
     import lightning.pytorch as pl
 
     if not hasattr(module, "training_step"):
-        raise ValueError(
+        raise SettingError(
             f"--format is 'lightning', but {type(module).__name__} is no LightningModule; use "
             "--format state_dict, safetensors or hf."
         )
@@ -166,7 +167,7 @@ def save_tensors(tensors: Mapping[str, Tensor], out: Path, form: str) -> None:
     try:
         from safetensors.torch import save_file
     except ImportError as error:
-        raise ValueError(
+        raise SettingError(
             "--format is 'safetensors', whose package is missing: pip install 'dd-lightning[kit]'"
         ) from error
     # dense copies in row order: the format refuses tied tensors, and channels_last
@@ -183,7 +184,7 @@ def without_prefix(tensors: Mapping[str, Any], prefix: str, state: TrainedState)
     inside = {n.removeprefix(prefix): one for n, one in tensors.items() if n.startswith(prefix)}
     if not inside:
         allowed = sorted({name.partition(".")[0] for name in tensors if "." in name})
-        raise ValueError(
+        raise SettingError(
             f"--strip-prefix is {prefix!r}, with which no tensor's name begins; allowed: "
             f"{' | '.join(allowed[:20]) or 'none'}."
         )
@@ -215,7 +216,7 @@ def _find_config(arguments: argparse.Namespace) -> Path | None:
         return None
     config = local_path("--run", arguments.folder) / "config.yaml"
     if not config.is_file():
-        raise ValueError(
+        raise SettingError(
             f"--run is {arguments.folder!r}, which has no config.yaml; allowed: the folder of a "
             "run of `dd-lightning launch`."
         )
@@ -228,7 +229,7 @@ def _build_module(path: str) -> Any:
     try:
         inspect.signature(cls).bind()
     except TypeError as error:
-        raise ValueError(
+        raise SettingError(
             f"--module is {path!r}; allowed: a module built without arguments ({error}). "
             "Give --learner FILE instead, a checkpoint that a learner's Trainer wrote."
         ) from error
@@ -240,7 +241,7 @@ def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out
     form, prefix = arguments.format, arguments.strip_prefix.rstrip(".")
     prefix += "." if prefix else ""
     if prefix and form == "lightning":
-        raise ValueError("--strip-prefix needs --format safetensors, state_dict or hf.")
+        raise SettingError("--strip-prefix needs --format safetensors, state_dict or hf.")
     checkpoint, module, unplaced = None, None, {}
     if arguments.learner is not None:
         file = local_path("--learner", arguments.learner)
@@ -256,7 +257,7 @@ def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out
     elif checkpoint is not None:
         tensors = checkpoint["state_dict"]
     elif form == "lightning":
-        raise ValueError(_NEEDED)
+        raise SettingError(_NEEDED)
     else:
         tensors = state.tensors if form in FOLDERS else state.alone()
     if form in ("safetensors", "state_dict"):
@@ -294,7 +295,7 @@ def main(argv: list[str]) -> int:
     out = out or beside.with_name(f"{file.stem}-exported{SUFFIXES.get(form, f'-{form}')}")
     if out.exists() and out.is_dir() != (form in FOLDERS):
         kind = "folder" if form in FOLDERS else "file"
-        raise ValueError(f"--out is {str(out)!r}; allowed with --format {form}: a {kind}.")
+        raise SettingError(f"--out is {str(out)!r}; allowed with --format {form}: a {kind}.")
     out.parent.mkdir(parents=True, exist_ok=True)
     sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
     folder = file.absolute().parent.parent if arguments.cut is None else run

@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from dd_lightning.commands.export_state import TrainedState
+from dd_lightning.errors import SettingError
 from dd_lightning.pretrained import find_pretrained, rebuild
 
 
@@ -56,12 +57,12 @@ def _choose(prefixes: Collection[str], state: TrainedState, form: str, given: st
     """The prefix of the model to export: the one that was given, or the only one that was trained.
     Warns of trained tensors outside it."""
     if form != "hf":
-        raise ValueError(
+        raise SettingError(
             f"--format is {form!r}, which needs a module with a method export_{form}(folder), as "
             "task=clip has; give --module, or use --format safetensors."
         )
     if not prefixes:
-        raise ValueError(
+        raise SettingError(
             "--format is 'hf', but no model of transformers, peft or diffusers is known of this "
             "run; give --module your_package.YourModule if it holds one, or use --format "
             "safetensors, with --strip-prefix if the names begin with an attribute's."
@@ -69,7 +70,7 @@ def _choose(prefixes: Collection[str], state: TrainedState, form: str, given: st
     trained = [one for one in prefixes if any(name.startswith(one) for name in state.required)]
     choices = [given] if given else trained or list(prefixes)
     if len(choices) != 1 or choices[0] not in prefixes:
-        raise ValueError(
+        raise SettingError(
             f"--strip-prefix is {given!r}; allowed with --format hf, to say which model is meant: "
             f"{' | '.join(repr(one) for one in sorted(prefixes))}."
         )

@@ -9,6 +9,7 @@ from pathlib import Path
 import zmq
 
 from dd_lightning.commands.parsing import OneLineParser
+from dd_lightning.errors import SettingError
 from dd_lightning.transport import (
     ALLOWED_FILE,
     LEARNER,
@@ -39,7 +40,7 @@ def main(argv: list[str]) -> int:
     if arguments.action == "revoke":
         return _revoke(arguments)
     if not zmq.has("curve"):
-        raise ValueError(
+        raise SettingError(
             "this pyzmq was built without CURVE, so it can make no keys; install one from PyPI: "
             "pip install --force-reinstall pyzmq"
         )
@@ -63,7 +64,7 @@ def main(argv: list[str]) -> int:
 def _revoke(arguments: argparse.Namespace) -> int:
     learners = _learners(arguments.learners, arguments.learner)
     if not learners:
-        raise ValueError("keys revoke needs the ids of the learners, as in --learners 2,3.")
+        raise SettingError("keys revoke needs the ids of the learners, as in --learners 2,3.")
     files = revoke_keys(arguments.dir, learners)
     if arguments.json:
         said = {"dir": str(arguments.dir), "files": [path.name for path in files]}
@@ -82,7 +83,7 @@ def _learners(listed: str | None, named: list[str]) -> list[str]:
     ids = [part.strip() for part in (listed or "").split(",") if part.strip()] + named
     for learner in ids:
         if not 1 <= len(learner) <= 200 or not learner.isprintable():
-            raise ValueError(
+            raise SettingError(
                 f"--learner is {learner[:50]!r}; allowed: an id of 1 to 200 printable characters."
             )
     return ids

@@ -5,13 +5,15 @@ from __future__ import annotations
 import argparse
 from typing import NoReturn
 
+from dd_lightning.errors import SettingError
+
 
 class OneLineParser(argparse.ArgumentParser):
     """Raises ValueError for what argparse would answer with its usage."""
 
     def error(self, message: str) -> NoReturn:
         """One line, without the usage."""
-        raise ValueError(f"{self.prog}: {message}; see {self.prog} --help.")
+        raise SettingError(f"{self.prog}: {message}; see {self.prog} --help.")
 
 
 def integers(name: str, text: str) -> list[int]:
@@ -19,4 +21,4 @@ def integers(name: str, text: str) -> list[int]:
     try:
         return [int(part.replace("_", "")) for part in text.split(",")]
     except ValueError:
-        raise ValueError(f"{name} is {text!r}; allowed: integers, as 1,4,16.") from None
+        raise SettingError(f"{name} is {text!r}; allowed: integers, as 1,4,16.") from None

@@ -27,6 +27,7 @@ from lightning.fabric.plugins.environments import (
 )
 
 from dd_lightning.commands.status import addresses_of
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.interfaces import gloo_group
 from dd_lightning.protocol import Query
 from dd_lightning.records import format_bytes
@@ -114,7 +115,7 @@ def _take_device(rank: Rank) -> torch.device:
     if not torch.cuda.is_available():
         return torch.device("cpu")
     if rank.local >= (count := torch.cuda.device_count()):
-        raise ValueError(
+        raise SettingError(
             f"local rank {rank.local} sees {count} GPUs. Start no more ranks than a node has GPUs, "
             "and let each see all of them (Slurm: --gpus-per-node, not --gpus-per-task)."
         )
@@ -128,13 +129,13 @@ def check_device(rank: Rank) -> str:
     booked = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     if device.type == "cpu" and booked not in ("", "-1", "NoDevFiles"):
         cause = "its driver is missing or too old" if torch.version.cuda else "it has no CUDA"
-        raise ValueError(
+        raise SettingError(
             f"CUDA_VISIBLE_DEVICES is {booked!r}, but torch {torch.__version__} finds no GPU: "
             f"{cause}. The learner would train on the CPU."
         )
     ones = torch.ones(64, 64, device=device)
     if (total := (ones @ ones).sum().item()) != 64**3:
-        raise ValueError(f"{device} computes {total} where {64**3} is right.")
+        raise SettingError(f"{device} computes {total} where {64**3} is right.")
     if device.type == "cpu":
         return "the CPU; no GPU is visible"
     own = torch.cuda.get_device_properties(device)
@@ -147,7 +148,7 @@ def check_shared_memory(folder: Path, has_gpus: bool) -> str:
         return f"this system has no {folder}"
     free = shutil.disk_usage(folder).free
     if has_gpus and free < LEAST_SHARED_BYTES:
-        raise ValueError(
+        raise SettingError(
             f"{folder} has {format_bytes(free)} free, too little for NCCL and DataLoader workers. "
             "Use docker run --shm-size=8g, or mount an emptyDir with medium: Memory there."
         )
@@ -188,7 +189,7 @@ def _all_reduce(ones: torch.Tensor, group: dist.ProcessGroup | None) -> float:
 def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
     """Reach both ports of each syncer with the learner's key, and measure the way there."""
     if not target:
-        raise ValueError("DD_SYNCER is not set; give it or --syncer, as tcp://HOST:PORT.")
+        raise SettingError("DD_SYNCER is not set; give it or --syncer, as tcp://HOST:PORT.")
     keys = load_dial_keys(Path(key).expanduser()) if key else None
     addresses, texts = addresses_of(target), []
     for address in addresses:

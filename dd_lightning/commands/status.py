@@ -17,6 +17,7 @@ from rich.live import Live
 from rich.text import Text
 
 from dd_lightning.commands.parsing import OneLineParser
+from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.records import clean, plain_line, render
 from dd_lightning.transport import (
@@ -65,7 +66,7 @@ def addresses_of(target: str) -> list[str]:
     folders = each_syncer(target)
     for folder in folders:
         if not (Path(folder) / "syncer" / "ports.json").is_file():
-            raise ValueError(
+            raise SettingError(
                 f"target is {folder!r}, which holds no syncer/ports.json; allowed: tcp://HOST:PORT "
                 "as the syncer prints it, or the folder of a run, on this machine or shared."
             )
@@ -108,7 +109,7 @@ class Asker:
 
     def __init__(self, target: str, timeout_s: float = TIMEOUT_S, key: Path | None = None) -> None:
         if not timeout_s > 0:
-            raise ValueError(f"--timeout is {timeout_s:g}; allowed: seconds above 0.")
+            raise SettingError(f"--timeout is {timeout_s:g}; allowed: seconds above 0.")
         self.timeout_s = timeout_s
         addresses = addresses_of(target)
         key = None if key is None else local_path("--key", key)
@@ -328,7 +329,7 @@ def main(argv: list[str]) -> int:
                         notice = [Text(away, style="bold red")] if away else []
                         live.update(Group(*notice, render(status)), refresh=True)
     except KeyboardInterrupt:
-        return 0 if arguments.watch else 130
+        return 0 if arguments.watch else ExitCode.INTERRUPTED
     for problem in status["problems"]:
         print(f"unwell: {problem}", file=sys.stderr)
     return UNWELL if status["problems"] else 0

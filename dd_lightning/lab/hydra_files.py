@@ -9,6 +9,7 @@ from hydra._internal.sources_registry import SourcesRegistry
 from hydra.plugins.config_source import ConfigResult
 from omegaconf import OmegaConf
 
+from dd_lightning.errors import SettingError
 from dd_lightning.yaml_files import parse_yaml, read_text
 
 
@@ -23,7 +24,7 @@ class FileConfigSource(file_config_source.FileConfigSource):
         text = read_text(path)
         values = parse_yaml(text, str(path))
         if not isinstance(values, dict | list | None):
-            raise ValueError(f"{path} holds a single value; allowed: settings, as `key: value`.")
+            raise SettingError(f"{path} holds a single value; allowed: settings, as `key: value`.")
         return ConfigResult(
             config=OmegaConf.create({} if values is None else values),
             path=f"{self.scheme()}://{self.path}",

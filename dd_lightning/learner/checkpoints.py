@@ -25,6 +25,7 @@ import numpy as np
 import torch
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL
 
 log = logging.getLogger(__name__)
@@ -262,7 +263,7 @@ def claim(trainer: Any, learner: str, chosen_by_lightning: tuple[Any, ...]) -> N
                     _remove(left)
             continue
         if callback not in chosen_by_lightning or not trainer.loggers:
-            raise ValueError(
+            raise SettingError(
                 f"ModelCheckpoint of learner {learner!r} would write into {folder}, which holds "
                 f"the checkpoints of learner {owner!r}. Give each learner its own, "
                 f'Trainer(default_root_dir="learners/{learner}") or ModelCheckpoint(dirpath=...); '
@@ -391,7 +392,7 @@ def take_out(checkpoint: dict[str, Any], learner: str) -> dict[str, Any]:
     """
     state = checkpoint.pop(CHECKPOINT_KEY, {})
     if state.get("version", 0) > STATE_VERSION:
-        raise ValueError(
+        raise SettingError(
             f"the checkpoint's learner state has version {state['version']}, this dd_lightning "
             f"reads up to {STATE_VERSION}: resume with the version that wrote it."
         )

@@ -24,6 +24,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from dd_lightning.crash_points import reach
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.transfers import Staging
 from dd_lightning.protocol import (
@@ -541,7 +542,7 @@ class Attempts:
 def _wants_pace() -> bool:
     given = os.environ.get(PACE) or "false"
     if given.lower() not in ("true", "false", "1", "0"):
-        raise ValueError(f"{PACE} is {given!r}; allowed: true | false.")
+        raise SettingError(f"{PACE} is {given!r}; allowed: true | false.")
     return given.lower() in ("true", "1")
 
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.transfers import LateNumbers
 
@@ -79,7 +80,7 @@ class TokenCounter:
         """Raises ValueError for a negative or fractional count."""
         count = int(given)
         if count != given or count < 0:
-            raise ValueError(
+            raise SettingError(
                 f"the token count of a batch is {given!r}; allowed: an integer >= 0. Correct "
                 "count_tokens(batch) of the module, or what is given as tokens=..."
             )

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, local_path, replacing
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META, folder_name
 from dd_lightning.learner.group import Group
@@ -203,7 +204,7 @@ class CutRecorder(Callback):
         try:
             root = local_path("default_root_dir", trainer.default_root_dir, NEEDS_FOLDER)
             if self._shards is not None and self._shards.in_place is None:
-                raise ValueError(NEEDS_FSDP2)
+                raise SettingError(NEEDS_FSDP2)
         except ValueError as error:
             for syncer in session.syncers:
                 syncer.cuts.refuse(str(error))

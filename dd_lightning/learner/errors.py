@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from dd_lightning.algorithm import wants_traceback
+from dd_lightning.errors import SettingError, wants_traceback
 
 
 class PrintedAlone(Exception):
@@ -31,7 +31,7 @@ class CannotTakePart(PrintedAlone, ConnectionError):
     """Why a learner is not in the run."""
 
 
-class NotARun(PrintedAlone, ValueError):
+class NotARun(PrintedAlone, SettingError):
     """A learner was told no run to take part in, or nonsense."""
 
 

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.joining import Door
@@ -75,7 +76,7 @@ class FabricStrategy:
             inner = _by_name(inner, options.get("package"))
         names = [base.__name__ for base in _fabric_classes(inner)]
         if not names or names[0] not in _WORKS:
-            raise ValueError(
+            raise SettingError(
                 f"inner is {type(inner).__name__}; allowed under Fabric: its {', '.join(_WORKS)}, "
                 "or a class derived from one of them."
             )
@@ -391,7 +392,7 @@ def _by_name(name: str, package: str | None) -> Any:
     registry = importlib.import_module(f"{package}.strategies").STRATEGY_REGISTRY
     known = [one for one in registry if isinstance(registry[one]["strategy"], type)]
     if name != "auto" and name not in known:
-        raise ValueError(f"inner is {name!r}; allowed: auto | {' | '.join(known)}, or an object.")
+        raise SettingError(f"inner is {name!r}; allowed: auto | {' | '.join(known)}, or an object.")
     return registry.get("ddp" if name == "auto" else name)
 
 

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.shards import flat_shard, is_dtensor, reshard
 from dd_lightning.protocol import Extra
@@ -31,7 +32,7 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
     is_flat = any(flat_shard(parameter) is not None for parameter in module.parameters())
     if is_flat or not dist.is_initialized():
         why = "this learner is in shards of FSDP1" if is_flat else "the process group is destroyed"
-        raise ValueError(
+        raise SettingError(
             f"load_global: {why}; allowed: whole parameters or FSDP2, while all ranks are there. "
             "`dd-lightning export RUN` reads the global weights of any run."
         )
@@ -53,7 +54,7 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
 
 def _require(weights: Sized) -> None:
     if not len(weights):
-        raise ValueError(
+        raise SettingError(
             "load_global: this learner's weights were replaced before it had finished, and it has "
             "no copy of the global ones. `dd-lightning export RUN` reads those of any run."
         )

@@ -21,6 +21,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from dd_lightning.crash_points import reach
+from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.comm import Runtime
@@ -142,7 +143,7 @@ class LearnerHooks(Strategy):
             ValueError: no fit has finished, or the module is another one or in FSDP1's shards.
         """
         if self._learner is None or not self._learner.has_finished:
-            raise ValueError(
+            raise SettingError(
                 "load_global: no fit has finished; allowed: after `trainer.fit`. "
                 "`dd-lightning export RUN` reads the global weights of any run."
             )

@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.learner import Learner, plain_door
@@ -52,7 +53,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Join, from the Trainer's checkpoint if it has loaded one."""
         if args.deepspeed:
-            raise ValueError(
+            raise SettingError(
                 "DeepSpeed cannot be a learner: it steps on copies of the parameters that it keeps "
                 "to itself, which would overwrite every merge. Use FSDP."
             )

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.lightning import (
     DDPStrategy,
@@ -129,7 +130,7 @@ class OverSingleDevice(LearnerHooks, SingleDeviceStrategy):
             return
         devices = model.trainer._accelerator_connector._parallel_devices
         if len(devices) > 1 and torch.backends.mps.is_available():
-            raise ValueError(
+            raise SettingError(
                 f'the Trainer has {len(devices)} devices, but on a Mac inner="auto" is one '
                 'process; give inner="ddp", with accelerator="cpu".'
             )
@@ -182,7 +183,7 @@ class OverFSDP(LearnerHooks, FSDPStrategy):
         if wrapped or self.root_device.type != "cpu":
             return super()._setup_model(model)
         if self.cpu_offload is not None and self.cpu_offload.offload_params:
-            raise ValueError(
+            raise SettingError(
                 "cpu_offload is on for a learner on CPUs, where torch cannot do it; allowed: off "
                 "there, on with GPUs."
             )
@@ -221,7 +222,7 @@ def clip_by_norm(root: nn.Module, optimizer: Optimizer, clip_val: float) -> None
     if not isinstance(root, FullyShardedDataParallel) or any(
         parameter.requires_grad and parameter not in its for parameter in root.parameters()
     ):
-        raise ValueError(
+        raise SettingError(
             f"gradient_clip_val is {clip_val} under FSDP, which clips all parameters of one root "
             "together; allowed: one optimizer of every trainable parameter, and no units made in "
             'the module itself. Else clip by value (gradient_clip_algorithm="value").'
@@ -245,7 +246,7 @@ class OverUntried(LearnerHooks):
         """Raises ValueError."""
         name, module = self.inner_name, self.lightning_module
         if self._is_group and not (dist.is_available() and dist.is_initialized()):
-            raise ValueError(
+            raise SettingError(
                 f"{name} has {self.world_size} ranks but no process group of torch.distributed, by "  # type: ignore[attr-defined]
                 "which the ranks of a learner agree; allowed: strategies that make one in "
                 "`setup_environment`, or a single process."
@@ -253,7 +254,7 @@ class OverUntried(LearnerHooks):
         assert module is not None  # connected before any hook
         for own_name, parameter in module.named_parameters():
             if parameter.is_meta or (parameter.numel() == 0 and self._is_group):
-                raise ValueError(
+                raise SettingError(
                     f"{name} leaves parameter {own_name} without elements on this rank, so it can "
                     "neither be read nor merged; allowed: whole parameters on every rank, "
                     'DTensors, or FSDP\'s. Use inner="fsdp2" to shard.'
@@ -311,7 +312,7 @@ def inner_strategy(inner: Any) -> Strategy:
         raise _refusal(type(inner).__name__)
     _check_works(type(inner))
     if isinstance(inner, FSDPStrategy) and not inner.kwargs.get("use_orig_params"):
-        raise ValueError(
+        raise SettingError(
             "inner is FSDPStrategy(use_orig_params=False), which hides the parameters' names and "
             "shapes; allowed: True, the default of FSDPStrategy."
         )
@@ -333,18 +334,18 @@ def _named_class(name: str) -> type[Strategy]:
 
 def _check_works(kind: type[Strategy]) -> None:
     if issubclass(kind, LearnerHooks):
-        raise ValueError(
+        raise SettingError(
             "inner is a DecoupledDiLoCoStrategy itself; allowed: the strategy that trains inside "
             "it, as DDPStrategy(...)."
         )
     for cannot, why in _CANNOT.items():
         if issubclass(kind, cannot):
-            raise ValueError(f"inner is {kind.__name__}, which cannot be a learner: {why}.")
+            raise SettingError(f"inner is {kind.__name__}, which cannot be a learner: {why}.")
 
 
 def _refusal(given: str) -> ValueError:
     classes = ", ".join(kind.__name__ for kind in _OVER)
-    return ValueError(
+    return SettingError(
         f"inner is {given}; allowed: {' | '.join(NAMES)}, another name of Lightning's registry, or "
         f"a strategy object: of {classes} or of a class of your own."
     )

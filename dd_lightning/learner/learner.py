@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
 from dd_lightning.learner.entries import stepped_by, stepped_outside
@@ -123,7 +124,7 @@ class Learner:
         **options: Any,
     ) -> None:
         if max_steps is not None and (not isinstance(max_steps, int) or max_steps < 1):
-            raise ValueError(f"max_steps is {max_steps!r}; allowed: an integer above 0, or None.")
+            raise SettingError(f"max_steps is {max_steps!r}; allowed: an integer above 0, or None.")
         self.door = door or plain_door(model, Options.of(**options))
         self.model, self.max_steps = model, max_steps
         self.optimizers: Sequence[Any] = _several(optimizer)
@@ -280,7 +281,7 @@ class Learner:
         if self.counter is not None:
             self.finish()
         if not self.has_finished:
-            raise ValueError(
+            raise SettingError(
                 "load_global: no fit has finished; allowed: after training. "
                 "`dd-lightning export RUN` reads the global weights of any run."
             )

@@ -12,6 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import NotARun
 from dd_lightning.transport import load_dial_keys
 
@@ -67,15 +68,15 @@ class Options:
         if isinstance(seconds, timedelta):
             seconds = seconds.total_seconds()
         if not seconds > 0:
-            raise ValueError(f"connect_timeout is {connect_timeout!r}; allowed: seconds above 0.")
+            raise SettingError(f"connect_timeout is {connect_timeout!r}; allowed: seconds above 0.")
         identity = identify(syncer, learner, key)
         if data not in DATA_MODES:
-            raise ValueError(
+            raise SettingError(
                 f"data is {data!r}; allowed: {' | '.join(DATA_MODES)}. Use seed for an order of "
                 "its own per learner, shard for disjoint parts, none to leave the sampler alone."
             )
         if data == "shard" and not can_shard:
-            raise ValueError(
+            raise SettingError(
                 'data is "shard", which needs Lightning\'s Trainer; allowed here: seed | none. '
                 "Divide the data set by the learner's data_slot and num_data_slots."
             )
@@ -113,7 +114,7 @@ def identify(syncer: str | None, learner: str | int | None, key: str | None) -> 
         learner = os.environ.get("DD_LEARNER") or socket.gethostname()
     name = str(learner)
     if not 1 <= len(name) <= 200 or not name.isprintable():
-        raise ValueError(
+        raise SettingError(
             f"learner is {name[:50]!r}; allowed: an id of 1 to 200 printable characters, the same "
             "after a restart (learner=... or DD_LEARNER)."
         )

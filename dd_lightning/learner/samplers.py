@@ -17,6 +17,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.lightning import DistributedSamplerWrapper, _update_dataloader
 from dd_lightning.learner.randomness import parts_of
 
@@ -72,7 +73,7 @@ def with_own_sampler(loader: Any, mode: str, kwargs: dict[str, Any]) -> Any:
         return loader
     batches = loader.batch_sampler
     if not isinstance(batches, BatchSampler | None):
-        raise ValueError(
+        raise SettingError(
             f'data="shard" cannot divide the batch sampler {type(batches).__name__}: use '
             'data="seed", or divide the data set by strategy.given_slot.'
         )

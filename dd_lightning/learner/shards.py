@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name, index_of, shape_of
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
 
 _FSDP1 = "torch.distributed.fsdp.fully_sharded_data_parallel"
@@ -150,12 +151,12 @@ def _units(root: nn.Module) -> Iterator[Any]:
 
 def _check(unit: Any) -> None:
     if not unit._use_orig_params:
-        raise ValueError(
+        raise SettingError(
             "a unit of FSDP has use_orig_params=False, which hides its parameters' names and "
             "shapes; allowed: True, as `FSDPStrategy()` has it."
         )
     if any(extension is not None for extension in unit._handle.flat_param._param_extensions):
-        raise ValueError(
+        raise SettingError(
             'FSDP over tensor-parallel parameters cannot be a learner; use inner="fsdp2" '
             "(ModelParallelStrategy), which has both."
         )
@@ -174,7 +175,7 @@ def _check_owners(root: nn.Module) -> None:
                 continue
             if (id(module), name) not in owners:
                 full = canonical_name(f"{prefix}.{name}")
-                raise ValueError(
+                raise SettingError(
                     f"parameter {full} was flattened into an FSDP unit that does not hold "
                     "this module: it is tied to a parameter of another unit, or left from an "
                     "earlier fit. Let auto_wrap_policy keep tied modules in one unit, and give "

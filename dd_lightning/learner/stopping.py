@@ -13,8 +13,9 @@ from collections.abc import Callable
 from types import FrameType, TracebackType
 from typing import Any
 
-LEFT_CODE = 130  # told to end, and did so in order
-MOVED_CODE = 75  # EX_TEMPFAIL: its scheduler starts it again elsewhere
+from dd_lightning.errors import ExitCode
+
+LEFT_CODE, MOVED_CODE = ExitCode.INTERRUPTED, ExitCode.MOVED
 
 
 class Terminated(SystemExit):

@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 
 from dd_lightning.algorithm import large_empty
+from dd_lightning.errors import SettingError
 
 log = logging.getLogger(__name__)
 
@@ -173,7 +174,7 @@ class Accelerator:
 def accelerator_of(device: torch.device) -> Accelerator | None:
     """None for a CPU, whose memory is the host's. Raises ValueError for a Mac's GPU."""
     if device.type == "mps":  # torch has no `record_stream` for it
-        raise ValueError(
+        raise SettingError(
             "this learner's module is on a Mac's GPU (mps), which cannot copy beside training; "
             'allowed: cpu, cuda, xpu. On a Mac, give the Trainer accelerator="cpu".'
         )

@@ -29,6 +29,7 @@ from dd_lightning.algorithm import (
     shape_of,
     split_name,
 )
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.entries import Entries, is_plain, stepped_by
 from dd_lightning.learner.group import Group, Op, Order
 from dd_lightning.learner.masters import MasterCopies, UndoCheck
@@ -125,7 +126,7 @@ class ModelValues:
             if not entry.is_parameter or not is_plain(parameter) or (is_frozen and not is_float):
                 continue
             if not is_float and (is_sharded(parameter) or as_real(parameter).dtype not in _FLOATS):
-                raise ValueError(
+                raise SettingError(
                     f"parameter {name} is {parameter.dtype}; allowed: float32, float64, float16, "
                     "bfloat16, and complex ones that are not sharded. Convert it, or freeze it."
                 )
@@ -136,12 +137,12 @@ class ModelValues:
                 self._frozen.add(name)
             infos.append(TensorInfo(name, full_shape(as_real(parameter)), kind))
         if len(infos) == len(self._frozen) and self.entries.lazy:
-            raise ValueError(
+            raise SettingError(
                 f"the module's parameters ({some_names(self.entries.lazy)}) are lazy and have no "
                 "shape yet; run one batch through it before training begins."
             )
         if len(infos) == len(self._frozen):
-            raise ValueError(
+            raise SettingError(
                 "the module has no trainable parameter; unfreeze what is to be trained."
             )
         return infos

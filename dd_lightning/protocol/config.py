@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from dd_lightning.algorithm import WEIGHTS
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol import automatic
 from dd_lightning.protocol.read_settings import read_struct
 
@@ -58,7 +59,7 @@ MERGES_BELOW_WHICH_MOMENTUM_HURTS = 30
 
 
 def _fail(name: str, value: object, allowed: str, fix: str = "") -> None:
-    raise ValueError(f"{name} is {value!r}; allowed: {allowed}.{' ' + fix if fix else ''}")
+    raise SettingError(f"{name} is {value!r}; allowed: {allowed}.{' ' + fix if fix else ''}")
 
 
 def _at_most(name: str, value: object, most: int) -> None:

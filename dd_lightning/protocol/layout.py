@@ -25,6 +25,7 @@ from dd_lightning.algorithm import (
     shape_up_to,
     split_name,
 )
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
 
@@ -176,17 +177,17 @@ def build_layout(
     if any(t.is_trained for t in tensors):
         tensors = _shared(tensors, algorithm.local_tensors)
         if not any(t.is_trained for t in tensors):
-            raise ValueError(
+            raise SettingError(
                 f"algorithm.local_tensors is {algorithm.local_tensors!r}, which matches every "
                 "trained parameter; allowed: a pattern that leaves some to be merged"
             )
     else:
-        raise ValueError("the model has no trainable tensor; unfreeze what is to be trained")
+        raise SettingError("the model has no trainable tensor; unfreeze what is to be trained")
     if len({t.name for t in tensors}) != len(tensors):
-        raise ValueError("two tensors of the model have one canonical name")
+        raise SettingError("two tensors of the model have one canonical name")
     for tensor in tensors:
         if cuts and split_name(tensor.name)[1] is not None:
-            raise ValueError(f"{tensor.name!r} is the name of rows of a tensor; rename it")
+            raise SettingError(f"{tensor.name!r} is the name of rows of a tensor; rename it")
     averages = {
         t.name
         for t in in_one_piece(tensors)
@@ -216,7 +217,7 @@ def build_layout(
             names += sorted(more)
     index, count = part
     if len(fragments) < count:
-        raise ValueError(
+        raise SettingError(
             f"the model makes {len(fragments)} fragments, too few for {count} syncers; start fewer"
         )
     fragments = fragments[index::count]

@@ -13,6 +13,8 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
 import msgspec
 
+from dd_lightning.errors import SettingError
+
 T = TypeVar("T", bound=msgspec.Struct)
 WORDS = {  # of msgspec's messages
     "array": "a list",
@@ -35,7 +37,7 @@ def read_struct(kind: type[T], values: Any, prefix: str = "") -> T:
             setting, what was given and what is allowed.
     """
     if not isinstance(values, Mapping | None):
-        raise ValueError(
+        raise SettingError(
             f"{prefix.rstrip('.')} is {values!r}; allowed: a mapping of "
             f"{', '.join(kind.__struct_fields__)}."
         )
@@ -47,11 +49,11 @@ def read_struct(kind: type[T], values: Any, prefix: str = "") -> T:
         if field.name in values:
             found[field.name] = _read_setting(name, field.type, values[field.name])
         elif field.required:
-            raise ValueError(f"{name} is missing, and has no default.")
+            raise SettingError(f"{name} is missing, and has no default.")
     struct = kind(**found)  # its own checks first: they know what is allowed
     for name, value in found.items():
         if isinstance(value, float) and math.isnan(value):
-            raise ValueError(f"{prefix}{name} is nan; allowed: a number.")
+            raise SettingError(f"{prefix}{name} is nan; allowed: a number.")
     return struct
 
 
@@ -60,7 +62,7 @@ def check_keys(values: Mapping[Any, Any], allowed: Iterable[str], prefix: str = 
     allowed = list(allowed)
     for key in values:
         if str(key) not in allowed:
-            raise ValueError(
+            raise SettingError(
                 f"{prefix}{key} is not a setting; allowed: {', '.join(allowed)}."
                 f"{did_you_mean(key, allowed, prefix)}"
             )
@@ -82,10 +84,10 @@ def _read_setting(name: str, kind: Any, value: Any) -> Any:
     except msgspec.ValidationError as error:
         text = str(error).partition(" - at ")[0]
         if text.startswith("Invalid enum value"):  # msgspec does not say which words it knows
-            raise ValueError(f"{name} is {value!r}; allowed: {_in_words(kind)}.") from error
+            raise SettingError(f"{name} is {value!r}; allowed: {_in_words(kind)}.") from error
         if not isinstance(value, list | dict):  # of those, it says what in them is wrong
             text = re.sub(r"^Expected `([^`]+)`(.*?)(, got .*)?$", _allowed, text)
-        raise ValueError(f"{name} is {value!r}; {text[0].lower()}{text[1:]}.") from error
+        raise SettingError(f"{name} is {value!r}; {text[0].lower()}{text[1:]}.") from error
 
 
 def _is_whole(value: Any) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 from msgspec import structs
 
 from dd_lightning.algorithm import GraceEstimator
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol.accounts import (
     Account,
     DataPositions,
@@ -653,7 +654,7 @@ class RunState:
         first merge of every fragment is a re-anchor. Lost: the merges after the checkpoint, where
         learners cannot contribute the work again (`rollback`)."""
         if layout.fingerprint != state["fingerprint"]:
-            raise ValueError(
+            raise SettingError(
                 f"the checkpoint's layout is {state['fingerprint']}, the configuration gives "
                 f"{layout.fingerprint}: resume with the fragments and fragmentation of the run"
             )

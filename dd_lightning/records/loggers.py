@@ -26,6 +26,7 @@ from typing import Any, ClassVar
 
 import yaml
 
+from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.files import write_atomically
 from dd_lightning.records.points import Context, Point, Points, describe, hparams_of, tags_of
@@ -55,13 +56,13 @@ def check_loggers(loggers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[st
     checked = {}
     for name, given in loggers.items():
         if name not in LOGGER_KINDS:
-            raise ValueError(f"logger is {name!r}; allowed: {', '.join(LOGGER_KINDS)}.")
+            raise SettingError(f"logger is {name!r}; allowed: {', '.join(LOGGER_KINDS)}.")
         kind, given = LOGGER_KINDS[name], given or {}
         for setting in sorted(set(given) - set(kind.settings)):
             allowed = ", ".join(kind.settings) or "no settings"
-            raise ValueError(f"logger.{name}.{setting} is unknown; allowed: {allowed}.")
+            raise SettingError(f"logger.{name}.{setting} is unknown; allowed: {allowed}.")
         if importlib.util.find_spec(name) is None:  # each package has the name of its logger
-            raise ValueError(f"logger is {name!r}: {how_to_install(name)}")
+            raise SettingError(f"logger is {name!r}: {how_to_install(name)}")
         checked[name] = {**kind.settings, **given}
     return checked
 

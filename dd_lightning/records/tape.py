@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning import crash_points
+from dd_lightning.errors import SettingError
 
 # Files in the folder of a run
 TAPE = "tape.jsonl"
@@ -70,7 +71,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
 Event = Mapping[str, Any]  # a line of the tape
 
 
-class TapeError(ValueError):
+class TapeError(SettingError):
     """The tape cannot be read or written: where, and why."""
 
 
@@ -193,7 +194,7 @@ def runs_in(folder: str | os.PathLike[str]) -> list[Path]:
         return [folder]
     found = sorted(path.parent for path in folder.glob(f"**/{TAPE}"))
     if not found:
-        raise ValueError(
+        raise SettingError(
             f"{folder} holds no {TAPE}; give the folder of a run (the one with {TAPE} in it), or "
             "of a multirun."
         )
@@ -240,7 +241,7 @@ def read_evaluations(folder: Path) -> list[Event]:
 def read_events(folder: Path) -> Iterator[Event]:
     """The tape of the run in `folder`, with its evaluations also where the run is not over yet."""
     if not (folder / TAPE).is_file():
-        raise ValueError(f"{folder} holds no {TAPE}; give the folder of a run.")
+        raise SettingError(f"{folder} holds no {TAPE}; give the folder of a run.")
     evaluated = False
     for event in read_tape(folder / TAPE):
         evaluated = evaluated or event["event"] == "evaluation"

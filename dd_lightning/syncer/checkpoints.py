@@ -38,6 +38,7 @@ from torch.utils import serialization
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.crash_points import reach
+from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
 from dd_lightning.protocol import CutDone, WriteCheckpoint
 from dd_lightning.syncer.folder import Disk, list_checkpoints, newest_checkpoint, number_of
@@ -279,7 +280,7 @@ def read_config(checkpoint: Path) -> dict[str, Any]:
     except OSError:
         raise
     except Exception as error:  # of zipfile, of torch's reader, of whatever was in it
-        raise ValueError(f"{checkpoint} is damaged, or no checkpoint of a syncer") from error
+        raise SettingError(f"{checkpoint} is damaged, or no checkpoint of a syncer") from error
 
 
 # --------------------------------------------------------------------- consistent cuts

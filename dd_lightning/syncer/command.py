@@ -17,11 +17,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from dd_lightning.algorithm import wants_traceback
 from dd_lightning.crash_points import reach
+from dd_lightning.errors import ExitCode, OutageError, report_error
 from dd_lightning.protocol import MOVED
 from dd_lightning.records import RunningSummary, TapeError, write_summary
-from dd_lightning.syncer.folder import RunLocked
 from dd_lightning.syncer.mirror import Replaced
 from dd_lightning.syncer.rebuilding import ask_learners
 from dd_lightning.syncer.run import SyncerRun
@@ -32,9 +31,13 @@ if TYPE_CHECKING:
     from dd_lightning.syncer.metrics import Monitor
 
 log = logging.getLogger(__name__)
-MOVED_CODE = 75  # EX_TEMPFAIL: try again
-EXIT_CODES = {"finished": 0, "failed": 1, "interrupted": 130, MOVED: MOVED_CODE}
-WRONG_SETTING = 2
+MOVED_CODE = ExitCode.MOVED
+EXIT_CODES = {  # by the run's status
+    "finished": ExitCode.FINISHED,
+    "failed": ExitCode.FAILED,
+    "interrupted": ExitCode.INTERRUPTED,
+    MOVED: ExitCode.MOVED,
+}
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -46,13 +49,10 @@ def main(argv: list[str] | None = None) -> int:
             settings = parse(sys.argv[1:] if argv is None else argv)
             process = _Process(settings, close)
             status = process.serve()
-        except (ValueError, OSError, ImportError) as error:
-            if wants_traceback():
-                raise
-            print(" ".join(str(error).split()), file=sys.stderr, flush=True)
-            # a full disk, a port or a run that another process still holds: soon it may do
-            may_pass = isinstance(error, OSError | RunLocked)
-            return EXIT_CODES["failed"] if may_pass else WRONG_SETTING
+        except OSError as error:  # a full disk, or a port that another process still holds
+            return report_error(OutageError(error))
+        except Exception as error:
+            return report_error(error)
         except KeyboardInterrupt:  # while it fetched, or waited for a learner's weights
             return EXIT_CODES["interrupted"]
         reach("end.summary")

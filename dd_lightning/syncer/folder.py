@@ -16,6 +16,7 @@ from typing import IO, Any
 import msgspec
 
 from dd_lightning.crash_points import reach
+from dd_lightning.errors import OutageError
 from dd_lightning.files import replacing, write_atomically
 
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
@@ -90,7 +91,7 @@ class Disk:
         threading.Thread(target=write, name="syncer-checkpoint", daemon=True).start()
 
 
-class RunLocked(ValueError):
+class RunLocked(OutageError):
     """Another syncer of the run is alive."""
 
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol import MOST_EPOCHS, Answer, Join, Query, SyncerConfig
 from dd_lightning.syncer.folder import RunLock
 from dd_lightning.syncer.resuming import continued, overlay
@@ -101,7 +102,7 @@ def _without_classes(told: Mapping[str, Any], given: Mapping[str, Any]) -> dict[
     classes = [name for name, value in told.items() if "'_target_'" in repr(value)]
     for name in classes:
         if name not in given:
-            raise ValueError(
+            raise SettingError(
                 f"algorithm.{name} of the run is {told[name]!r}; a class is not taken on a "
                 "learner's word. Give that setting again."
             )

@@ -23,6 +23,7 @@ from dd_lightning.algorithm import (
     check_outer,
     refuse,
 )
+from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import AUTO, PRESETS, SyncerConfig
 from dd_lightning.records import TAPE
@@ -197,7 +198,9 @@ def _load_metrics(given: str | None) -> Address | None:
     except ValueError:
         raise refuse("--metrics", given, "HOST:PORT, as 0.0.0.0:9400") from None
     if importlib.util.find_spec("prometheus_client") is None:
-        raise ValueError("--metrics needs a package that is missing: pip install prometheus-client")
+        raise SettingError(
+            "--metrics needs a package that is missing: pip install prometheus-client"
+        )
     return address
 
 
@@ -234,7 +237,7 @@ def _read(file: Path) -> Any:
     try:
         found = read_yaml(file)
     except ValueError as error:
-        raise ValueError(f"--config {error}") from error
+        raise SettingError(f"--config {error}") from error
     if not isinstance(found, dict | None):
         raise refuse("--config", str(file), "a mapping of settings")
     return found or {}
@@ -260,7 +263,7 @@ def _check_flags(arguments: argparse.Namespace) -> None:
     if arguments.cut is not None and (not arguments.resume or arguments.from_learners):
         raise refuse("--cut", arguments.cut, "an id together with --resume, not --from-learners")
     if arguments.from_learners and not arguments.resume:
-        raise ValueError("--from-learners needs --resume.")
+        raise SettingError("--from-learners needs --resume.")
     if arguments.mirror is not None and not arguments.mirror.strip():
         raise refuse("--mirror", arguments.mirror, "a URL, as s3://BUCKET/RUN, or a folder")
 
@@ -275,7 +278,7 @@ def _check_run_dir(
         fix = "To go on with that run, give --resume."
         raise refuse("--run-dir", str(run_dir), "a folder that holds no run yet", fix)
     if not resume and past.config is not None:
-        raise ValueError(
+        raise SettingError(
             f"--mirror holds run {past.mirrored.copies[0].run_id}; allowed: an empty place. To go "
             "on with that run, give --resume."
         )
@@ -304,7 +307,7 @@ def _check_cut(run_dir: Path, cut: str, past: Past) -> None:
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """One line, like every other wrong setting; argparse would print its usage."""
-        raise ValueError(f"{self.prog}: {message} (--help lists what is allowed)")
+        raise SettingError(f"{self.prog}: {message} (--help lists what is allowed)")
 
 
 def _path(text: str) -> Path:

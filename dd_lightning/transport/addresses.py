@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 
 EXAMPLE = "Write it as tcp://host:port, for example tcp://127.0.0.1:29400."
@@ -42,15 +43,15 @@ def parse_address(text: str) -> Address:
         parts = urlsplit(text)
         port = parts.port
     except ValueError as error:
-        raise ValueError(f"The address {text!r} cannot be read: {error}. {EXAMPLE}") from None
+        raise SettingError(f"The address {text!r} cannot be read: {error}. {EXAMPLE}") from None
     if parts.scheme != "tcp":
-        raise ValueError(f"The address {text!r} does not begin with tcp://. {EXAMPLE}")
+        raise SettingError(f"The address {text!r} does not begin with tcp://. {EXAMPLE}")
     if not parts.hostname:
-        raise ValueError(f"The address {text!r} has no host. {EXAMPLE}")
+        raise SettingError(f"The address {text!r} has no host. {EXAMPLE}")
     if port is None:
-        raise ValueError(f"The address {text!r} has no port. {EXAMPLE}")
+        raise SettingError(f"The address {text!r} has no port. {EXAMPLE}")
     if parts.path or parts.query or parts.fragment or parts.username:
-        raise ValueError(f"The address {text!r} has more than a host and a port. {EXAMPLE}")
+        raise SettingError(f"The address {text!r} has more than a host and a port. {EXAMPLE}")
     return Address(parts.hostname, port)
 
 
@@ -147,7 +148,7 @@ def is_loopback(host: str) -> bool:
 def require_loopback(host: str, allowed: bool) -> None:
     """Raises ValueError for a host that others can reach, unless `allowed` (keys, `insecure`)."""
     if not allowed and not is_loopback(host):
-        raise ValueError(
+        raise SettingError(
             f"Listening on {host} without keys would let anybody who reaches this machine read and "
             "change the run. Make keys with `dd-lightning keys new` and give the syncer --key and "
             "--allow; or, on a network you trust, set `insecure: true`."
@@ -171,4 +172,4 @@ def free_pair(host: str) -> int:
                 return port
             except OSError as refused:
                 error = refused
-    raise ValueError(f"The syncer cannot listen on {host}: {error}. Give a host of this machine.")
+    raise SettingError(f"The syncer cannot listen on {host}: {error}. Give a host of this machine.")

@@ -28,6 +28,7 @@ import yaml
 import zmq
 from zmq.utils import z85
 
+from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.transport.addresses import unmapped
 from dd_lightning.yaml_files import read_yaml
@@ -128,14 +129,14 @@ def read_allowed(allow: Path) -> dict[bytes, str]:
     """
     files = _lists_in(allow)
     if not files:
-        raise ValueError(f"--allow is {str(allow)!r}, a folder without *.yaml; allowed: "
+        raise SettingError(f"--allow is {str(allow)!r}, a folder without *.yaml; allowed: "
                          f"{ALLOWED_FILE}, or a folder that holds such files. {MAKE}")  # fmt: skip
     found: dict[bytes, str] = {}
     for file in files:
         values = _read_yaml(file)
         keys = values.get("allowed")
         if not isinstance(keys, Mapping) or "secret" in values:
-            raise ValueError(
+            raise SettingError(
                 f"{file} is no allow-list; allowed: a mapping `allowed` of names to public keys, "
                 f"as in the {ALLOWED_FILE} that `dd-lightning keys new` writes."
             )
@@ -150,12 +151,12 @@ def _lists_in(allow: Path) -> list[Path]:
 def _read_secret(path: Path, kinds: Sequence[str]) -> dict[str, Any]:
     values = _read_yaml(path)
     if values.get("kind") not in kinds:
-        raise ValueError(
+        raise SettingError(
             f"the key file {path} is of kind {values.get('kind')!r}; allowed here: "
             f"{' | '.join(kinds)}. The syncer takes {SYNCER_FILE}, each learner its own file."
         )
     if os.name == "posix" and path.stat().st_mode & OTHERS:
-        raise ValueError(
+        raise SettingError(
             f"the key file {path} can be read or written by others; allowed: by its user alone. "
             f"If nobody has copied it: chmod 600 {path}. Otherwise make new keys."
         )
@@ -166,9 +167,9 @@ def _read_yaml(path: Path) -> dict[str, Any]:
     try:
         values = read_yaml(path)
     except ValueError as error:  # a typing error is mended in the file, not by new keys
-        raise ValueError(f"the file {error}" + ("" if path.exists() else f" {MAKE}")) from None
+        raise SettingError(f"the file {error}" + ("" if path.exists() else f" {MAKE}")) from None
     if not isinstance(values, dict):
-        raise ValueError(f"the file {path} holds no mapping, so it is no key file. {MAKE}")
+        raise SettingError(f"the file {path} holds no mapping, so it is no key file. {MAKE}")
     return values
 
 
@@ -178,7 +179,7 @@ def _key(path: Path, values: Mapping[Any, Any], name: Any) -> bytes:
         with contextlib.suppress(KeyError, struct.error):  # no digit of Z85; above 32 bits
             z85.decode(value)
             return value.encode()
-    raise ValueError(
+    raise SettingError(
         f"{name!r} in {path} is no key; allowed: {KEY_CHARS} characters of Z85 in quotes, as "
         "`dd-lightning keys new` writes them."
     )
@@ -187,7 +188,7 @@ def _key(path: Path, values: Mapping[Any, Any], name: Any) -> bytes:
 def _pair(path: Path, values: Mapping[str, Any]) -> tuple[bytes, bytes]:
     public, secret = _key(path, values, "public"), _key(path, values, "secret")
     if zmq.curve_public(secret) != public:
-        raise ValueError(f"`public` and `secret` in {path} do not belong together. {MAKE}")
+        raise SettingError(f"`public` and `secret` in {path} do not belong together. {MAKE}")
     return public, secret
 
 
@@ -228,7 +229,7 @@ def revoke_keys(folder: Path, learners: Sequence[str]) -> list[Path]:
     for learner in learners:
         if prefix + learner not in listed:
             known = [name.removeprefix(prefix) for name in listed if name.startswith(prefix)]
-            raise ValueError(
+            raise SettingError(
                 f"learner {learner!r} is on no allow-list in {folder}; there are: "
                 f"{', '.join(known) or 'none'}. Give the folder of the run's keys with --dir."
             )
@@ -260,14 +261,14 @@ def _write(
     for kind, name in dialing:
         path = key_file(folder, kind, name)
         if path in files:
-            raise ValueError(f"the {kind} {name!r} is given twice; allowed: each id once.")
+            raise SettingError(f"the {kind} {name!r} is given twice; allowed: each id once.")
         public, secret = zmq.curve_keypair()
         head = _DIAL_HEAD.format(who=f"{kind} {name}", use=_USE[kind].format(name=path.name))
         files[path] = _text(head, kind=kind, name=name, public=public, secret=secret, syncer=syncer)
         allowed[f"{kind} {name}"] = public
     for path in [*files, *new]:
         if path.exists():
-            raise ValueError(
+            raise SettingError(
                 f"{path} is there already, and keys are never overwritten; allowed: a folder "
                 "without it (--dir), or `dd-lightning keys add` for more learners of that run."
             )

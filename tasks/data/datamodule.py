@@ -15,6 +15,7 @@ import numpy as np
 from torch.utils.data import DataLoader
 
 from dd_lightning.deprecated import also_with_split_seventh
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.group_losses import GroupedCollate
 
@@ -83,7 +84,7 @@ class ShardDataModule(pl.LightningDataModule):
         super().__init__()
         allowed = sorted(self.settings.__dataclass_fields__)
         if unknown := sorted(set(data) - set(allowed)):
-            raise ValueError(f"task.data has no {', '.join(unknown)}; allowed are also {allowed}")
+            raise SettingError(f"task.data has no {', '.join(unknown)}; allowed are also {allowed}")
         StreamPlan(seed, data_slot, num_data_slots)  # refuses a wrong slot before anything starts
         self.data = self.settings(**data)
         self.split = check_loading(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from dd_lightning.errors import SettingError
+
 # What ends a document, for a bare tokenizer.json that does not say it.
 END_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]", "\0")
 
@@ -33,7 +35,7 @@ class DocumentEncoder:
         ends = [getattr(tokenizer, name, None) for name in ("eos_token_id", "sep_token_id")]
         ends += [backend.token_to_id(token) for token in END_TOKENS if self._is_fast]
         if (end := next((one for one in ends if one is not None), None)) is None:
-            raise ValueError(
+            raise SettingError(
                 "the tokenizer has no token that ends a document: give it an eos_token, or one of "
                 f"{END_TOKENS[:-1]}"
             )
@@ -61,12 +63,12 @@ def _load(name: str) -> Any:
 
         return AutoTokenizer.from_pretrained(name)
     except ImportError as error:
-        raise ValueError(
+        raise SettingError(
             f"task.data.tokenizer={name} needs the package {error.name}, which is missing: "
             "pip install 'dd-lightning[hf]'"
         ) from error
     except Exception as error:  # `tokenizers` raises Exception itself
-        raise ValueError(
+        raise SettingError(
             f"task.data.tokenizer is {name!r}, which cannot be loaded ({error}); allowed: a name "
             "on the Hugging Face hub, a folder or a tokenizer.json"
         ) from error

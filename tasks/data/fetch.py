@@ -25,6 +25,8 @@ import fsspec
 from fsspec.callbacks import Callback
 from fsspec.implementations.local import LocalFileSystem
 
+from dd_lightning.errors import OutageError, SettingError
+
 from . import web
 from .progress import ProgressLog
 
@@ -45,8 +47,12 @@ FINAL = (FileNotFoundError, PermissionError, IsADirectoryError, web.Refused)
 FINGERPRINT = ("size", "ETag", "Content-MD5", "md5Hash", "Last-Modified", "LastModified", "mtime")
 
 
-class FetchError(ValueError):
+class FetchError(OutageError):
     """A file cannot be had. That says nothing about its content, so it is never skipped."""
+
+
+class Inaccessible(FetchError, SettingError):
+    """The file is missing or forbidden, which another try does not change."""
 
 
 class Abandoned(Exception):
@@ -86,12 +92,12 @@ def file_system(url: str) -> tuple[Any, str]:
     try:
         return fsspec.core.url_to_fs(url)
     except ImportError as error:
-        raise ValueError(
+        raise SettingError(
             f"the data is at {url!r}: its protocol needs a package that is missing ({error})"
         ) from error
     except ValueError as error:
         known = ", ".join(fsspec.available_protocols())
-        raise ValueError(
+        raise SettingError(
             f"the data is at {url!r} ({error}); allowed are the protocols of fsspec: {known}"
         ) from error
 
@@ -120,7 +126,7 @@ def retried(url: str, work: Callable[[], T]) -> T:
             raise
         except FINAL as error:
             status = f": {error}" if web.is_http(url) else ""
-            raise FetchError(
+            raise Inaccessible(
                 f"{web.shown(url)} cannot be opened ({type(error).__name__}){status}"
             ) from error
         except Exception as error:  # each file system has errors of its own

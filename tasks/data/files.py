@@ -19,6 +19,7 @@ from urllib.parse import unquote
 from braceexpand import braceexpand
 from fsspec.utils import glob_translate
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 
 from . import fetch, web
@@ -106,7 +107,7 @@ def list_files(paths: str | Sequence[str], setting: str, account: Account) -> li
             else:
                 found.setdefault(file.url, file)
         if is_empty:
-            raise ValueError(
+            raise SettingError(
                 f"{setting} names {web.shown(pattern)!r}, where there is no file; allowed: a file, "
                 "a folder, a glob, a brace list or a URL"
             )
@@ -212,9 +213,9 @@ def _patterns(paths: str | Sequence[str], setting: str) -> Iterator[str]:
             try:
                 names = list(itertools.islice(braceexpand(part, escape=False), MAX_NAMES + 1))
             except ValueError:
-                raise ValueError(f"{setting} is {part!r}, whose braces do not match") from None
+                raise SettingError(f"{setting} is {part!r}, whose braces do not match") from None
             if len(names) > MAX_NAMES:
-                raise ValueError(f"{setting} names more than {MAX_NAMES:,} files: {part}")
+                raise SettingError(f"{setting} names more than {MAX_NAMES:,} files: {part}")
             yield from names
 
 
@@ -255,7 +256,7 @@ def _on_disk(path: str, setting: str) -> Iterator[File]:
                 size = None if is_image else os.path.getsize(url) if os.path.exists(url) else 0
                 yield File(url, url.removeprefix(root), size, real="" if real == url else real)
     except OSError as error:
-        raise ValueError(f"{setting}: {error.filename} cannot be listed ({error})") from error
+        raise SettingError(f"{setting}: {error.filename} cannot be listed ({error})") from error
 
 
 def _walk(folder: str, seen: set[str]) -> Iterator[tuple[str, str]]:
@@ -316,4 +317,4 @@ def _index(folder: str, depth: int) -> Iterator[str]:
         elif depth:
             yield from _index(url, depth - 1)
         else:
-            raise ValueError(f"{web.shown(url)} lies more than {MAX_HTTP_DEPTH} folders deep")
+            raise SettingError(f"{web.shown(url)} lies more than {MAX_HTTP_DEPTH} folders deep")

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
+
 from .shards import Manifest, deal
 
 FILES = {"train": "train-groups.npy", "validation": "validation-groups.npy"}
@@ -49,13 +51,13 @@ def first_groups(groups: Groups | None, count: int) -> list[int]:
         ValueError: the data has no groups, or one of them is not among these samples.
     """
     if groups is None:
-        raise ValueError(
+        raise SettingError(
             "task.data.group_losses is true, but the data has no groups: allowed is false"
         )
     numbers = groups.validation[:count]
     for number, name in enumerate(groups.names):
         if not (numbers == number).any():
-            raise ValueError(
+            raise SettingError(
                 f"task.data.group_losses is true, but none of the first {count} validation samples "
                 f"is of group {name!r}: raise task.data.validation_samples, or use "
                 "group_losses=false"

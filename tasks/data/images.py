@@ -17,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import xxhash
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 
 from .fetch import PIPE, FetchError, is_url, open_file
@@ -164,7 +165,7 @@ class ImageFormats:
             keep(files, tables + images, "no table and no image", account)
             return tables
         if not images:
-            raise ValueError(
+            raise SettingError(
                 f"{setting} has no images: it holds "
                 f"{', '.join(file.name for file in files[:3]) or 'nothing'}; allowed are tars of "
                 "webdataset, a folder for each class, a .csv, .tsv or metadata.jsonl of paths and "
@@ -178,7 +179,7 @@ class ImageFormats:
             below = [file for file in images if _split_of(file) is not None]
             images = keep(images, below, "in no class of train/ or val/", account)
         if not (found := [file for file in images if class_of(file) is not None]):
-            raise ValueError(
+            raise SettingError(
                 f"{setting} has images, as {images[0].name}, but not in a folder for each class"
             )
         return keep(images, found, "in no folder of a class", account)
@@ -250,7 +251,7 @@ class ImageFormats:
         if not label.isdigit():
             raise BadSample("no class", f"it holds {sorted(fields)}; needed: a number in cls")
         if int(label) >= len(self.classes):
-            raise ValueError(
+            raise SettingError(
                 f"task.data.classes is {len(self.classes)}, but there are images of class "
                 f"{int(label)}: set task.data.classes={int(label) + 1} or more"
             )
@@ -392,7 +393,7 @@ def _read(url: str, missing: str) -> bytes:
         raise
 
 
-class _NoColumn(ValueError):
+class _NoColumn(SettingError):
     """A table has no column of paths, or none of captions."""
 
 

@@ -6,6 +6,8 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
+from dd_lightning.errors import SettingError
+
 from .split import ALPHA, Split
 
 HALVES = ("all", "tune", "report")  # of the validation samples: all, or every second one
@@ -51,15 +53,15 @@ def check_loading(
     """
     for name, value in (("batch_size", batch_size), ("validation_samples", validation_samples)):
         if not isinstance(value, int) or value < 1:
-            raise ValueError(f"task.data.{name} is {value!r}, allowed are integers >= 1")
+            raise SettingError(f"task.data.{name} is {value!r}, allowed are integers >= 1")
     if validation_half not in HALVES or (group_losses and validation_half != "all"):
         allowed = "all beside group_losses" if group_losses else " | ".join(HALVES)
-        raise ValueError(f"task.data.validation_half is {validation_half!r}; allowed: {allowed}")
+        raise SettingError(f"task.data.validation_half is {validation_half!r}; allowed: {allowed}")
     found = Split(split, split_alpha, split_seed)
     if split not in (names := splits or splits_of(data)):
         source = getattr(data, "source", None)
         where = f" with task.data.source={source}" if source else ""
-        raise ValueError(f"task.data.split is {split!r}, allowed{where} are {names}")
+        raise SettingError(f"task.data.split is {split!r}, allowed{where} are {names}")
     if split != "dirichlet" and split_alpha != ALPHA:
         warnings.warn(
             f"task.data.split_alpha={split_alpha:g} has no effect with split={split}: it "

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from dd_lightning.errors import OutageError, SettingError
+
 NPM_TIMEOUT_S = 120.0
 
 
@@ -37,7 +39,7 @@ class NpmPackage:
             archive = npm_pack(Path(folder), f"{self.name}@{self.version}", setting, instead)
             digest = hashlib.sha256(archive.read_bytes()).hexdigest()
             if digest != self.sha256:
-                raise ValueError(
+                raise SettingError(
                     f"npm gave {self.name}@{self.version} with sha256 {digest}, expected "
                     f"{self.sha256}: nothing of it was read; check the registry that npm is "
                     "configured for"
@@ -49,7 +51,7 @@ def npm_pack(folder: Path, package: str, setting: str, instead: str) -> Path:
     """Download `package` (name@version) into `folder`; see `NpmPackage.archive`."""
     npm = shutil.which("npm")
     if npm is None:
-        raise ValueError(
+        raise SettingError(
             f"{setting} downloads {package} with npm, which is not installed: install Node.js, or "
             f"use {instead}"
         )
@@ -62,14 +64,14 @@ def npm_pack(folder: Path, package: str, setting: str, instead: str) -> Path:
             timeout=NPM_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
-        raise ValueError(
+        raise OutageError(
             f"npm pack {package} did not end within {NPM_TIMEOUT_S:g} s: check the network, or use "
             f"{instead}"
         ) from None
     archives = list(folder.glob("*.tgz"))
     if done.returncode or len(archives) != 1:
         last_lines = "\n".join(done.stderr.splitlines()[-5:])
-        raise ValueError(
+        raise OutageError(
             f"npm pack {package} failed with exit code {done.returncode}: {last_lines}"
         )
     return archives[0]

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.records import Account
 
@@ -46,7 +47,7 @@ class OwnFiles:
         roles = by_role(files, self.listed)
         self.train, self.validation = with_sizes(roles.train), with_sizes(roles.validation)
         if not self.train:
-            raise ValueError(f"{SETTING} is {self.path}, which has no files to train on")
+            raise SettingError(f"{SETTING} is {self.path}, which has no files to train on")
         self._limit, size = _limit(), 0
         for file in self.train + self.validation:
             self._check_size(size := size + _size(file))
@@ -67,7 +68,7 @@ class OwnFiles:
 
     def _check_size(self, size: int) -> None:
         if size > self._limit:
-            raise ValueError(
+            raise SettingError(
                 f"{SETTING} is {self.path}, which has more than {self._limit / 1e9:g} GB: too much "
                 "for a task that prepares its data in memory. task=causal_lm, classifier, clip and "
                 "vlm stream any amount from task.data.train (docs/data.md). To prepare it all the "
@@ -112,7 +113,7 @@ def _limit() -> float:
     with contextlib.suppress(ValueError):
         if float(given) > 0:
             return float(given)
-    raise ValueError(f"{LIMIT} is {given!r}; allowed: a number of bytes, as 1e10")
+    raise SettingError(f"{LIMIT} is {given!r}; allowed: a number of bytes, as 1e10")
 
 
 def _size(file: File) -> int:

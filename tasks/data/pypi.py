@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from dd_lightning.errors import OutageError
+
 PIP_TIMEOUT_S = 180.0
 
 
@@ -41,14 +43,14 @@ class SourcePackage:
                     command, cwd=folder, capture_output=True, text=True, timeout=PIP_TIMEOUT_S
                 )
             except subprocess.TimeoutExpired:
-                raise ValueError(
+                raise OutageError(
                     f"{setting}: pip download {self.name} did not end within {PIP_TIMEOUT_S:g} s: "
                     "check the network"
                 ) from None
             archives = list(Path(folder).glob("*.tar.gz"))
             if done.returncode or len(archives) != 1:
                 last_lines = "\n".join(done.stderr.splitlines()[-5:])
-                raise ValueError(
+                raise OutageError(
                     f"{setting}: pip download {self.name}=={self.version} failed with exit code "
                     f"{done.returncode}: {last_lines}"
                 )

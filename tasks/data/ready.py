@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.errors import SettingError
+
 from .cache import build_once, locked
 from .fetch import SETTING, fetch, is_url
 from .shards import MANIFEST, Manifest, parse_manifest, read_manifest
@@ -86,13 +88,13 @@ class ReadyShards:
 
     def _check(self, manifest: Manifest, expected: Mapping[str, Any]) -> None:
         if (found := manifest.info.get("task")) != self.task:
-            raise ValueError(
+            raise SettingError(
                 f"{SETTING} is {self.path!r}, whose shards are of task {found!r}; allowed are those"
                 f" of {self.task!r}"
             )
         for name, given in expected.items():
             if given != (stored := manifest.info.get(name)):
-                raise ValueError(
+                raise SettingError(
                     f"task.data.{name} is {given!r}, but the shards at {self.path} were prepared "
                     f"with {stored!r}: set task.data.{name}={stored}"
                 )
@@ -133,19 +135,19 @@ def check_settings(
         ValueError: one of them is not allowed.
     """
     if data.source not in sources:
-        raise ValueError(f"task.data.source is {data.source!r}, allowed are {sources}")
+        raise SettingError(f"task.data.source is {data.source!r}, allowed are {sources}")
     _check_path(data.source, data.path, with_path)
     for name, lowest in least.items():
         value = getattr(data, name)
         if not isinstance(value, int) or value < lowest:
-            raise ValueError(f"task.data.{name} is {value!r}, allowed are integers >= {lowest}")
+            raise SettingError(f"task.data.{name} is {value!r}, allowed are integers >= {lowest}")
 
 
 def _check_path(source: str, path: str, allowed: tuple[str, ...]) -> None:
     """Refuse a path without a source that takes one, and such a source without a path."""
     if (source in allowed) != bool(path):
         takers = " and ".join(f"source={one}" for one in allowed)
-        raise ValueError(
+        raise SettingError(
             f"{SETTING} is {path!r} with task.data.source={source}: a path belongs to {takers}, "
             "which need one"
         )

@@ -16,6 +16,7 @@ from fractions import Fraction
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, Protocol
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 
 from .fetch import FetchError, open_file
@@ -188,7 +189,7 @@ class Inspector:
     def nothing_read(self) -> ValueError:
         """The error for a pass over the data that gave no sample."""
         why = "; ".join(self._skipped.lines_of("skipped")) or "it is empty"
-        return ValueError(f"{self.source} has no usable sample: {why}")
+        return SettingError(f"{self.source} has no usable sample: {why}")
 
     def _skip(self, name: str, error: BadSample) -> None:
         if (key := hash(name)) in self._known:
@@ -205,7 +206,7 @@ class Inspector:
         self._bad[unit] += 1
         bad, seen = self._bad[unit], self._seen[unit]
         if not self._max_skipped or bad > max(TOLERATED[unit], self._max_skipped * seen):
-            raise ValueError(
+            raise SettingError(
                 f"{self.source}: {bad} of {seen} {unit} are bad, allowed is a share of "
                 f"{self._max_skipped:g} (task.data.max_skipped); "
                 f"{'; '.join(self._skipped.lines_of('skipped'))}; the last one: {error}"

@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.errors import SettingError
+
 MANIFEST = "manifest.json"
 SCHEMA = 1
 # Reaching a position inside a shard means reading the shard: more records make resuming slow.
@@ -66,7 +68,7 @@ def write_shards(
         ValueError: fewer records than shards.
     """
     if len(records) < num_shards:
-        raise ValueError(
+        raise SettingError(
             f"{split}: {len(records)} records do not fill {num_shards} shards; "
             "use fewer shards or more data"
         )
@@ -121,7 +123,7 @@ def read_manifest(folder: Path, verify: bool = False) -> Manifest:
     """
     path = folder / MANIFEST
     if not path.is_file():
-        raise ValueError(
+        raise SettingError(
             f"no prepared data in {folder}: run `dd-lightning prepare` with the same task.data "
             "settings, or call the datamodule's prepare_data() first"
         )
@@ -132,7 +134,7 @@ def read_manifest(folder: Path, verify: bool = False) -> Manifest:
         for name, digest in recorded.items():
             file = folder / name
             if not file.is_file() or _sha256(file) != digest:
-                raise ValueError(
+                raise SettingError(
                     f"{file} is not what the manifest recorded (sha256 {digest[:12]}...): "
                     f"delete {folder} and prepare again"
                 )
@@ -152,7 +154,7 @@ def parse_manifest(content: bytes, folder: str) -> Manifest:
         found = json.loads(content)
         schema = found.pop("schema", None)
         if schema != SCHEMA:
-            raise ValueError(
+            raise SettingError(
                 f"{MANIFEST} in {folder} is of schema {schema!r} and not of schema {SCHEMA}: "
                 "delete that folder and prepare again"
             )
@@ -161,10 +163,10 @@ def parse_manifest(content: bytes, folder: str) -> Manifest:
         )
         manifest = Manifest(train, validation, found, found.pop("files", {}))
     except (json.JSONDecodeError, UnicodeDecodeError, AttributeError, KeyError, TypeError) as error:
-        raise ValueError(f"{MANIFEST} in {folder} is none of ours ({error!r})") from error
+        raise SettingError(f"{MANIFEST} in {folder} is none of ours ({error!r})") from error
     names = [*(shard.file for shard in train + validation), *manifest.files]
     if strange := [one for one in names if Path(one).name != one or one.startswith(".")]:
-        raise ValueError(f"{MANIFEST} in {folder} names a file outside of it: {strange[0]!r}")
+        raise SettingError(f"{MANIFEST} in {folder} names a file outside of it: {strange[0]!r}")
     return manifest
 
 

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
+
 from .groups import Groups
 from .shards import Shard
 
@@ -39,13 +41,13 @@ class Split:
 
     def __post_init__(self) -> None:
         if self.name not in NAMES:
-            raise ValueError(f"task.data.split is {self.name!r}, allowed are {NAMES}")
+            raise SettingError(f"task.data.split is {self.name!r}, allowed are {NAMES}")
         if isinstance(self.alpha, bool) or not isinstance(self.alpha, int | float):
-            raise ValueError(f"task.data.split_alpha is {self.alpha!r}, allowed are numbers > 0")
+            raise SettingError(f"task.data.split_alpha is {self.alpha!r}, allowed are numbers > 0")
         if not 0 < self.alpha < float("inf"):
-            raise ValueError(f"task.data.split_alpha is {self.alpha!r}, allowed are numbers > 0")
+            raise SettingError(f"task.data.split_alpha is {self.alpha!r}, allowed are numbers > 0")
         if not isinstance(self.seed, int) or self.seed < 0:
-            raise ValueError(f"task.data.split_seed is {self.seed!r}, allowed are integers >= 0")
+            raise SettingError(f"task.data.split_seed is {self.seed!r}, allowed are integers >= 0")
 
     @property
     def identity(self) -> str:
@@ -94,7 +96,7 @@ def deal_samples(
     """
     if groups is None or len(groups.names) < 2:
         have = "no groups" if groups is None else f"one group, {groups.names[0]!r}"
-        raise ValueError(
+        raise SettingError(
             f"task.data.split={split.name} needs two or more groups, but the data has {have}: use "
             "split=iid, or with source=folder put the files of each group into a folder of its own"
         )
@@ -102,7 +104,7 @@ def deal_samples(
     counts = np.bincount(owners, minlength=num_data_slots)
     slot = int(counts.argmin())
     if counts[slot] < num_ranks:
-        raise ValueError(_too_few(split, groups, slot, int(counts[slot]), len(counts), num_ranks))
+        raise SettingError(_too_few(split, groups, slot, int(counts[slot]), len(counts), num_ranks))
     return owners
 
 

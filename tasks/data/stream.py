@@ -17,6 +17,8 @@ from typing import Any
 import numpy as np
 from torch.utils.data import IterableDataset, get_worker_info
 
+from dd_lightning.errors import SettingError
+
 from .shards import Shard, read_shard
 
 _SHARD_ORDER, _SAMPLE_ORDER = 0, 1  # separate random streams
@@ -40,11 +42,11 @@ class StreamPlan:
 
     def __post_init__(self) -> None:
         if self.seed < 0:
-            raise ValueError(f"seed is {self.seed}, allowed are integers >= 0")
+            raise SettingError(f"seed is {self.seed}, allowed are integers >= 0")
         for index, count in (("data_slot", "num_data_slots"), ("rank", "num_ranks")):
             given, allowed = getattr(self, index), getattr(self, count)
             if not 0 <= given < allowed:
-                raise ValueError(
+                raise SettingError(
                     f"{index} is {given}, allowed are 0..{count}-1 = 0..{allowed - 1}; raise "
                     f"{count} or give each a lower {index}"
                 )
@@ -57,7 +59,7 @@ class StreamPlan:
         """
         needed = self.num_data_slots * self.num_ranks
         if num_shards < needed:
-            raise ValueError(
+            raise SettingError(
                 f"{num_shards} training shards cannot be split over {self.num_data_slots} data "
                 f"slots x {self.num_ranks} ranks: at least {needed} are needed, prepare "
                 f"the data with task.data.num_shards={needed} or more"
@@ -103,7 +105,7 @@ class ShardStream(IterableDataset):
         owned: Mapping[int, np.ndarray] | None = None,
     ) -> None:
         if batch_size < 1:
-            raise ValueError(f"batch_size is {batch_size}, allowed are integers >= 1")
+            raise SettingError(f"batch_size is {batch_size}, allowed are integers >= 1")
         self.folder = folder
         self.shards = shards
         self.plan = plan

@@ -21,6 +21,7 @@ from typing import IO, Any, NamedTuple
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 
 from .fetch import FetchError, local_path, open_file
@@ -80,7 +81,7 @@ def require(module: str, file: File) -> ModuleType:
     try:
         return importlib.import_module(module)
     except ImportError as error:
-        raise ValueError(
+        raise SettingError(
             f"{file.name} needs the package {module.partition('.')[0]}, which is missing: "
             "pip install 'dd-lightning[text]'"
         ) from error
@@ -119,7 +120,7 @@ class TextFormats:
             found = keep(found, texts, "binary file beside text", account)
         if not found:
             held = ", ".join(file.name for file in files[:3]) or "nothing"
-            raise ValueError(
+            raise SettingError(
                 f"{setting} has no text: it holds {held}; allowed are {', '.join(FORMATS)} (JSON "
                 f"with the key {self.field!r}), text and JSON also as {', '.join(COMPRESSIONS)}"
             )
@@ -218,7 +219,7 @@ class TextFormats:
         with damage():  # buffered: a row group may have a gigabyte
             table = parquet.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
         if self.field not in table.schema_arrow.names:
-            raise ValueError(
+            raise SettingError(
                 f"task.data.text_field is {self.field!r}, but {file.name} has the columns "
                 f"{', '.join(table.schema_arrow.names)}: name the one with the text"
             )

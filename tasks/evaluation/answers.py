@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.text.tokenizer import (
     BytePairTokenizer,
     ByteTokenizer,
@@ -51,9 +52,9 @@ class Questions:
     def __post_init__(self) -> None:
         for name, allowed in (("text", tuple(MAX_BYTES)), ("reviews", REVIEWS)):
             if wrong := [one for one in getattr(self, name) if one not in allowed]:
-                raise ValueError(f"{name} is {wrong[0]!r}, allowed are {allowed}")
+                raise SettingError(f"{name} is {wrong[0]!r}, allowed are {allowed}")
         if self.passages < 1:
-            raise ValueError(f"passages is {self.passages!r}, allowed are integers >= 1")
+            raise SettingError(f"passages is {self.passages!r}, allowed are integers >= 1")
 
 
 def evaluate(
@@ -92,7 +93,7 @@ def reader_of(module: nn.Module, task: Mapping[str, Any]) -> Reader:
         ValueError: it is no language model.
     """
     if not hasattr(module, "features") or "sequence_length" not in task["data"]:
-        raise ValueError(
+        raise SettingError(
             f"held-out text and reviews are asked of a model of task {task['name']!r}; allowed: "
             "a language model, whose module has features(ids [B, S]) -> [B, S, D] as GPTModule "
             "has. Leave these questions out: its own validation is always reported."

@@ -13,6 +13,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
+
 from .features import frozen_features, pooled
 
 FOLDS = 5
@@ -93,7 +95,7 @@ class FineTuning:
     def __post_init__(self) -> None:
         for name, most in (("folds", FOLDS), ("epochs", 100)):
             if not 1 <= getattr(self, name) <= most:
-                raise ValueError(f"{name} is {getattr(self, name)!r}, allowed are 1..{most}")
+                raise SettingError(f"{name} is {getattr(self, name)!r}, allowed are 1..{most}")
 
     def __call__(
         self, module: nn.Module, texts: Sequence[np.ndarray], labels: Tensor, length: int, seed: int

@@ -14,6 +14,7 @@ from lightning.pytorch.strategies import FSDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import write_mfu
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimizer_of
 
@@ -94,7 +95,7 @@ class PretrainingModule(pl.LightningModule):
         """Build the network, once: in shards under FSDP2 (`ModelParallelStrategy`), else whole."""
         trainer = self._trainer
         if trainer is not None and isinstance(trainer.strategy, FSDPStrategy):
-            raise ValueError(
+            raise SettingError(
                 "learner is fsdp (FSDP1), which this task does not support; allowed: single, ddp, "
                 "fsdp2."
             )

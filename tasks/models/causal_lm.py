@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.vision.extra import require
 
 from . import hub
@@ -48,7 +49,7 @@ def check_length(config: Any, length: int, setting: str) -> None:
     """Raises ValueError if a model has fewer positions than a sequence has tokens."""
     most = getattr(config.get_text_config(), "max_position_embeddings", None)
     if most is not None and 0 < most < length:
-        raise ValueError(
+        raise SettingError(
             f"a sequence has {length} tokens, but the model has {most} positions; lower {setting}, "
             "or raise them with +task.module.config.max_position_embeddings."
         )
@@ -86,7 +87,7 @@ class CausalLMModule(PretrainingModule):
         self.save_hyperparameters()
         self._name, self._pretrained = model, check_flag("pretrained", pretrained)
         if pretrained and model in hub.LANGUAGE_PRESETS:
-            raise ValueError(
+            raise SettingError(
                 f"pretrained is true, but the preset {model} has no weights; allowed: a hub name "
                 "or a folder as model, or pretrained=false."
             )
@@ -168,9 +169,9 @@ def balancing_weight(config: Any) -> float:
 
 def _checked_lora(fields: Mapping[str, Any], pretrained: bool) -> Mapping[str, Any]:
     if not isinstance(fields, Mapping):
-        raise ValueError(f"lora is {fields!r}; allowed: null, or fields of LoraConfig: {{r: 8}}.")
+        raise SettingError(f"lora is {fields!r}; allowed: null, or fields of LoraConfig: {{r: 8}}.")
     if not pretrained:
-        raise ValueError(
+        raise SettingError(
             "lora is set, but pretrained is false: the frozen weights would stay random. Set "
             "pretrained=true, or lora=null."
         )
@@ -204,5 +205,5 @@ def _with_adapters(network: Any, fields: Mapping[str, Any]) -> nn.Module:
             config.exclude_modules = {*own, *spared}
         adapted = get_peft_model(network, config, autocast_adapter_dtype=False)
         if wrong := unfit.intersection(adapted.targeted_module_names):
-            raise ValueError(f"{min(wrong)} cannot use an adapter")
+            raise SettingError(f"{min(wrong)} cannot use an adapter")
     return adapted

@@ -13,6 +13,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
+
 from . import hub
 from .base import Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
@@ -71,12 +73,12 @@ class ClassifierModule(PretrainingModule):
 
         known = sorted(set(models.list_models(models)) - set(AUXILIARY_HEADS))
         if model not in known:
-            raise ValueError(
+            raise SettingError(
                 f"model is {model!r}; allowed: a classifier of torchvision, but not "
                 f"{' or '.join(AUXILIARY_HEADS)}.{did_you_mean(model, known)}"
             )
         if not isinstance(pretrained, bool) and not Path(hub.located(pretrained)).is_file():
-            raise ValueError(f"pretrained is {pretrained!r}; allowed: true, false, a file.")
+            raise SettingError(f"pretrained is {pretrained!r}; allowed: true, false, a file.")
         self._name, self._pretrained = model, pretrained
         self._data = train, classes
         self._classes = classes if isinstance(classes, int) else None
@@ -118,7 +120,7 @@ class ClassifierModule(PretrainingModule):
 
     def _set_classes(self, count: int, whose: str) -> int:
         if self._classes not in (None, count):
-            raise ValueError(f"{whose} {count} classes, but the model has {self._classes}.")
+            raise SettingError(f"{whose} {count} classes, but the model has {self._classes}.")
         self._classes = self.hparams["classes"] = count  # a checkpoint loads without the data
         return count
 
@@ -144,7 +146,7 @@ class ClassifierModule(PretrainingModule):
             try:
                 network.load_state_dict(state)
             except RuntimeError as error:
-                raise ValueError(
+                raise SettingError(
                     f"pretrained is {self._pretrained!r}, whose weights do not fit {self._name}: "
                     f"{' '.join(str(error).split())[:300]}"
                 ) from error

@@ -17,6 +17,8 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
+
 from . import hub
 from .base import Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
@@ -64,7 +66,7 @@ class CLIPModule(PretrainingModule):
         import open_clip
 
         if loss not in LOSSES:
-            raise ValueError(f"loss is {loss!r}; allowed: {', '.join(LOSSES)}.")
+            raise SettingError(f"loss is {loss!r}; allowed: {', '.join(LOSSES)}.")
         self._name, self.config = _find(model)
         self._pretrained, self._loss = _checked_weights(self._name, pretrained), loss
         _check_config(self.config, config or {})
@@ -96,7 +98,7 @@ class CLIPModule(PretrainingModule):
         with parameters_on_meta():
             network = self.build(weights=False)
         if type(network) not in (open_clip.CLIP, open_clip.CustomTextCLIP):
-            raise ValueError(
+            raise SettingError(
                 f"model is {self._name!r}, a {type(network).__name__}; allowed: a contrastive "
                 "model of images and text, such as ViT-B-32."
             )
@@ -146,7 +148,7 @@ class CLIPModule(PretrainingModule):
 
     def loss(self, batch: Batch) -> Tensor:
         if self._loss == "clip" and len(batch["input_ids"]) * self.trainer.world_size < 2:
-            raise ValueError(
+            raise SettingError(
                 "a batch has one pair, whose contrastive loss is always 0; raise "
                 "task.data.batch_size."
             )
@@ -219,7 +221,7 @@ def _find(model: str) -> tuple[str, dict[str, Any]]:
         config = open_clip.get_model_config(name)
     if config is None:
         near = did_you_mean(model, open_clip.list_models())
-        raise ValueError(f"model is {model!r}; allowed: {allowed}.{near}")
+        raise SettingError(f"model is {model!r}; allowed: {allowed}.{near}")
     return name, config
 
 
@@ -249,7 +251,7 @@ def _check_same_tokenizer(own: Mapping[str, Any], fields: Mapping[str, Any]) -> 
     """Raises ValueError where the export would name another tokenizer than training has used."""
     for name in TOKENIZER_FIELDS:
         if name in fields and fields[name] != own.get(name):
-            raise ValueError(
+            raise SettingError(
                 f"config.text_cfg.{name} is set, but open_clip takes the tokenizer from the model; "
                 "name as model a folder with that tokenizer and an open_clip_config.json."
             )
@@ -272,7 +274,7 @@ def _checked_weights(name: str, pretrained: bool | str) -> bool | str:
         if pretrained in tags or Path(hub.located(pretrained)).is_file():
             return hub.located(pretrained)
         allowed = ", ".join(["false", "a file", *tags])
-    raise ValueError(f"pretrained is {pretrained!r}; allowed for this model: {allowed}.")
+    raise SettingError(f"pretrained is {pretrained!r}; allowed for this model: {allowed}.")
 
 
 def _encode_caption(tokenizer: Any, text: str) -> tuple[Tensor, bool]:

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.data.encoder import END_TOKENS
 
 from .settings import did_you_mean
@@ -59,7 +60,7 @@ def loading(setting: str, name: object, allowed: str) -> Iterator[None]:
         yield
     except (OSError, ValueError) as error:
         reason = str(error).strip().partition("\n")[0].rstrip(".")
-        raise ValueError(
+        raise SettingError(
             f"{setting} is {name!r}, which cannot be loaded: {reason}. Allowed: {allowed}."
         ) from error
 
@@ -90,7 +91,7 @@ def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
     values = config.to_dict()
     for name, value in fields.items():
         if not hasattr(config, name):
-            raise ValueError(
+            raise SettingError(
                 f"{setting}.{name} is no field of a {config.model_type} configuration."
                 + did_you_mean(name, values)
             )
@@ -104,14 +105,16 @@ def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
             values[name] = [kinds[layer % len(kinds)] for layer in range(depth)]
     heads, shared = values.get("num_attention_heads"), values.get("num_key_value_heads")
     if isinstance(heads, int) and isinstance(shared, int) and shared and heads % shared:
-        raise ValueError(
+        raise SettingError(
             f"{setting}.num_key_value_heads is {shared}; allowed: a divisor of "
             f"num_attention_heads, which is {heads}."
         )
     try:
         return type(config).from_dict(values)
     except Exception as error:  # its validators raise classes of their own
-        raise ValueError(f"{setting} is {dict(fields)}: {' '.join(str(error).split())}") from error
+        raise SettingError(
+            f"{setting} is {dict(fields)}: {' '.join(str(error).split())}"
+        ) from error
 
 
 def load_tokenizer(name: str) -> Any:
@@ -137,7 +140,7 @@ def load_tokenizer(name: str) -> Any:
         known = tokenizer.get_vocab()
         tokenizer.eos_token = next((token for token in END_TOKENS if token in known), None)
     if tokenizer.eos_token_id is None:
-        raise ValueError(
+        raise SettingError(
             f"tokenizer is {name!r}, which has no eos_token to end a document with; name one in "
             "its tokenizer_config.json."
         )
@@ -185,7 +188,7 @@ def language_model(
 
     config = load_config(setting, name, {key: one[0] for key, one in LANGUAGE_PRESETS.items()})
     if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING or _sees_ahead(config, fields):
-        raise ValueError(
+        raise SettingError(
             f"{setting} is {name!r}, a {config.model_type} model; allowed: a causal language "
             "model, such as GPT-2, Llama or Qwen."
         )
@@ -198,7 +201,7 @@ def language_model(
         text.pad_token_id = None  # its embedding would never be trained
     config = with_fields(config, "config", fields)
     if len(loaded) > (size := config.get_text_config().vocab_size):
-        raise ValueError(
+        raise SettingError(
             f"tokenizer is {tokenizer or own!r} with {len(loaded):,} tokens, but {name!r} has a "
             f"vocabulary of {size:,}; allowed: a tokenizer that is no larger."
         )
@@ -240,5 +243,7 @@ def load_weights(auto_class: Any, setting: str, name: str, config: Any, **option
             **options,
         )
         if lacking := sorted({*report["missing_keys"], *(k[0] for k in report["mismatched_keys"])}):
-            raise ValueError(f"{len(lacking)} weights are missing or differ in shape: {lacking[0]}")
+            raise SettingError(
+                f"{len(lacking)} weights are missing or differ in shape: {lacking[0]}"
+            )
     return model

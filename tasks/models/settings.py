@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
 from dd_lightning.tasks.vision.extra import require
 
@@ -36,7 +37,7 @@ def check_module(settings: Mapping[str, Any]) -> None:
 def check_flag(name: str, value: object) -> bool:
     """Return `value`. Raises ValueError unless it is a bool: the text "no" would count as true."""
     if not isinstance(value, bool):
-        raise ValueError(f"{name} is {value!r}; allowed: true, false.")
+        raise SettingError(f"{name} is {value!r}; allowed: true, false.")
     return value
 
 
@@ -44,7 +45,7 @@ def check_number(name: str, value: object, low: float, high: float = float("inf"
     """Return `value`. Raises ValueError unless it is a number with `low <= value < high`."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not low <= value < high:
         below = f" and < {high}" if high < float("inf") else ""
-        raise ValueError(f"{name} is {value!r}; allowed: a number >= {low}{below}.")
+        raise SettingError(f"{name} is {value!r}; allowed: a number >= {low}{below}.")
     return value
 
 
@@ -52,11 +53,11 @@ def check_fields(setting: str, fields: object, known: Collection[str]) -> None:
     """Raises ValueError unless `fields` is a mapping with known keys."""
     allowed = ", ".join(known)
     if not isinstance(fields, Mapping):
-        raise ValueError(f"{setting} is {fields!r}; allowed: {{FIELD: VALUE}} of {allowed}.")
+        raise SettingError(f"{setting} is {fields!r}; allowed: {{FIELD: VALUE}} of {allowed}.")
     for name in fields:
         if name not in known:
             hint = did_you_mean(name, known) or f" Allowed: {allowed}."
-            raise ValueError(f"{setting}.{name} is no field.{hint}")
+            raise SettingError(f"{setting}.{name} is no field.{hint}")
 
 
 @contextmanager
@@ -66,7 +67,7 @@ def applying(setting: str, value: object, allowed: str) -> Iterator[None]:
         yield
     except (TypeError, ValueError, AssertionError, ZeroDivisionError) as error:
         reason = str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
-        raise ValueError(f"{setting} is {value}: {reason}. Allowed: {allowed}.") from error
+        raise SettingError(f"{setting} is {value}: {reason}. Allowed: {allowed}.") from error
 
 
 def did_you_mean(given: object, known: Collection[str]) -> str:

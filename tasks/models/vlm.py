@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
+
 from . import hub
 from .base import Batch, PretrainingModule, Sums
 from .causal_lm import IGNORED, balancing_weight, check_length, next_token_loss, with_perplexity
@@ -96,7 +98,7 @@ class VLMModule(PretrainingModule):
             text = _with_llava_head(language, self._text_config, "language" in self._sources)
             self.config = _llava_config(vision_config, text, self.processor)
         if _has_experts(self.config.text_config):
-            raise ValueError(
+            raise SettingError(
                 f"language is {language!r}, a mixture of experts, which LLaVA does not balance; "
                 "allowed: a dense model, such as Llama 3, SmolLM2 or GPT-2."
             )
@@ -194,12 +196,12 @@ def _sources(vision: str, language: str, pretrained: bool, freeze: Sequence[str]
         part: name for part, (name, presets) in named.items() if pretrained and name not in presets
     }
     if pretrained and not sources:
-        raise ValueError(
+        raise SettingError(
             f"pretrained is true, but the presets {vision} and {language} have no weights; "
             "allowed: a hub name or a folder as vision or language, or pretrained=false."
         )
     if isinstance(freeze, str) or not set(freeze) <= sources.keys():
-        raise ValueError(
+        raise SettingError(
             f"freeze is {freeze!r}; allowed: a list of parts ({', '.join(PARTS)}) that are "
             f"pretrained, which here are {list(sources)}."
         )
@@ -212,7 +214,7 @@ def _llava(name: str, tokenizer: str | None, fields: Mapping[str, Any] | None) -
 
     config = hub.load_config("vision", name, VISION_PRESETS)
     if config.model_type != "llava" or config.vision_feature_layer != -1 or tokenizer or fields:
-        raise ValueError(
+        raise SettingError(
             f"vision and language are both {name!r}, a {config.model_type} model; allowed as both: "
             "an export of this task, without another tokenizer or config."
         )
@@ -228,7 +230,7 @@ def _image_encoder(name: str) -> tuple[Any, Any]:
     if config.model_type in ("siglip", "clip"):  # both towers
         config = config.vision_config
     if config.model_type not in HAS_CLASS_TOKEN:
-        raise ValueError(
+        raise SettingError(
             f"vision is {name!r}, a {config.model_type} model; allowed: SigLIP, CLIP, DINOv2, ViT."
         )
     if config.model_type == "siglip_vision_model":
@@ -287,7 +289,7 @@ def _with_llava_head(name: str, text: Any, pretrained: bool) -> Any:
     if getattr(network.get_output_embeddings(), "bias", None) is not None:
         more.append("bias")
     if pretrained and more:
-        raise ValueError(
+        raise SettingError(
             f"language is {name!r}, whose head has a {more[0]}, which LLaVA's has not; allowed "
             "with pretrained=true: a model with a plain head, such as Llama, Qwen or GPT-2."
         )

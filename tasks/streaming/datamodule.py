@@ -22,6 +22,7 @@ import lightning.pytorch as pl
 import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
@@ -234,8 +235,8 @@ class StreamDataModule(pl.LightningDataModule):
             stream = RecordStream(source, source.part, self.checking_formats, 0, window=1)
             try:
                 check_records(stream, count, found, self.max_skipped)
-            except ValueError as error:
-                raise ValueError(
+            except SettingError as error:
+                raise SettingError(
                     f"validation on {self.listed.held_out}: {error}; see task.data.validation"
                 ) from error
         total = self._training_account()
@@ -252,7 +253,7 @@ class StreamDataModule(pl.LightningDataModule):
         """An attribute of the LightningModule that is trained. Raises ValueError without it."""
         module = None if self.trainer is None else self.trainer.lightning_module
         if not hasattr(module, name):
-            raise ValueError(
+            raise SettingError(
                 f"{type(self).__name__} takes `{name}` from the LightningModule of its Trainer, "
                 f"but {'it has no Trainer' if module is None else 'that has none'}"
             )
@@ -273,7 +274,9 @@ class StreamDataModule(pl.LightningDataModule):
             samples = mixture.take(self.validation_samples)
         if not samples:
             why = "; ".join(account.lines_of("skipped")) or self.listed.held_out
-            raise ValueError(f"there is no sample to validate on ({why}): give task.data.{setting}")
+            raise SettingError(
+                f"there is no sample to validate on ({why}): give task.data.{setting}"
+            )
         return samples
 
     def train_dataloader(self) -> DataLoader[Any]:

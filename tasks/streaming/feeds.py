@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data.images import Example, decoded
 from dd_lightning.tasks.data.progress import ProgressLog
@@ -125,7 +126,7 @@ class Feed:
 
     def _at_end(self) -> None:
         if self._epochs is None:
-            raise ValueError(
+            raise SettingError(
                 f"{self.inspector.source} has too few samples for each rank and loader process of "
                 "each data slot to get one: add data, or lower task.data.num_workers"
             )
@@ -235,7 +236,7 @@ class TextFeed(Feed):
     def _check(self, ids: np.ndarray, name: str) -> None:
         # as unsigned, a negative id is a large one
         if self._vocabulary and len(ids) and ids.view(np.uint64).max() >= self._vocabulary:
-            raise ValueError(
+            raise SettingError(
                 f"{name} has token ids from {ids.min()} to {ids.max()}, but the model's vocabulary "
                 f"has {self._vocabulary}: use the model's own tokenizer; of token files see also "
                 "task.data.token_dtype"

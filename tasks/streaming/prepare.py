@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from dd_lightning.errors import SettingError
+
 TOKEN_DTYPES = ("uint8", "uint16", "uint32", "int32", "int64")
 LEAST = {
     **dict.fromkeys(("batch_size", "validation_samples", "shuffle_buffer", "num_data_slots"), 1),
@@ -42,12 +44,14 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
         paths = list(path) if _is_list(path) else [path]  # type: ignore[arg-type]
         are_paths = all(isinstance(one, str | os.PathLike) and str(one) for one in paths)
         if not (paths and are_paths) or set(entry) - {"path", "weight"}:
-            raise ValueError(
+            raise SettingError(
                 f"{setting} is {value!r}; allowed: a file, folder, glob, brace list or URL, a list "
                 f"of these, or a mixture as '{setting}=[{{path:a,weight:3}},{{path:b,weight:1}}]'"
             )
         if not (_is_number(weight) and 0 < weight < math.inf):
-            raise ValueError(f"{setting} gives {path} the weight {weight!r}; allowed: numbers > 0")
+            raise SettingError(
+                f"{setting} gives {path} the weight {weight!r}; allowed: numbers > 0"
+            )
         found.append((tuple(map(str, paths)), weight))
     total = sum(weight for _, weight in found)
     return [Component(paths, weight / total) for paths, weight in found]
@@ -56,7 +60,7 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
 def whole_number(name: str, value: Any) -> int:
     """`task.data.NAME` as an integer, also of `1e4`. Raises ValueError below its `LEAST`."""
     if not (_is_number(value) and LEAST[name] <= value < math.inf and value == int(value)):
-        raise ValueError(f"task.data.{name} is {value!r}, allowed are integers >= {LEAST[name]}")
+        raise SettingError(f"task.data.{name} is {value!r}, allowed are integers >= {LEAST[name]}")
     return int(value)
 
 
@@ -68,12 +72,12 @@ def check_settings(**settings: Any) -> None:
         elif name == "train" or (name in ("validation", "text", "zero_shot") and value):
             read_mixture(value, f"task.data.{name}")
     if not (_is_number(share := settings.get("max_skipped", 0)) and 0 <= share <= 1):
-        raise ValueError(f"task.data.max_skipped is {share!r}, allowed is a share from 0 to 1")
+        raise SettingError(f"task.data.max_skipped is {share!r}, allowed is a share from 0 to 1")
     if (dtype := settings.get("token_dtype")) not in (None, *TOKEN_DTYPES):
-        raise ValueError(f"task.data.token_dtype is {dtype!r}, allowed are {TOKEN_DTYPES}")
+        raise SettingError(f"task.data.token_dtype is {dtype!r}, allowed are {TOKEN_DTYPES}")
     text, rows = settings.get("text"), settings.get("text_batch_size", 0)
     if text and not rows:
-        raise ValueError(
+        raise SettingError(
             f"task.data.text is {text!r}, but task.data.text_batch_size is 0: say how many "
             "sequences of it each batch shall have"
         )

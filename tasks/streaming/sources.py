@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data.files import (
     IMAGE_SUFFIXES,
@@ -108,7 +109,7 @@ def find_sources(train: Any, validation: Any, formats: Formats, account: Account
         roles = by_role(_listed(component, "train", formats, account), account)
         files = [file for file in roles.train if file.identity not in taken]
         if not files:
-            raise ValueError(
+            raise SettingError(
                 f"task.data.train is {', '.join(map(shown, component.paths))}, all of whose files "
                 "are for validation or testing: add others, or name these one by one"
             )
@@ -149,7 +150,7 @@ def find_training(value: Any, role: str, formats: Formats, account: Account) -> 
         roles = by_role(_listed(component, role, formats, account), account)
         keep(roles.validation, [], "a validation set", account)
         if not roles.train:
-            raise ValueError(f"task.data.{role} has files for validation or testing only")
+            raise SettingError(f"task.data.{role} has files for validation or testing only")
         sources.append(Source.of(component, with_sizes(roles.train)))
         account.sources.append(_describe(role, sources[-1]))
     return sources
@@ -170,7 +171,7 @@ def class_names(train: Any, classes: Any = None, role: str = "train") -> tuple[s
         try:
             lines = decode_text(Path(classes).expanduser().read_bytes())[0].split("\n")
         except OSError as error:
-            raise ValueError(f"task.data.classes is {classes!r}, no file: {error}") from error
+            raise SettingError(f"task.data.classes is {classes!r}, no file: {error}") from error
         classes = [line.strip() for line in lines if line.strip()]
     if classes is not None and not isinstance(classes, int):
         names = tuple(map(str, classes)) if isinstance(classes, Sequence) else ()
@@ -181,13 +182,13 @@ def class_names(train: Any, classes: Any = None, role: str = "train") -> tuple[s
             files += roles.train if role == "train" else roles.validation or roles.train
         names = folder_classes(files)
         if names and classes not in (None, len(names)):
-            raise ValueError(
+            raise SettingError(
                 f"task.data.classes is {classes}, but task.data.{role} has {len(names)} "
                 f"({', '.join(names[:8])}): leave task.data.classes out"
             )
         names = names or tuple(map(str, range(classes or 0)))
     if len(names) < 2:
-        raise ValueError(
+        raise SettingError(
             f"task.data.{role} has the classes {list(names)}, needed are two or more: a folder for "
             "each, right below it or below its train/; or of tars task.data.classes as their "
             "number, a list of names or a file of names"
@@ -214,7 +215,7 @@ def _check_apart(sources: Sources) -> None:
         for source in sources.train:
             shared = (file for file in source.files if file.identity in taken)
             if source.files is not held_out.files and (file := next(shared, None)):
-                raise ValueError(
+                raise SettingError(
                     f"task.data.train has {file.name} both in {source.name} and in "
                     f"{held_out.name}, so one would train on what the other holds out: name each "
                     "file once, or give task.data.validation"

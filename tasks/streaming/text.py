@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data.encoder import DocumentEncoder
 from dd_lightning.tasks.data.texts import TextFormats
@@ -116,6 +117,6 @@ def _pad(sequences: list[np.ndarray], length: int) -> dict[str, Tensor]:
 
 
 def _no_tokenizer(texts: list[str]) -> NoReturn:
-    raise ValueError(
+    raise SettingError(
         "the data is text, but the LightningModule has no `tokenizer`: give task.data.tokenizer"
     )

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.data import Origin
 
 from .corpus import Document
@@ -58,7 +59,7 @@ def docs_documents() -> Iterator[Document]:
 def _package_folder(name: str) -> Path:
     spec = importlib.util.find_spec(name)  # finds a top-level package without importing it
     if spec is None or spec.origin is None:
-        raise ValueError(f"source=docs reads the docstrings of {name}, which is not installed")
+        raise SettingError(f"source=docs reads the docstrings of {name}, which is not installed")
     return Path(spec.origin).parent
 
 

@@ -12,6 +12,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from dd_lightning.errors import SettingError
+
 from .settings import GPTConfig
 
 # GPT-2's 0.02 suits wide models; at these widths signals that start so small cost hundreds of steps
@@ -128,7 +130,7 @@ class GPT(nn.Module):
             x_BSD = torch.cat((prefix_BPD, x_BSD), dim=1)
         length = x_BSD.shape[1]
         if length > self.config.max_length:
-            raise ValueError(
+            raise SettingError(
                 f"a sequence of {length} tokens is longer than gpt.max_length "
                 f"{self.config.max_length}: raise it, or lower task.data.sequence_length"
             )

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from dd_lightning.deprecated import TextPrepare, from_fields, old_member
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Groups,
@@ -160,7 +161,7 @@ def _build(data: TextData, folder: Path) -> None:
         held_out = [d for d in documents if is_validation(d, percent)]
         train = [d for d in documents if not is_validation(d, percent)]
     if not held_out or not train:
-        raise ValueError(
+        raise SettingError(
             f"{len(documents)} documents of source {data.source} are too few to hold out "
             f"{percent}% of them for validation: add or split files, or raise max_bytes"
         )
@@ -209,7 +210,7 @@ def _check_ids(data: TextData, documents: Sequence[Document]) -> None:
     """Refuse token files that the model has too small a vocabulary for."""
     highest = [int(np.frombuffer(one.text, IDS).max()) for one in documents if one.is_ids]
     if highest and (max(highest) >= data.vocabulary or data.tokenizer == "bpe"):
-        raise ValueError(
+        raise SettingError(
             f"{data.path} holds token ids up to {max(highest)}, and task.data.vocabulary is "
             f"{data.vocabulary}: set task.data.tokenizer=none (or the name of the one that made "
             f"them) and task.data.vocabulary={max(highest) + 1} or more"

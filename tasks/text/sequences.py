@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.data import Shard, in_shard_order, number_groups, write_shards
 from dd_lightning.tasks.data.progress import ProgressLog
 
@@ -50,7 +51,7 @@ class Sequences:
         tokens, groups = self.joined(documents)
         sequences = list(cut(tokens, self.length))
         if len(sequences) < num_shards:
-            raise ValueError(
+            raise SettingError(
                 f"{split}: {len(sequences)} sequences of {self.length} tokens do not fill "
                 f"{num_shards} shards: lower task.data.num_shards or sequence_length, or add text"
             )

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
 
 POSITIONS = ("rope", "learned")
@@ -35,22 +36,22 @@ class GPTConfig:
         for name in ("vocabulary", "max_length", "width", "depth", "heads"):
             value = getattr(self, name)
             if not isinstance(value, int) or value < 1:
-                raise ValueError(f"gpt.{name} is {value!r}, allowed are integers >= 1")
+                raise SettingError(f"gpt.{name} is {value!r}, allowed are integers >= 1")
         if self.width % self.heads:
-            raise ValueError(
+            raise SettingError(
                 f"gpt.width {self.width} is not a multiple of gpt.heads {self.heads}: each head "
                 f"takes width/heads features; try width={self.heads * -(-self.width // self.heads)}"
             )
         if self.positions not in POSITIONS:
-            raise ValueError(f"gpt.positions is {self.positions!r}, allowed are {POSITIONS}")
+            raise SettingError(f"gpt.positions is {self.positions!r}, allowed are {POSITIONS}")
         if self.positions == "rope" and (self.width // self.heads) % 2:
-            raise ValueError(
+            raise SettingError(
                 f"gpt.positions=rope rotates pairs of features, but a head has "
                 f"{self.width // self.heads} (width {self.width} / heads {self.heads}): make it "
                 "even, or use positions=learned"
             )
         if not 0.0 <= self.dropout < 1.0:
-            raise ValueError(f"gpt.dropout is {self.dropout!r}, allowed is 0 <= dropout < 1")
+            raise SettingError(f"gpt.dropout is {self.dropout!r}, allowed is 0 <= dropout < 1")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,18 +75,18 @@ class MoEConfig:
         for name in ("experts", "top_k", "expansion"):
             value = getattr(self, name)
             if not isinstance(value, int) or value < 1:
-                raise ValueError(f"moe.{name} is {value!r}, allowed are integers >= 1")
+                raise SettingError(f"moe.{name} is {value!r}, allowed are integers >= 1")
         if self.experts < 2:
-            raise ValueError(
+            raise SettingError(
                 "moe.experts is 1, allowed are integers >= 2; for one expert, the dense GPT, use "
                 "task=text"
             )
         if self.top_k > self.experts:
-            raise ValueError(
+            raise SettingError(
                 f"moe.top_k is {self.top_k}, allowed are 1..moe.experts = 1..{self.experts}"
             )
         if self.balance < 0:
-            raise ValueError(f"moe.balance is {self.balance!r}, allowed is balance >= 0")
+            raise SettingError(f"moe.balance is {self.balance!r}, allowed is balance >= 0")
 
 
 def check_module(settings: Mapping[str, Any]) -> None:

@@ -19,6 +19,8 @@ from typing import Any
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
+
 KINDS = ("bytes", "bpe", "none")  # any other is Hugging Face's
 END = b"\0"  # of a document
 BYTES = 256  # vocabulary of "bytes"; the first tokens of "bpe"
@@ -31,19 +33,19 @@ WORDS = r" ?[A-Za-z\x80-\xff]+| ?[0-9]+| ?[^ \t\r\nA-Za-z0-9\x80-\xff]+|[ \t\r\n
 def check_vocabulary(kind: str, vocabulary: int) -> None:
     """Raise ValueError unless tokenizer `kind` can have so many tokens."""
     if not kind or not isinstance(kind, str):
-        raise ValueError(
+        raise SettingError(
             f"task.data.tokenizer is {kind!r}, allowed are {KINDS}, a name on the Hugging Face "
             "hub, a folder or a tokenizer.json"
         )
     if isinstance(vocabulary, bool) or not isinstance(vocabulary, int):
-        raise ValueError(f"task.data.vocabulary is {vocabulary!r}, allowed are integers")
+        raise SettingError(f"task.data.vocabulary is {vocabulary!r}, allowed are integers")
     if kind == "bytes" and vocabulary != BYTES:
-        raise ValueError(
+        raise SettingError(
             f"task.data.vocabulary is {vocabulary} with task.data.tokenizer=bytes: a byte has "
             f"{BYTES} values; for another vocabulary use tokenizer=bpe"
         )
     if kind == "bpe" and not BYTES < vocabulary <= MAX_VOCABULARY:
-        raise ValueError(
+        raise SettingError(
             f"task.data.vocabulary is {vocabulary} with task.data.tokenizer=bpe, allowed are "
             f"{BYTES + 1}..{MAX_VOCABULARY}, as task.data.vocabulary=1024"
         )
@@ -63,7 +65,7 @@ def versions(kind: str) -> dict[str, str]:
     try:
         return {"tokenizers": importlib.metadata.version("tokenizers"), **own}
     except importlib.metadata.PackageNotFoundError as error:
-        raise ValueError(
+        raise SettingError(
             f"task.data.tokenizer={kind} needs the package tokenizers, which is missing: "
             "pip install 'dd-lightning[text]'"
         ) from error
@@ -111,7 +113,7 @@ class BytePairTokenizer:
         )
         model.train_from_iterator((text.decode("latin-1") for text in texts), trainer)
         if (found := model.get_vocab_size()) != vocabulary:
-            raise ValueError(
+            raise SettingError(
                 f"task.data.vocabulary is {vocabulary}, but the training text gives only {found} "
                 f"tokens: set task.data.vocabulary={found} or add text"
             )
@@ -165,7 +167,7 @@ class HubTokenizer:
 
         self._encoder, self.dtype = DocumentEncoder(name), dtype_of(name, vocabulary)
         if self._encoder.vocabulary > vocabulary:
-            raise ValueError(
+            raise SettingError(
                 f"task.data.vocabulary is {vocabulary}, but task.data.tokenizer={name} has more "
                 f"tokens: set task.data.vocabulary={self._encoder.vocabulary}"
             )
@@ -201,7 +203,7 @@ class NoTokenizer:
 
     def encode_document(self, text: bytes) -> np.ndarray:
         """Raises ValueError."""
-        raise ValueError("task.data.tokenizer=none is for token files, but the data holds text")
+        raise SettingError("task.data.tokenizer=none is for token files, but the data holds text")
 
 
 AnyTokenizer = ByteTokenizer | BytePairTokenizer | HubTokenizer | NoTokenizer
@@ -210,7 +212,7 @@ AnyTokenizer = ByteTokenizer | BytePairTokenizer | HubTokenizer | NoTokenizer
 def load_tokenizer(kind: str, vocabulary: int, folder: Path) -> BytePairTokenizer | HubTokenizer:
     """That of a prepared folder, of any kind but "bytes". Raises ValueError for "none"."""
     if kind == "none":
-        raise ValueError("task.data.tokenizer is none: the model was not told how to read text")
+        raise SettingError("task.data.tokenizer is none: the model was not told how to read text")
     return BytePairTokenizer.load(folder) if kind == "bpe" else HubTokenizer(kind, vocabulary)
 
 

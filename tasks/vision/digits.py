@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.data import Origin
 
 from .extra import require
@@ -46,7 +47,7 @@ def digits_pictures(size: int) -> Iterator[Picture]:
     path = require("sklearn", "task.data.source=digits") / FILE
     text = gzip.decompress(path.read_bytes())
     if (digest := hashlib.sha256(text).hexdigest()) != SHA256:
-        raise ValueError(
+        raise SettingError(
             f"{path} holds text of sha256 {digest}, expected {SHA256}: reinstall scikit-learn, or "
             "use task.data.source=folder with images of your own"
         )

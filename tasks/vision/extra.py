@@ -5,6 +5,8 @@ from __future__ import annotations
 import importlib.util
 from pathlib import Path
 
+from dd_lightning.errors import SettingError
+
 
 def require(package: str, setting: str, extra: str = "vision") -> Path:
     """Folder of an installed package, which is not imported.
@@ -18,7 +20,7 @@ def require(package: str, setting: str, extra: str = "vision") -> Path:
     """
     spec = importlib.util.find_spec(package)
     if spec is None or not spec.submodule_search_locations:
-        raise ValueError(
+        raise SettingError(
             f"{setting} needs the package {package}, which is missing: "
             f"pip install 'dd-lightning[{extra}]'"
         )

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Groups,
@@ -139,7 +140,7 @@ def read_data(settings: Mapping[str, Any]) -> VisionData:
 def check_padding(pixels: int, size: int) -> None:
     """Refuse a `crop_padding` that leaves nothing of a picture."""
     if not isinstance(pixels, int) or not 0 <= pixels < size:
-        raise ValueError(
+        raise SettingError(
             f"task.data.crop_padding is {pixels!r}, allowed are 0..{size - 1} (pixels, below "
             "task.data.size)"
         )
@@ -148,7 +149,7 @@ def check_padding(pixels: int, size: int) -> None:
 def check_classes(data: VisionData, names: Sequence[str]) -> None:
     """Refuse another number of classes than the data has."""
     if len(names) != data.classes:
-        raise ValueError(
+        raise SettingError(
             f"task.data.classes is {data.classes}, but source {data.source} has {len(names)} "
             f"({', '.join(names[:8])}): set task.data.classes={len(names)}"
         )
@@ -167,7 +168,7 @@ def _build(data: VisionData, folder: Path) -> None:
         held_out = [one for one in pictures if is_validation(one, VALIDATION_PERCENT)]
         train = [one for one in pictures if not is_validation(one, VALIDATION_PERCENT)]
     if len(train) < data.num_shards or len(held_out) < VALIDATION_SHARDS:
-        raise ValueError(
+        raise SettingError(
             f"{len(pictures)} different images are too few: {VALIDATION_PERCENT}% of them are "
             f"held out, in {VALIDATION_SHARDS} shards, and the others must fill "
             f"task.data.num_shards={data.num_shards}: lower that or add images"

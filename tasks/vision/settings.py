@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dd_lightning.deprecated import old_member
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
 
 from .extra import require
@@ -41,7 +42,7 @@ class ViTConfig(_Builds):
     def __post_init__(self) -> None:
         _positive(self, "vit")
         if self.width % self.heads:
-            raise ValueError(
+            raise SettingError(
                 f"vit.width {self.width} is not a multiple of vit.heads {self.heads}: each head "
                 f"takes width/heads features; try width={self.heads * -(-self.width // self.heads)}"
             )
@@ -49,7 +50,7 @@ class ViTConfig(_Builds):
     def check_size(self, size: int) -> None:
         """Raise ValueError for pictures that patches do not divide."""
         if size % self.patch:
-            raise ValueError(
+            raise SettingError(
                 f"vit.patch is {self.patch}, which does not divide task.data.size {size}: choose a "
                 "divisor"
             )
@@ -76,7 +77,7 @@ def _positive(config: ViTConfig | ResNetConfig, name: str) -> None:
     for field in config.__dataclass_fields__:
         value = getattr(config, field)
         if not isinstance(value, int) or value < 1:
-            raise ValueError(f"{name}.{field} is {value!r}, allowed are integers >= 1")
+            raise SettingError(f"{name}.{field} is {value!r}, allowed are integers >= 1")
 
 
 ARCHITECTURES: dict[str, type[ViTConfig] | type[ResNetConfig]] = {
@@ -98,7 +99,7 @@ def network_config(
     """
     require("torchvision", "task.module")
     if architecture not in ARCHITECTURES:
-        raise ValueError(
+        raise SettingError(
             f"task.module.architecture is {architecture!r}, allowed are {tuple(ARCHITECTURES)}"
         )
     configs = {

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data import (
     Manifest,
@@ -118,7 +119,7 @@ class VisionLanguageData:
     def _checked(self, folder: Path) -> Path:
         needed = BYTES + len(read_manifest(folder).info["words"])
         if self.vocabulary < needed:
-            raise ValueError(
+            raise SettingError(
                 f"task.data.vocabulary is {self.vocabulary}, but the shards at {self.path} were "
                 f"prepared with more: set task.data.vocabulary={needed}"
             )
@@ -151,7 +152,7 @@ def _build(data: VisionLanguageData, folder: Path) -> None:
         held_out = [one for one in pictures if is_validation(one.picture, VALIDATION_PERCENT)]
         train = [one for one in pictures if not is_validation(one.picture, VALIDATION_PERCENT)]
     if len(train) < data.num_shards or len(held_out) < VALIDATION_SHARDS:
-        raise ValueError(
+        raise SettingError(
             f"{len(pictures)} different images are too few: {VALIDATION_PERCENT}% of them are "
             f"held out, in {VALIDATION_SHARDS} shards, and the others must fill "
             f"task.data.num_shards={data.num_shards}: lower that or add images"

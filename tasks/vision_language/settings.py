@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from dd_lightning.errors import SettingError
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
 from dd_lightning.tasks.text import GPTConfig
 from dd_lightning.tasks.vision import ViTConfig
@@ -31,9 +32,9 @@ class ContrastConfig:
 
     def __post_init__(self) -> None:
         if not isinstance(self.width, int) or self.width < 1:
-            raise ValueError(f"contrast.width is {self.width!r}, allowed are integers >= 1")
+            raise SettingError(f"contrast.width is {self.width!r}, allowed are integers >= 1")
         if not 0 < self.min_temperature <= self.temperature <= 1:
-            raise ValueError(
+            raise SettingError(
                 f"contrast.temperature is {self.temperature!r}, allowed is "
                 f"0 < min_temperature <= temperature <= 1 (min_temperature {self.min_temperature})"
             )
@@ -58,10 +59,10 @@ def read_configs(settings: Mapping[str, Any]) -> Configs:
     require("torchvision", "task.module")
     objective, size = settings["objective"], settings["size"]
     if objective not in OBJECTIVES:
-        raise ValueError(f"task.module.objective is {objective!r}, allowed are {OBJECTIVES}")
+        raise SettingError(f"task.module.objective is {objective!r}, allowed are {OBJECTIVES}")
     gpt = {**GPT, **(settings.get("gpt") or {})}
     if given := sorted(set(gpt) & set(OURS)):
-        raise ValueError(f"gpt.{given[0]} is the data's: set task.data.vocabulary, text_length")
+        raise SettingError(f"gpt.{given[0]} is the data's: set task.data.vocabulary, text_length")
     vit = build_config(ViTConfig, "vit", {**VIT, **(settings.get("vit") or {})})
     vit.check_size(size)
     gpt["vocabulary"], length = settings["vocabulary"], settings["text_length"]

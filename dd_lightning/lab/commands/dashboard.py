@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from dd_lightning.commands import OneLineParser
+from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.lab.launch import Child, Interrupt, end_all, scrubbed_environment
 from dd_lightning.lab.report import aim_overview
@@ -31,10 +32,10 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--port", type=int, default=43800)
     arguments = parser.parse_args(argv)
     if find_spec("aim") is None:
-        raise ValueError(how_to_install("aim"))
+        raise SettingError(how_to_install("aim"))
     if not (arguments.repo / ".aim").is_dir():
         print(NO_RUNS.format(repo=arguments.repo.absolute()), file=sys.stderr)
-        return 2
+        return ExitCode.WRONG_SETTING
     command = [str(Path(sys.executable).with_name("aim")), "up", "--repo", str(arguments.repo)]
     command += ["--host", arguments.host, "--port", str(arguments.port)]
     log = arguments.repo / ".aim" / "dashboard.log"

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dd_lightning.commands import OneLineParser
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate import (
     DEFAULT_MEMORY_BYTES,
     USUAL_TENSORS,
@@ -33,9 +34,9 @@ def main(argv: list[str] | None = None) -> int:
     arguments = _parser().parse_intermixed_args(argv)
     given, overrides = arguments.parameters, list(arguments.overrides)
     if given is not None and not 0 < given < float("inf"):
-        raise ValueError(f"--parameters is {given:g}; allowed: a number above 0.")
+        raise SettingError(f"--parameters is {given:g}; allowed: a number above 0.")
     if arguments.merge_threads < 1:
-        raise ValueError(f"--merge-threads is {arguments.merge_threads}; allowed: 1 or more.")
+        raise SettingError(f"--merge-threads is {arguments.merge_threads}; allowed: 1 or more.")
     if arguments.mtbi_years is not None and arguments.chips is None:
         print("warning: --mtbi-years: no effect without --chips.", file=sys.stderr)
     if given is not None and not any(one.startswith("algorithm=") for one in overrides):
@@ -44,7 +45,7 @@ def main(argv: list[str] | None = None) -> int:
     from dd_lightning.lab.launch import check_settings, is_data_parallel
 
     if is_data_parallel(values):
-        raise ValueError(
+        raise SettingError(
             "algorithm is 'data_parallel'; allowed: the others, which have rounds and a syncer to "
             "estimate. Simulate the baseline instead (mode=simulate)."
         )
@@ -110,7 +111,7 @@ def _compose(overrides: list[str]) -> dict[str, Any]:
             config = compose("config", overrides=overrides)
         values = OmegaConf.to_container(config, resolve=True)
     except (HydraException, OmegaConfBaseException) as error:
-        raise ValueError(one_line(error)) from error
+        raise SettingError(one_line(error)) from error
     assert isinstance(values, dict)  # a Hydra configuration is a mapping
     return values
 

@@ -11,10 +11,10 @@ import argparse
 import json
 import logging
 import os
-import sys
 from pathlib import Path
 
 from dd_lightning.commands import OneLineParser
+from dd_lightning.errors import report_error
 from dd_lightning.lab.launch import load_trained, untrained
 from dd_lightning.tasks.evaluation import Questions, evaluate, table
 from dd_lightning.tasks.evaluation.probe import FineTuning
@@ -60,8 +60,7 @@ def main(argv: list[str] | None = None) -> int:
             "validation": trained.validate(),
             **evaluate(trained.module, task, questions, arguments.cache_dir),
         }
-    except ValueError as error:  # a setting that cannot work: one line, no traceback
-        print(f"evaluate: {' '.join(str(error).split())}", file=sys.stderr)
-        return 2
+    except ValueError as error:
+        return report_error(error, "evaluate: ")
     print(json.dumps(answers, indent=1) if arguments.json else table(answers))
     return 0

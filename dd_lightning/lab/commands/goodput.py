@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.commands import OneLineParser, integers
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate import (
     CHIPS,
     ExponentiatedWeibull,
@@ -56,9 +57,9 @@ def main(argv: list[str] | None = None) -> int:
     arguments = parser.parse_args(argv)
     given = {k: v for k, v in vars(arguments).items() if v != parser.get_default(k)}
     if arguments.seed < 0:
-        raise ValueError(f"--seed is {arguments.seed}; allowed: an integer >= 0.")
+        raise SettingError(f"--seed is {arguments.seed}; allowed: an integer >= 0.")
     if arguments.table and (wrong := _flags(given, NOT_WITH_TABLE)):
-        raise ValueError(f"{wrong}: no effect with --table paper; leave one of them out.")
+        raise SettingError(f"{wrong}: no effect with --table paper; leave one of them out.")
     if arguments.plot:
         check_plot(arguments.plot)
     recovery = (arguments.recovery_s, arguments.recovery_a, arguments.recovery_c)
@@ -103,7 +104,7 @@ def _rules(given: Mapping[str, Any]) -> RoundRules | None:
         try:
             own["speeds"] = tuple(float(part) for part in own["speeds"].split(","))
         except ValueError:
-            raise ValueError(
+            raise SettingError(
                 f"--speeds is {own['speeds']!r}; allowed: numbers, as 1,0.85."
             ) from None
     return RoundRules(**own) if own else None
@@ -212,14 +213,14 @@ def _show_others(found: Mapping[str, Any]) -> None:
 def check_plot(path: Path) -> None:
     """Raise ValueError for a figure that could not be written, before anything is simulated."""
     if path.suffix not in PLOTS or not path.parent.is_dir():
-        raise ValueError(
+        raise SettingError(
             f"--plot is {str(path)!r}; allowed: a file in an existing folder, named "
             f"{' | '.join('*' + suffix for suffix in PLOTS)}."
         )
     try:
         import matplotlib  # noqa: F401 (whether it is there)
     except ImportError:
-        raise ValueError(
+        raise SettingError(
             "--plot needs matplotlib; install it with `pip install 'dd-lightning[kit]'`."
         ) from None
 

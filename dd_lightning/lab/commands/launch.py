@@ -28,7 +28,7 @@ from omegaconf.errors import (
     OmegaConfBaseException,
 )
 
-from dd_lightning.algorithm import wants_traceback
+from dd_lightning.errors import ExitCode, OutageError, SettingError, wants_traceback
 from dd_lightning.extras import missing_extra
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.lab.launch import (
@@ -64,8 +64,7 @@ from dd_lightning.records import TAPE
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
 ENGINE_OPTIONS = ("launcher.syncer", "launcher.learner")
-WRONG_SETTINGS = (ValueError, HydraException, OmegaConfBaseException, yaml.YAMLError)
-FAILED, WRONG_SETTING, INTERRUPTED = 1, 2, 130  # exit codes
+WRONG_SETTINGS = (SettingError, HydraException, OmegaConfBaseException, yaml.YAMLError)
 
 
 class RunFailed(RuntimeError):
@@ -89,14 +88,14 @@ def main(argv: list[str] | None = None) -> None:
         _job()
     except KeyboardInterrupt:
         close_fork_server()
-        leave_at_once(INTERRUPTED)  # the user is waiting
-    except (_PastHydra, RunFailed, NoAnswer, *WRONG_SETTINGS) as error:
+        leave_at_once(ExitCode.INTERRUPTED)  # the user is waiting
+    except (_PastHydra, RunFailed, NoAnswer, OutageError, *WRONG_SETTINGS) as error:
         told = error.__cause__ if isinstance(error, _PastHydra) else error
         if shows_all:
             raise told from None
         print(one_line(told), file=sys.stderr, flush=True)
         raise SystemExit(
-            FAILED if isinstance(told, RunFailed | NoAnswer) else WRONG_SETTING
+            ExitCode.WRONG_SETTING if isinstance(told, WRONG_SETTINGS) else ExitCode.FAILED
         ) from None
     finally:
         close_fork_server()
@@ -115,7 +114,7 @@ def allow_engine_options(words: Iterable[str]) -> list[str]:
 def _job(config: DictConfig) -> Any:
     try:
         return run_experiment(config)
-    except (ValueError, RunFailed, NoAnswer) as error:
+    except (SettingError, OmegaConfBaseException, OutageError, RunFailed, NoAnswer) as error:
         if HydraConfig.get().mode != RunMode.RUN:
             raise  # to the sweeper; here Hydra's line says which job it was
         raise _PastHydra from error
@@ -123,8 +122,8 @@ def _job(config: DictConfig) -> Any:
         if (said := missing_extra(error)) is None:
             raise
         if HydraConfig.get().mode != RunMode.RUN:
-            raise ValueError(said) from error
-        raise _PastHydra from ValueError(said)
+            raise SettingError(said) from error
+        raise _PastHydra from SettingError(said)
 
 
 class _PastHydra(BaseException):
@@ -248,7 +247,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
     settings = check_settings(values)
     if settings.resume is None and (folder / TAPE).exists():
-        raise ValueError(
+        raise SettingError(
             f"hydra.run.dir is {str(folder)!r}, which holds a run already; allowed: a folder "
             f"without {TAPE}, or launcher.resume=last to go on with that run."
         )

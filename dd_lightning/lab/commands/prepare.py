@@ -13,8 +13,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig
 
-from dd_lightning.algorithm import wants_traceback
-from dd_lightning.extras import missing_extra
+from dd_lightning.errors import report_error
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.tasks.data import read_manifest
 
@@ -51,9 +50,4 @@ def _job(config: DictConfig) -> None:
         print(json.dumps(prepare_data(config.task), indent=1))
     except (ValueError, ImportError, InstantiationException) as error:
         reason = error.__cause__ if isinstance(error, InstantiationException) else error
-        said = str(reason) if isinstance(reason, ValueError) else missing_extra(reason)
-        if said is None or wants_traceback():
-            raise
-        # a setting that cannot work: one line, no traceback
-        print(f"prepare_data: {' '.join(said.split())}", file=sys.stderr)
-        raise SystemExit(2) from None
+        raise SystemExit(report_error(reason or error, "prepare_data: ")) from None

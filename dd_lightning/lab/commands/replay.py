@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.commands import OneLineParser
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, CannotReplay, read_outer, read_set
 from dd_lightning.records import read_tape
 from dd_lightning.version import __version__
@@ -38,7 +39,7 @@ def main(argv: list[str] | None = None) -> int:
     arguments = _parser().parse_args(argv)
     tape = arguments.tape / TAPE if arguments.tape.is_dir() else arguments.tape
     if not tape.is_file():
-        raise ValueError(
+        raise SettingError(
             f"tape is {str(arguments.tape)!r}; allowed: a tape.jsonl, or a run folder."
         )
     sets = [read_set(text) for text in arguments.set]
@@ -51,9 +52,9 @@ def main(argv: list[str] | None = None) -> int:
     except CannotReplay as error:
         if release is None:
             raise
-        raise ValueError(f"{EARLIER.format(release)} Here: {error}.") from error
+        raise SettingError(f"{EARLIER.format(release)} Here: {error}.") from error
     if release is not None and not found["equal"]:
-        raise ValueError(EARLIER.format(release))
+        raise SettingError(EARLIER.format(release))
     print(json.dumps(found) if arguments.json else _in_words(found))
     return 0 if found["equal"] else 1
 
@@ -81,7 +82,7 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
     try:
         settings = check_settings(_with_folders(script.config, tape.parent / "config.yaml"))
     except KeyError as error:
-        raise ValueError(
+        raise SettingError(
             f"the tape's configuration has no {error}: it is of another version; replay it with "
             "the dd_lightning that wrote it."
         ) from error

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from hydra.core.override_parser.types import Quote, QuotedString
 
 from dd_lightning.commands import OneLineParser
+from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.lab.commands import launch
 
@@ -45,7 +46,7 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
     rest = given.rest if given.module is None else ["-m", *given.module]
     settings = list(itertools.takewhile(SETTING.match, rest))
     if len(settings) == len(rest):
-        raise ValueError(f"SCRIPT is missing; allowed: a Python program, as in `{EXAMPLE}`.")
+        raise SettingError(f"SCRIPT is missing; allowed: a Python program, as in `{EXAMPLE}`.")
     script, *arguments = rest[len(settings) :]
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     overrides = [

@@ -10,6 +10,7 @@ from typing import IO, Any
 
 import yaml
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.chaos import FaultCallback, FaultPlan
 from dd_lightning.lab.launch.settings import Experiment, learner_values, run_shape
 from dd_lightning.lab.launch.simulated import STEPS
@@ -73,7 +74,7 @@ class StepFloor(Callback):
 
     def __init__(self, floor_s: float) -> None:
         if floor_s <= 0:
-            raise ValueError(f"floor_s is {floor_s!r}; allowed: seconds > 0")
+            raise SettingError(f"floor_s is {floor_s!r}; allowed: seconds > 0")
         self.floor_s = floor_s
         self._end: float | None = None
 

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Sequence
 
 from dd_lightning.algorithm import refuse
+from dd_lightning.errors import SettingError
 from dd_lightning.files import is_url
 from dd_lightning.lab.launch.settings import DATA_FILES
 
@@ -25,7 +26,7 @@ def check_command_line(words: Sequence[str]) -> None:
     for key, group in itertools.groupby(settings, key=lambda setting: setting[0]):
         values = [value for _, value in group]
         if key in NAMES_FILES and len(set(values)) > 1:
-            raise ValueError(
+            raise SettingError(
                 f"{key} is given {len(values)} times in a row, from {values[0]!r} to "
                 f"{values[-1]!r}; allowed: once. If the shell has expanded a brace list, quote it "
                 f"twice: {quoted_twice(key, 'part-{000..099}.tar')}"

@@ -20,7 +20,7 @@ from typing import Any
 
 import yaml
 
-from dd_lightning.extras import missing_extra
+from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.lab.launch.settings import learner_values
 
 OWN_TASKS = "dd_lightning.tasks."
@@ -44,10 +44,10 @@ def main(config: Path) -> int:
                 check(learner_values(values, str(learner))["task"], makes_data=False)
         check(values["task"], makes_data=True)
     except Exception as error:
-        if (said := str(error) if isinstance(error, ValueError) else missing_extra(error)) is None:
-            raise
+        if (said := wrong_setting(error)) is None:
+            return report_error(error)
         print(json.dumps({"refused": said}), flush=True)
-        return 2
+        return ExitCode.WRONG_SETTING
     return 0
 
 
@@ -64,9 +64,9 @@ def check(task: Mapping[str, Any], makes_data: bool) -> None:
             data = read_data(task[part])
             if makes_data:
                 data.prepare()
-    except ValueError as error:
+    except SettingError as error:
         prefix = "" if str(error).startswith("task.") else f"task.{part}: "
-        raise ValueError(f"{prefix}{error}") from error
+        raise SettingError(f"{prefix}{error}") from error
 
 
 def _function(settings: Mapping[str, Any], file: str, name: str) -> Callable[..., Any] | None:

@@ -21,6 +21,7 @@ import lightning.pytorch as pl
 import yaml
 from torch import Tensor
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.task import (
     VALIDATION_LOSS,
     build_data,
@@ -86,7 +87,7 @@ class Evaluator:
         load_theta(self._module, theta)
         metrics = self._trainer.validate(self._module, datamodule=self._data, verbose=False)[0]
         if VALIDATION_LOSS not in metrics:
-            raise ValueError(
+            raise SettingError(
                 f"the task's validation logs {', '.join(metrics) or 'nothing'}; "
                 f"it must log {VALIDATION_LOSS}"
             )

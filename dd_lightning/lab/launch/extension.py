@@ -12,6 +12,7 @@ from typing import Any
 
 import yaml
 
+from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
@@ -45,7 +46,7 @@ def with_changes(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[
         group, key = name.split(".")
         before = values[group].get(key)
         if name in ENDS and isinstance(value, int | float) and value < (before or 0):
-            raise ValueError(
+            raise SettingError(
                 f"{name} is {value}, but the run that is resumed has {before}; allowed: as much or "
                 "more. To end a run early, use `dd-lightning stop`."
             )

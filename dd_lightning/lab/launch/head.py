@@ -17,6 +17,7 @@ from pathlib import Path
 
 import yaml
 
+from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.lab.launch.engine import ended_jobs
 from dd_lightning.lab.launch.processes import end_all, leave_at_once
 from dd_lightning.lab.launch.run import KILL_MARGIN_S, LocalHost, Run
@@ -27,21 +28,18 @@ from dd_lightning.lab.launch.supervision import (
     LEFT_CODE,
     MOVED_CODE,
     SYNCER,
-    WRONG_SETTING_CODE,
 )
 from dd_lightning.lab.launch.sweep import read_run, read_status
 from dd_lightning.lab.launch.view import View
 from dd_lightning.records import TAPE
 from dd_lightning.scheduler import is_started_again
 
-CODES = {"finished": 0, "failed": 1, "interrupted": 130}
-
 
 def main(folder: Path) -> int:
     """Play the run, or the rest of it."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     if read_status(folder) == "finished":
-        return CODES["finished"]  # started again after its end
+        return ExitCode.FINISHED  # started again after its end
     try:
         if (folder / TAPE).exists():
             values = read_run(folder, LAST)
@@ -49,15 +47,14 @@ def main(folder: Path) -> int:
             values = yaml.safe_load((folder / CONFIG).read_text())
         settings = check_settings(values)
     except ValueError as error:
-        print(error, file=sys.stderr, flush=True)
-        return WRONG_SETTING_CODE
+        return report_error(error)
     view = View(folder)
     host = HeadHost(settings, folder, view.say)
     try:
-        return CODES[Run(settings, folder, host.starter.prepare, view, host).execute().status]
+        outcome = Run(settings, folder, host.starter.prepare, view, host).execute()
+        return ExitCode[outcome.status.upper()]
     except ValueError as error:  # of the task, which this machine checks again
-        print(error, file=sys.stderr, flush=True)
-        return WRONG_SETTING_CODE
+        return report_error(error)
 
 
 class HeadHost(LocalHost):

@@ -37,6 +37,7 @@ from lightning.pytorch.strategies import (
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.callbacks import callbacks_of_run, own_rank
 from dd_lightning.lab.launch.engine import DEVICES
 from dd_lightning.lab.launch.processes import leave_at_once
@@ -85,9 +86,9 @@ def _stored_settings(file: Path) -> dict[str, Any]:
         with file.open("rb") as stream:
             values = yaml.safe_load(stream)
     except (OSError, yaml.YAMLError) as error:
-        raise ValueError(f"{file} cannot be read ({error}); {advice}") from error
+        raise SettingError(f"{file} cannot be read ({error}); {advice}") from error
     if not isinstance(values, dict) or not {"learner", "task", "trainer"} <= values.keys():
-        raise ValueError(f"{file} does not hold an experiment's settings; {advice}")
+        raise SettingError(f"{file} does not hold an experiment's settings; {advice}")
     return values
 
 
@@ -178,7 +179,7 @@ def _check_gpus(accelerator: str, ranks: int) -> None:
     """Raise ValueError where this machine has GPUs, but not one for each of its ranks."""
     found = CUDAAccelerator.auto_device_count() if accelerator in ("cuda", "gpu") else 0
     if 0 < found < ranks:
-        raise ValueError(
+        raise SettingError(
             f"the learner has {ranks} ranks on this machine and sees {found} GPUs; allowed: a GPU "
             "for each rank. Lower learner.devices, or set trainer.accelerator=cpu."
         )

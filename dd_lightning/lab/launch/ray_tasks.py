@@ -13,6 +13,7 @@ from typing import Any
 
 import ray
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job
 from dd_lightning.lab.launch.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.settings import Settings
@@ -41,7 +42,7 @@ class RayTasks:
         """Ray waits until a node has what a task needs; an autoscaler adds one."""
         launcher = settings.launcher
         if not launcher.wait:
-            raise ValueError(
+            raise SettingError(
                 "launcher.wait is False; allowed: true under launcher=ray, whose tasks end with "
                 "the launcher. Submit that itself: `ray job submit --no-wait -- dd-lightning "
                 "launch ...`."

@@ -29,6 +29,7 @@ from dd_lightning.algorithm import (
     check_outer,
     refuse,
 )
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.chaos import FaultPlan, RunShape
 from dd_lightning.lab.launch.disks import is_on_network_disk
 from dd_lightning.lab.launch.simulated import (
@@ -114,7 +115,7 @@ class Launcher(Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         parse_listen(self.listen, self.is_local)
         if self.is_local and (self.syncer is not None or self.learner is not None):
-            raise ValueError(
+            raise SettingError(
                 "launcher.syncer and launcher.learner are options of a cluster's engine; allowed: "
                 "with launcher=slurm or launcher=ray."
             )
@@ -224,7 +225,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
             fix = f"For more, choose learner={' or '.join(GROUPS)}."
             raise refuse("learner.devices", learner.devices, "1 under learner=single", fix)
         if learner.validate_global and self.trainer.get("limit_val_batches") == 0:
-            raise ValueError(
+            raise SettingError(
                 "learner.validate_global is True, but trainer.limit_val_batches is 0, so that "
                 "learners never validate; allowed: false, or trainer.limit_val_batches=1.0 with "
                 "trainer.val_check_interval."
@@ -242,14 +243,14 @@ class Experiment(Struct, frozen=True, kw_only=True):
         for part in ("module", "data"):
             found = self.task.get(part)
             if not isinstance(found, Mapping) or "_target_" not in found:
-                raise ValueError(
+                raise SettingError(
                     f"task.{part}._target_ is missing; allowed: the dotted path of a class."
                 )
 
     def _check_script(self) -> None:
         script = self.task["script"]
         if script != "-m" and not (isinstance(script, str) and Path(script).is_file()):
-            raise ValueError(
+            raise SettingError(
                 f"there is no program {script!r} in {Path.cwd()}; give its path, or -m MODULE."
             )
         if self.mode == "simulate":
@@ -340,7 +341,7 @@ def _check_overrides(values: Mapping[str, Any], overrides: Mapping[int | str, An
         try:
             read_struct(Experiment, learner_values(values, str(learner)))
         except ValueError as error:
-            raise ValueError(f"{name}: {error}") from error
+            raise SettingError(f"{name}: {error}") from error
         data, own_data = values["task"].get("data", {}), own.get("task", {}).get("data", {})
         if "train" in own_data and data.get("validation") is None:
             fix = "What is held out of task.data.train may be among that learner's files."
@@ -395,18 +396,18 @@ def _check_data_parallel(values: dict[str, Any]) -> dict[str, Any]:
     algorithm, own = values["algorithm"], DataParallel.__struct_fields__
     check_keys(algorithm, (*own, *AlgorithmConfig.__struct_fields__), "algorithm.")
     if values["mode"] != "simulate":
-        raise ValueError(
+        raise SettingError(
             "algorithm is 'data_parallel'; allowed: under mode=simulate, where it is the baseline. "
             "For real processes use Lightning's own: Trainer(strategy='ddp')."
         )
     DataParallel.of(values)
     if overrides := values["learner"].get("overrides"):
-        raise ValueError(
+        raise SettingError(
             f"learner.overrides is {overrides!r}; allowed: null under algorithm=data_parallel, "
             "whose members make the same step of one model. Speeds differ by simulate.speeds."
         )
     if (resume := values["launcher"].get("resume")) is not None:
-        raise ValueError(
+        raise SettingError(
             f"launcher.resume is {resume!r}; allowed: null under algorithm=data_parallel. Run it "
             "again: the same seed gives the same run."
         )
@@ -423,7 +424,7 @@ def _check_data_parallel(values: dict[str, Any]) -> dict[str, Any]:
 
 def _check_data_parallel_faults(kinds: frozenset[str]) -> None:
     if wrong := sorted(kinds & {"poison", "corrupt"}):
-        raise ValueError(
+        raise SettingError(
             f"chaos has faults of kind {', '.join(wrong)}; allowed under algorithm=data_parallel: "
             "kill, pause, slow, partition, flap, bandwidth."
         )
@@ -602,7 +603,7 @@ def _check_port_is_free(host: str, port: int) -> None:
             try:
                 probe.bind((host, one))
             except OSError as error:
-                raise ValueError(
+                raise SettingError(
                     f"launcher.listen is 'tcp://{host}:{port}', but port {one} cannot be listened "
                     f"on ({error.strerror}); allowed: a port that is free like the one after it, "
                     "or 0 for any."
@@ -650,7 +651,7 @@ def _check_algorithm(algorithm: AlgorithmConfig) -> None:
             check_kind(name, getattr(algorithm, name), registry)
         check_outer(algorithm.outer)
     except ValueError as error:
-        raise ValueError(f"algorithm.{error}") from error
+        raise SettingError(f"algorithm.{error}") from error
 
 
 def _without_effect(experiment: Experiment) -> Iterator[str]:

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol import read_struct
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]  # the bound refuses infinity
@@ -84,7 +85,7 @@ class StepTimes:
         given = read_struct(Simulate, values, "simulate.")
         if given.trace is None:
             if given.distribution == "constant" and given.jitter:
-                raise ValueError(
+                raise SettingError(
                     f"simulate.jitter is {given.jitter}, which has no effect under "
                     "distribution=constant; choose normal, lognormal or exponential."
                 )
@@ -130,18 +131,20 @@ class StepTimes:
 def _read_file(file: Path) -> tuple[float, ...]:
     """Seconds, one a line."""
     if not file.is_file():
-        raise ValueError(
+        raise SettingError(
             f"simulate.trace is {str(file)!r}; allowed: a file of seconds, one a line, or the "
             "folder of a run with launcher.step_log=true."
         )
     try:
         found = tuple(float(line) for line in file.read_text().split())
     except ValueError as error:
-        raise ValueError(
+        raise SettingError(
             f"simulate.trace {file.name}: {error}; give seconds, one a line."
         ) from None
     if not found or not all(0 < value < math.inf for value in found):
-        raise ValueError(f"simulate.trace {file.name}: allowed: at least one, all seconds above 0.")
+        raise SettingError(
+            f"simulate.trace {file.name}: allowed: at least one, all seconds above 0."
+        )
     return found
 
 
@@ -149,7 +152,7 @@ def _read_run(folder: Path) -> tuple[tuple[float, ...], ...]:
     """The logged steps of each learner of a run."""
     files = list((folder / "learners").glob(f"*/{STEPS}"))
     if not files:
-        raise ValueError(
+        raise SettingError(
             f"simulate.trace is {str(folder)!r}, a folder without learners/*/{STEPS}; allowed: "
             "that of a run with launcher.step_log=true, or a file of seconds, one a line."
         )
@@ -159,7 +162,7 @@ def _read_run(folder: Path) -> tuple[tuple[float, ...], ...]:
         for file in files
     )
     if not all(found):
-        raise ValueError(f"simulate.trace {folder.name}: a learner has logged no step.")
+        raise SettingError(f"simulate.trace {folder.name}: a learner has logged no step.")
     return found
 
 
@@ -203,7 +206,7 @@ class JoinLeaveSchedule:
             for key, times in (times_by_learner or {}).items():
                 learner = str(key)
                 if not learner.isdecimal() or int(learner) >= slots:
-                    raise ValueError(
+                    raise SettingError(
                         f"simulate.{what}s has learner {learner!r}; allowed: 0 to {slots - 1} "
                         "(learners, or algorithm.max_learners where that is more, less one)."
                     )
@@ -223,7 +226,7 @@ def _check_turns(moves: list[Move], first: tuple[str, ...]) -> None:
     for move in moves:
         if (move.what == JOIN) == (move.learner in there):
             state = "there already" if move.what == JOIN else "not there"
-            raise ValueError(
+            raise SettingError(
                 f"simulate.{move.what}s.{move.learner} is {move.at_s:g} s, when the learner is "
                 f"{state}; allowed: joins and leaves of a learner in turn. One below `learners` is "
                 "there from the start unless its first move is a join."

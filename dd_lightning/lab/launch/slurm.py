@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
 from dd_lightning.lab.launch.processes import scrubbed_environment
@@ -150,7 +151,7 @@ class Slurm:
                 f"cancel what `squeue --me` shows of {self._folder}, and give the command again."
             )
         if done.returncode:
-            raise ValueError(
+            raise SettingError(
                 f"Slurm refuses the {part}'s job, whose options are launcher.{part}.*: "
                 f"{_said(done)}"
             )
@@ -175,7 +176,7 @@ def _run(
             command, capture_output=True, text=True, errors="replace", timeout=COMMAND_S, env=own
         )
     except FileNotFoundError:
-        raise ValueError(
+        raise SettingError(
             f"launcher is 'slurm', but there is no `{command[0]}` here; allowed: on a machine from "
             "which jobs of the cluster are submitted (`dd-lightning doctor` shows what is found)."
         ) from None

@@ -19,6 +19,7 @@ from typing import Any
 
 import yaml
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab import RUN_CONFIG
 from dd_lightning.lab.launch.devices import COUNT, GPUS, deal_gpus, visible_gpus
 from dd_lightning.lab.launch.early import package_of
@@ -311,7 +312,7 @@ def proxy_host(learner: str) -> str:
 def _raise_refusal(child: Child) -> None:
     """Raise ValueError where the process has found a wrong setting."""
     if (refused := child.said(REFUSED)) is not None:
-        raise ValueError(refused)
+        raise SettingError(refused)
 
 
 def _python(*arguments: str) -> list[str]:

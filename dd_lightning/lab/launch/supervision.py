@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from dd_lightning.errors import ExitCode
 from dd_lightning.lab.chaos import NewRows
 from dd_lightning.lab.launch.processes import Child
 
@@ -31,12 +32,12 @@ def learner_role(learner: str) -> str:
 
 
 DONE, LEFT, RESTART, GIVE_UP = "done", "left", "restart", "give up"  # what to do
-FINISHED_CODE = 0
+FINISHED_CODE = ExitCode.FINISHED
 KILLED_CODE = -signal.SIGKILL
-WRONG_SETTING_CODE = 2  # it would end the same way again
-LEFT_CODE = 130  # it was told to end (SIGINT, SIGTERM) and did, in order
+WRONG_SETTING_CODE = ExitCode.WRONG_SETTING
+LEFT_CODE = ExitCode.INTERRUPTED
 LEFT_CODES = (LEFT_CODE, -signal.SIGTERM, -signal.SIGINT)  # the signals: before it had begun
-MOVED_CODE = 75  # it was evicted (SIGTERM), and goes on with its next start
+MOVED_CODE = ExitCode.MOVED
 CRASH_LOOP = 5  # failed starts in a row with the same exit code, after which it is given up
 QUICK_CRASH_S = 600.0  # on a cluster a start has failed if it crashes within this time
 MOST_BACK_OFF_S = 30.0

@@ -31,6 +31,7 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.extension import CHANGEABLE, is_extended, with_changes
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
@@ -67,20 +68,20 @@ def read_run(folder: Path, resume: str, changes: Mapping[str, Any] | None = None
     """
     where = f"{SETTING} is {resume!r} and hydra.run.dir {str(folder)!r}"
     if not (folder / CONFIG).is_file() or not (folder / TAPE).is_file():
-        raise ValueError(
+        raise SettingError(
             f"{where}, which holds no run; allowed: the folder of a run (the one with {TAPE} in "
             f"it). Leave {SETTING} out to start a new one."
         )
     stored: dict[str, Any] = yaml.safe_load((folder / CONFIG).read_text())
     values = with_changes(stored, changes or {})
     if read_status(folder) == "finished" and not is_extended(stored, changes or {}):
-        raise ValueError(
+        raise SettingError(
             f"{where}, whose run has finished: there is nothing to go on with. To extend it, add "
             "a larger trainer.max_steps or budget.tokens, whichever has ended it."
         )
     if resume != LAST and not (folder / "syncer" / CUTS / f"{resume}.json").is_file():
         found = sorted(path.stem for path in (folder / "syncer" / CUTS).glob("*.json"))
-        raise ValueError(
+        raise SettingError(
             f"{where}, which has no such cut; allowed: {' | '.join([LAST, *found])}. Cuts are made "
             "with `dd-lightning checkpoint`."
         )
@@ -242,7 +243,7 @@ def own_folder(
         ValueError: the folder is another configuration's.
     """
     if not take(folder, fingerprint(values), overrides):
-        raise ValueError(
+        raise SettingError(
             f"hydra.sweep.subdir gives the folder {str(folder)!r}, which holds a job of another "
             f"configuration; allowed: ${{{RESOLVER}:${{hydra.job.num}}}} (the default), or a name "
             "that no other job of the sweep has."
@@ -280,7 +281,7 @@ def empty_folder(folder: Path, keep: Collection[str]) -> None:
     deadline = time.monotonic() + LEFTOVERS_S
     while pids := leftovers(folder):
         if time.monotonic() > deadline:
-            raise ValueError(
+            raise SettingError(
                 f"{folder} holds a run whose processes {', '.join(map(str, pids))} are still "
                 "running; allowed: a folder that nobody writes to. End them first."
             )
@@ -345,7 +346,7 @@ def ends_with_sweep() -> Iterator[None]:
             yield
     finally:
         if os.getppid() != sweep:
-            os._exit(130)  # nobody reads results any more
+            os._exit(ExitCode.INTERRUPTED)  # nobody reads results any more
 
 
 class SaysHowToGoOn(Callback):

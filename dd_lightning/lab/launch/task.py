@@ -9,6 +9,7 @@ import inspect
 import json
 import logging
 import sys
+import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +22,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import get_class, instantiate
 from lightning.pytorch.accelerators import CUDAAccelerator
 
-from dd_lightning.extras import missing_extra
+from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.lab.launch.settings import Experiment, data_files, data_share, learner_values
 from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, REFUSED
 from dd_lightning.protocol import read_struct
@@ -57,11 +58,22 @@ def _build(values: Mapping[str, Any], part: str, **extra: Any) -> Any:
         return instantiate(values["task"][part], _convert_="all", **extra)
     except InstantiationException as error:
         cause = error.__cause__
-        if isinstance(cause, ValueError | TypeError):
-            said = str(cause)
-            prefix = "" if said.startswith("task.") else f"task.{part}: "
-            raise ValueError(prefix + said) from error
-        raise
+        if cause is None:
+            raise
+    if isinstance(cause, SettingError) or _has_wrong_arguments(cause, values["task"][part]):
+        prefix = "" if str(cause).startswith("task.") else f"task.{part}: "
+        raise SettingError(f"{prefix}{cause}") from cause
+    raise cause  # not Hydra's wrapper, which would pass for a wrong setting
+
+
+def _has_wrong_arguments(error: BaseException, settings: Mapping[str, Any]) -> bool:
+    """Whether Python has refused the settings as arguments, and no code of the class has failed."""
+    if not isinstance(error, TypeError):
+        return False
+    is_of_the_call = len(traceback.extract_tb(error.__traceback__)) == 1
+    return is_of_the_call or any(  # a key that `**kwargs` has handed on
+        f"unexpected keyword argument {key!r}" in str(error) for key in settings
+    )
 
 
 # -------------------------------------------------------------------------------------------------
@@ -95,7 +107,9 @@ def _check_trainer(arguments: Mapping[str, Any], trains_here: bool) -> None:
     try:
         pl.Trainer(**{**arguments, **here}, devices=1, logger=False, enable_checkpointing=False)
     except Exception as error:  # Lightning's own kinds share no base class
-        raise ValueError(f"trainer is {dict(arguments)}, refused by Lightning: {error}") from error
+        raise SettingError(
+            f"trainer is {dict(arguments)}, refused by Lightning: {error}"
+        ) from error
     finally:
         quiet.setLevel(level)
 
@@ -138,10 +152,10 @@ def main() -> int:
             sys.stdin.read()
         prepare_task(values, data, Path(sys.argv[1]).parent)
     except Exception as error:
-        if (said := str(error) if isinstance(error, ValueError) else missing_extra(error)) is None:
-            raise
+        if (said := wrong_setting(error)) is None:
+            return report_error(error)
         print(json.dumps({REFUSED: said}), flush=True)
-        return 2
+        return ExitCode.WRONG_SETTING
     return 0
 
 
@@ -204,10 +218,10 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
         ValueError: no such file, no configuration for it, or another module's.
     """
     if not path.exists():
-        raise ValueError(f"{path} does not exist; allowed: a run folder, or a model's file.")
+        raise SettingError(f"{path} does not exist; allowed: a run folder, or a model's file.")
     folder = run or (path if path.is_dir() else _run_of(path))
     if not (folder / CONFIG).is_file():
-        raise ValueError(
+        raise SettingError(
             f"{folder} has no {CONFIG}; allowed: a run folder of `dd-lightning launch`."
         )
     values = yaml.safe_load((folder / CONFIG).read_text())
@@ -230,7 +244,7 @@ def _run_of(file: Path) -> Path:
     for folder in list(file.absolute().parents)[:PARENTS]:
         if (folder / CONFIG).is_file():
             return folder
-    raise ValueError(
+    raise SettingError(
         f"no {CONFIG} in the folder of {file} or above it; give --run, the folder of the run that "
         "it is from."
     )
@@ -240,7 +254,7 @@ def _newest_file(run: Path) -> Path:
     lightning = sorted((run / LIGHTNING).glob("step-*.ckpt"))
     newest = newest_checkpoint(run / "syncer") or (lightning[-1] if lightning else None)
     if newest is None:
-        raise ValueError(
+        raise SettingError(
             f"{run} has no checkpoint in syncer or {LIGHTNING}: has the run written one?"
         )
     return newest
@@ -270,7 +284,7 @@ def _load_state(module: pl.LightningModule, state: dict[str, Any], file: Path) -
     try:
         module.load_state_dict(state)
     except RuntimeError as error:
-        raise ValueError(
+        raise SettingError(
             f"{file} does not fit the run's module {type(module).__name__}: {error}"
         ) from error
 

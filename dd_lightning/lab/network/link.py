@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from msgspec.structs import replace
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.network.profiles import (
     INITIAL_WINDOW_BYTES,
     MIB,
@@ -132,7 +133,7 @@ class PathFaults:
         do = command.get("do")
         unknown = set(command) - {"do", "learner", *COMMANDS.get(str(do), ())}
         if do not in COMMANDS or unknown or not command.get("seconds", 0) > 0:
-            raise ValueError(f"{dict(command)} is no command; they are {dict(COMMANDS)}")
+            raise SettingError(f"{dict(command)} is no command; they are {dict(COMMANDS)}")
         seconds = float(command["seconds"])
         if do == "cut":
             begin, every_s = now - self._start, command.get("every_s") or seconds
@@ -144,7 +145,7 @@ class PathFaults:
         elif do == "throttle":
             share = command["share"]
             if not 0 < share < 1:
-                raise ValueError(f"share is {share!r}; allowed: above 0 and below 1")
+                raise SettingError(f"share is {share!r}; allowed: above 0 and below 1")
             self._throttled_until = now + seconds
             for direction in ("up", "down"):
                 self._throttles[direction] = Serializer(share * rate_bit_s(self._link, direction))

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dd_lightning import deprecated
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol import check_keys, read_struct
 
 MIB = 2**20
@@ -39,7 +40,7 @@ class Link(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.loss >= 1:
-            raise ValueError(f"a link's loss is {self.loss:g}; allowed: below 1 (1 % is 0.01).")
+            raise SettingError(f"a link's loss is {self.loss:g}; allowed: below 1 (1 % is 0.01).")
 
     def reversed(self) -> Self:
         """The same path seen from its other end."""
@@ -75,12 +76,12 @@ class Outage(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if (self.region is None) == (self.pair is None):
-            raise ValueError(
+            raise SettingError(
                 f"an outage's region is {self.region!r} and its pair {self.pair!r}; it must name "
                 "either a region or a pair (a-b)."
             )
         if self.every_s is not None and self.every_s <= self.seconds:
-            raise ValueError(
+            raise SettingError(
                 f"an outage's every_s is {self.every_s:g}; allowed: more than its seconds "
                 f"({self.seconds:g}), or it would never end."
             )
@@ -121,17 +122,17 @@ class WanProfile(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         where = f"network {self.name}"
         if len(set(self.regions)) < len(self.regions):
-            raise ValueError(f"{where}: a region is named twice in {', '.join(self.regions)}.")
+            raise SettingError(f"{where}: a region is named twice in {', '.join(self.regions)}.")
         mentioned = {self.syncer_region, *self.learner_regions}
         mentioned.update(*self.links, *(outage.regions for outage in self.outages))
         for region in sorted(mentioned - set(self.regions)):
-            raise ValueError(
+            raise SettingError(
                 f"{where}: region {region!r} is unknown; the regions are {', '.join(self.regions)}."
             )
         if self.needs_proxy:
             self._check_gaps(where)
         elif len(self.regions) > 1 or self.outages:
-            raise ValueError(
+            raise SettingError(
                 f"{where} has no links, so several regions or outages would have no effect; give "
                 "it links."
             )
@@ -147,7 +148,7 @@ class WanProfile(msgspec.Struct, frozen=True):
             rtt_s = self.link(region).rtt_ms / 1e3  # raises where a link is missing
             for outage in self.outages_of(region):
                 if outage.every_s is not None and outage.every_s - outage.seconds <= rtt_s:
-                    raise ValueError(
+                    raise SettingError(
                         f"{where}: {outage} leaves no round trip of {rtt_s:g} s between two "
                         "windows: nothing would ever arrive; raise every_s."
                     )
@@ -171,7 +172,7 @@ class WanProfile(msgspec.Struct, frozen=True):
         elif region == self.syncer_region and self.needs_proxy:
             found = SAME_REGION  # two machines of one region are not one machine
         else:
-            raise ValueError(
+            raise SettingError(
                 f"network {self.name} has no link between {region!r} and the syncer's region "
                 f"{self.syncer_region!r}; add network.links.{region}-{self.syncer_region}."
             )
@@ -194,10 +195,12 @@ class WanProfile(msgspec.Struct, frozen=True):
         values = {name: value for name, value in config.items() if value is not None}
         for name in ("regions", "learner_regions", "outages"):
             if not isinstance(values.get(name, ()), list | tuple):
-                raise ValueError(f"network.{name} is {values[name]!r}; allowed: a list, as [a, b].")
+                raise SettingError(
+                    f"network.{name} is {values[name]!r}; allowed: a list, as [a, b]."
+                )
         for region in values.get("regions", ()):
             if not isinstance(region, str) or not region or "-" in region:
-                raise ValueError(
+                raise SettingError(
                     f"network.regions: {region!r} must be a name without '-', which joins a pair."
                 )
         values["learner_regions"] = values.get("learner_regions") or values.get("regions")
@@ -220,10 +223,10 @@ def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
     """
     example = "a-b: {rtt_ms: 80, mbit_s: 100}"
     if not isinstance(config, Mapping):
-        raise ValueError(f"network.links is {config!r}; allowed: a mapping, as {example}.")
+        raise SettingError(f"network.links is {config!r}; allowed: a mapping, as {example}.")
     for key, own in config.items():
         if not isinstance(own, Mapping | None):
-            raise ValueError(f"network.links.{key} is {own!r}; allowed: a mapping, as {example}.")
+            raise SettingError(f"network.links.{key} is {own!r}; allowed: a mapping, as {example}.")
     links: dict[tuple[str, str], Link] = {}
     for key, own in config.items():
         where = f"network.links.{key}"
@@ -232,11 +235,13 @@ def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
             continue
         pair = _read_pair("network.links", key)
         if pair in links or pair[::-1] in links:
-            raise ValueError(f"{where}: this pair is given twice; one entry holds both directions.")
+            raise SettingError(
+                f"{where}: this pair is given twice; one entry holds both directions."
+            )
         values = {**(config.get("default") or {}), **(own or {})}
         if "mbit_s" in values:
             if "up_mbit_s" in values or "down_mbit_s" in values:
-                raise ValueError(f"{where}: give mbit_s, or up_mbit_s and down_mbit_s, not both.")
+                raise SettingError(f"{where}: give mbit_s, or up_mbit_s and down_mbit_s, not both.")
             values["up_mbit_s"] = values["down_mbit_s"] = values.pop("mbit_s")
         links[pair] = read_struct(Link, values, f"{where}.")
     return links
@@ -245,5 +250,5 @@ def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
 def _read_pair(where: str, text: Any) -> tuple[str, str]:
     first, dash, second = str(text).partition("-")
     if not dash or "-" in second:
-        raise ValueError(f"{where}: {text!r} must be two regions joined by '-', as a-b.")
+        raise SettingError(f"{where}: {text!r} must be two regions joined by '-', as a-b.")
     return first, second

@@ -23,6 +23,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.network.flows import (
     MAX_CHUNK_BYTES,
     Flow,
@@ -246,7 +247,7 @@ class ShapingProxy:
         """Begin a fault of one learner's connections, as `PathFaults.apply` takes it."""
         learner = command.get("learner")
         if learner not in self._faults:
-            raise ValueError(f"learner {learner!r} is unknown here; known: {list(self._faults)}")
+            raise SettingError(f"learner {learner!r} is unknown here; known: {list(self._faults)}")
         self._faults[learner].apply(command, asyncio.get_running_loop().time())
 
     async def close(self) -> None:
@@ -269,7 +270,7 @@ class ShapingProxy:
             listener.bind((host, port))
         except OSError as error:
             listener.close()
-            raise ValueError(
+            raise SettingError(
                 f"the proxy of learner {learner} cannot listen on {host}:{port} "
                 f"({error.strerror}). Each learner needs an address of its own: on Linux all of "
                 "127.0.0.0/8 is there; elsewhere add one (macOS: `sudo ifconfig lo0 alias "

@@ -17,6 +17,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.series import Series
 from dd_lightning.protocol import did_you_mean, read_struct
 from dd_lightning.records import SUMMARY, finite, read_events
@@ -64,11 +65,11 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
             for name in getattr(self, setting):
                 self.check_measure(name, f"study.{setting} has")
         if self.timeline is not None and not 0 <= self.timeline[0] < self.timeline[1]:
-            raise ValueError(
+            raise SettingError(
                 f"study.timeline is {list(self.timeline)}; allowed: null, or [from, to] in seconds."
             )
         if self.arms and self.arm not in self.arms:
-            raise ValueError(f"study.arm is {self.arm!r}; allowed: {' | '.join(self.arms)}.")
+            raise SettingError(f"study.arm is {self.arm!r}; allowed: {' | '.join(self.arms)}.")
 
     def check_measure(self, name: str, who: str, left_out: Sequence[str] = ()) -> None:
         """Raise ValueError for no measure, one of `left_out`, and one whose target is not given.
@@ -78,13 +79,13 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
         """
         allowed = [one for one in MEASURES if one not in left_out]
         if name not in allowed and not name.startswith("metrics."):
-            raise ValueError(
+            raise SettingError(
                 f"{who} {name!r}; allowed: {', '.join(allowed)}, metrics.NAME."
                 f"{did_you_mean(name, allowed)}"
             )
         target = TARGETS.get(name)
         if target is not None and getattr(self, target) is None:
-            raise ValueError(
+            raise SettingError(
                 f"study.{target} is null, but {who} {name}; give the value whose time is asked for."
             )
 
@@ -304,7 +305,7 @@ def measure_of(name: str) -> Measure:
 def check_objective(given: str | Sequence[str], plan: StudyPlan) -> None:
     """Raise ValueError unless `given` is a measure of a single run, or a list of some."""
     if not given:
-        raise ValueError(f"objective is {given!r}; allowed: a measure, or a list of some.")
+        raise SettingError(f"objective is {given!r}; allowed: a measure, or a list of some.")
     for name in [given] if isinstance(given, str) else given:
         plan.check_measure(name, "objective is", left_out=("loss_at_equal_tokens",))
 

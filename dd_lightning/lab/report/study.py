@@ -16,6 +16,7 @@ from typing import Any
 import pandas as pd
 import yaml
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.measures import COSTS, JOB, LOSS, StudyPlan, StudyRun, measure_of
 
 OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job
@@ -100,7 +101,7 @@ def read_study(folders: Iterable[Path]) -> Study:
     """
     runs = sorted((_read_run(folder) for folder in folders), key=_by_job)
     if len(runs) < 2:
-        raise ValueError("a study needs two runs or more; give the folder of a multirun.")
+        raise SettingError("a study needs two runs or more; give the folder of a multirun.")
     plan, equal_tokens = runs[0].plan, _equal_tokens(runs)
     names = dict.fromkeys(name for run in runs for name in run.given if name != SEED)
     swept = tuple(one for one in names if len({repr(_setting(run, one)) for run in runs}) > 1)
@@ -152,7 +153,7 @@ def _equal_tokens(runs: Sequence[StudyRun]) -> float | None:
 def _read_run(folder: Path) -> StudyRun:
     lines = recorded_overrides(folder)
     if lines is None:
-        raise ValueError(
+        raise SettingError(
             f"{folder} holds no {OVERRIDES}: what was swept is not known. Give the folder of a "
             "multirun of `dd-lightning launch`."
         )

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report import style
@@ -317,7 +318,7 @@ def read_work(run: StudyRun) -> tuple[Bars, Bars]:
 
 def _read_steps(path: Path) -> list[tuple[float, float]]:
     if not path.is_file():
-        raise ValueError(
+        raise SettingError(
             f"{path} is missing: who computed when is not known. Set launcher.step_log=true."
         )
     with open(path, newline="") as file:

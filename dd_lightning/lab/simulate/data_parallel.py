@@ -20,6 +20,7 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch import Tensor
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch import (
     CHECKPOINTS,
     DataParallel,
@@ -268,7 +269,7 @@ class DataParallelStep(SingleDeviceStrategy):
 def _loss(output: Any) -> Tensor:
     loss = output.get("loss") if isinstance(output, Mapping) else output
     if not isinstance(loss, Tensor):
-        raise ValueError(
+        raise SettingError(
             f"training_step returned {type(output).__name__} without a loss; allowed under "
             "algorithm=data_parallel: a loss, or a mapping with one, from every member and step "
             "(and automatic_optimization)."
@@ -391,7 +392,7 @@ class DataParallelRun(pl.Callback):
         module = build_module(self._values)
         module.configure_model()  # where layers are made late
         if not module.automatic_optimization:
-            raise ValueError(
+            raise SettingError(
                 "the module has automatic_optimization=False; allowed under "
                 "algorithm=data_parallel: automatic optimization."
             )

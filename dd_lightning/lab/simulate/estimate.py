@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from dd_lightning.algorithm import in_flight_bound
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.network import (
     BITS_PER_BYTE,
     INITIAL_WINDOW_BYTES,
@@ -281,14 +282,14 @@ def _check(
     given |= {"memory-gb": memory / 1e9, "gpu-memory-gb": gpu_memory / 1e9}
     for name, value in given.items():
         if not 0 < value < float("inf"):
-            raise ValueError(f"--{name} is {value!r}; allowed: a number above 0.")
+            raise SettingError(f"--{name} is {value!r}; allowed: a number above 0.")
     if not 1 <= syncers <= config.algorithm.fragments:
-        raise ValueError(
+        raise SettingError(
             f"--shards is {syncers}; allowed: from 1 to {config.algorithm.fragments}, the "
             "fragments that this model makes, since each syncer has whole ones."
         )
     if str(config.algorithm.codec) not in CODEC_BYTES:
-        raise ValueError(
+        raise SettingError(
             f"algorithm.codec is {config.algorithm.codec!r}; estimate knows the sizes of "
             f"{' | '.join(CODEC_BYTES)}."
         )

@@ -17,6 +17,8 @@ from pathlib import Path
 
 import numpy as np
 
+from dd_lightning.errors import SettingError
+
 YEAR_S = 365.25 * 86400
 DAY_S = 86400.0
 INFINITY = float("inf")
@@ -58,7 +60,7 @@ class ExponentiatedWeibull:
         for name in ("mean_s", "a", "c"):
             value = getattr(self, name)
             if not 0 < value < INFINITY:
-                raise ValueError(f"recovery {name} is {value!r}; allowed: a number above 0.")
+                raise SettingError(f"recovery {name} is {value!r}; allowed: a number above 0.")
 
     @property
     def scale_s(self) -> float:
@@ -112,10 +114,10 @@ class FleetParameters:
     def __post_init__(self) -> None:
         for name in ("mtbi_years", "days", "slice_chips"):
             if not 0 < getattr(self, name) < INFINITY:
-                raise ValueError(f"{name} is {getattr(self, name)!r}; allowed: above 0.")
+                raise SettingError(f"{name} is {getattr(self, name)!r}; allowed: above 0.")
         for name in ("downscale_s", "upscale_s", "upscale_batch_s", "step_s", "speed_jitter"):
             if not 0 <= getattr(self, name) < INFINITY:
-                raise ValueError(f"{name} is {getattr(self, name)!r}; allowed: 0 or more.")
+                raise SettingError(f"{name} is {getattr(self, name)!r}; allowed: 0 or more.")
 
     @property
     def failures_per_chip_s(self) -> float:
@@ -172,14 +174,14 @@ class FailureTrace:
         """
         path = Path(path)
         if not path.is_file():
-            raise ValueError(f"--trace is {str(path)!r}; allowed: an existing CSV file.")
+            raise SettingError(f"--trace is {str(path)!r}; allowed: an existing CSV file.")
         try:
             reader = csv.DictReader(io.StringIO(path.read_text(), newline=""))
         except UnicodeDecodeError as error:
-            raise ValueError(f"--trace {path.name} is not a text file: {error}.") from None
+            raise SettingError(f"--trace {path.name} is not a text file: {error}.") from None
         missing = [name for name in COLUMNS if name not in (reader.fieldnames or [])]
         if missing:
-            raise ValueError(
+            raise SettingError(
                 f"--trace {path.name} lacks the columns {', '.join(missing)}; it needs a "
                 f"header {','.join(COLUMNS)} (seconds, a name, seconds)."
             )
@@ -190,17 +192,17 @@ class FailureTrace:
             except (TypeError, ValueError):
                 time = down = INFINITY
             if not (0 <= time < INFINITY and 0 <= down < INFINITY):
-                raise ValueError(
+                raise SettingError(
                     f"--trace {path.name}, line {number}: time {row['time']}, seconds_down "
                     f"{row['seconds_down']}; allowed: finite seconds, 0 or more."
                 )
             rows.append((time, str(row["component"]), down))
         if not rows:
-            raise ValueError(f"--trace {path.name} has no rows; give at least one failure.")
+            raise SettingError(f"--trace {path.name} has no rows; give at least one failure.")
         rows.sort(key=lambda row: row[0])
         seconds = max(time + down for time, _, down in rows)
         if not seconds:
-            raise ValueError(
+            raise SettingError(
                 f"--trace {path.name} ends at 0 s; allowed: a log that takes time, since it is "
                 "repeated until --days are over."
             )
@@ -337,15 +339,15 @@ class RoundRules:
 
     def __post_init__(self) -> None:
         if self.quorum is not None and self.quorum < 1:
-            raise ValueError(f"quorum is {self.quorum}; allowed: 1 or more, or all.")
+            raise SettingError(f"quorum is {self.quorum}; allowed: 1 or more, or all.")
         if self.wait not in WAITS:
-            raise ValueError(f"wait is {self.wait!r}; allowed: {' | '.join(WAITS)}.")
+            raise SettingError(f"wait is {self.wait!r}; allowed: {' | '.join(WAITS)}.")
         if not 0 <= self.grace_s < INFINITY:
-            raise ValueError(f"grace_s is {self.grace_s}; allowed: 0 or more.")
+            raise SettingError(f"grace_s is {self.grace_s}; allowed: 0 or more.")
         if not 0 < self.round_s < INFINITY:
-            raise ValueError(f"round_s is {self.round_s}; allowed: above 0.")
+            raise SettingError(f"round_s is {self.round_s}; allowed: above 0.")
         if not self.speeds or not all(0 < speed < INFINITY for speed in self.speeds):
-            raise ValueError(f"speeds is {self.speeds}; allowed: numbers above 0.")
+            raise SettingError(f"speeds is {self.speeds}; allowed: numbers above 0.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,7 +394,7 @@ def simulate_rounds(
     learners = len(dead)
     quorum = learners if rules.quorum is None else rules.quorum
     if quorum > learners:
-        raise ValueError(f"quorum is {quorum}; allowed: 1 to {learners} (the learners), or all.")
+        raise SettingError(f"quorum is {quorum}; allowed: 1 to {learners} (the learners), or all.")
     rng = np.random.default_rng(seed)
     base = [rules.round_s / rules.speeds[k % len(rules.speeds)] for k in range(learners)]
     clocks = [_AliveClock(own) for own in dead]
@@ -461,7 +463,7 @@ def simulate_fleet(
             simulation that would take hours.
     """
     if learners < 1 or chips < learners:
-        raise ValueError(
+        raise SettingError(
             f"learners is {learners}, chips is {chips}; allowed: at least 1 learner, and as many "
             "chips as learners."
         )
@@ -500,7 +502,7 @@ def simulate_fleet(
 def _check_size(events: float, what: str, name: str, given: float) -> None:
     """Refuse a simulation that would take hours."""
     if events > MOST_EVENTS:
-        raise ValueError(
+        raise SettingError(
             f"{name} is {given:g}, which makes {events:.0e} {what}; allowed: at most "
             f"{MOST_EVENTS:.0e}. Simulate fewer days or chips."
         )

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate.goodput import (
     INFINITY,
     FleetParameters,
@@ -124,7 +125,7 @@ def wall_time(capacity: Capacity, slowdown: Callable[[float], float] = lambda ex
     rising = all(before < after for before, after in pairwise((*times, INFINITY)))
     extras = all(0 <= extra < INFINITY for _, extra in capacity)
     if not extras or not rising or min(times, default=0.0) < 0:
-        raise ValueError(
+        raise SettingError(
             f"capacity is {list(capacity)}; allowed: (time, extra) with rising times and extra "
             "from 0."
         )
@@ -147,7 +148,7 @@ def read_capacity(text: str) -> list[tuple[float, float]]:
         pairs = [part.split(":") for part in text.split(",")]
         return [(float(at), float(extra)) for at, extra in pairs]
     except ValueError:
-        raise ValueError(
+        raise SettingError(
             f"--scavenge is {text!r}; allowed: time:extra,..., as 0.5:1,0.8:0 (times as a share of "
             "the run without temporary chips, chips as a share of the permanent ones)."
         ) from None

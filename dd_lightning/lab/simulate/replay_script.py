@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.protocol import RoundKey, Version
 from dd_lightning.records import Event
 
 
-class CannotReplay(ValueError):
+class CannotReplay(SettingError):
     """The tape lacks something that a replay needs, or holds what this version does not replay."""
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import lightning.pytorch as pl
 from msgspec.structs import replace
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.chaos import RunChaos
 from dd_lightning.lab.launch import (
     END_STAGE_S,
@@ -70,7 +71,7 @@ class SimulatedRun:
         draw: bool = True,
     ) -> None:
         if settings.resume is not None:
-            raise ValueError(
+            raise SettingError(
                 f"launcher.resume is {settings.resume!r}; allowed under mode=simulate: null. A "
                 "simulated run is repeated exactly by its seed instead."
             )

@@ -15,6 +15,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch import Evaluator, Settings, check_settings
 from dd_lightning.lab.simulate.replay import Outcome, Replay
 from dd_lightning.lab.simulate.replay_script import (
@@ -46,9 +47,9 @@ def read_set(text: str) -> tuple[str, Any]:
     """
     key, equals, value = text.partition("=")
     if not equals:
-        raise ValueError(f"--set is {text!r}; allowed: KEY=VALUE, KEY one of {ALLOWED}.")
+        raise SettingError(f"--set is {text!r}; allowed: KEY=VALUE, KEY one of {ALLOWED}.")
     if key not in (MERGE, WEIGHTS, QUORUM) and not key.startswith(f"{OUTER}."):
-        raise ValueError(
+        raise SettingError(
             f"--set is {text!r}; allowed keys: {ALLOWED}. Learners do what they did on the tape, "
             "so only what the syncer makes of their contributions can be changed."
         )
@@ -70,7 +71,7 @@ def read_outer(text: str) -> dict[str, Any]:
     for part in rest:
         key, equals, value = part.partition("=")
         if not equals:
-            raise ValueError(
+            raise SettingError(
                 f"--outer is {text!r}; allowed: lr=1.0,momentum=0, or torch.optim.Adam,lr=0.01."
             )
         spec[key.strip()] = parse_yaml(value, key)
@@ -94,7 +95,7 @@ def what_if_settings(settings: Settings, sets: Iterable[tuple[str, Any]]) -> Set
     other = check_settings(values)
     quorum, learners = other.values["algorithm"]["quorum"], other.syncer.num_data_slots
     if quorum != "all" and quorum > learners:
-        raise ValueError(
+        raise SettingError(
             f"{QUORUM} is {quorum}; allowed: 1 to {learners}, as many learners as the run may have."
         )
     if other.values["algorithm"] == settings.values["algorithm"]:

@@ -1,0 +1,56 @@
+"""The errors that a command tells in one line, and the exit codes of every process.
+
+Any other exception is a bug, ours or the user's, and keeps its traceback.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from enum import IntEnum
+
+from dd_lightning.extras import missing_extra
+
+
+class ExitCode(IntEnum):
+    """How a process has ended. Launchers and schedulers decide by it whether to restart."""
+
+    FINISHED = 0
+    FAILED = 1  # a crash or an outage: restart
+    WRONG_SETTING = 2  # it would end the same way again: do not restart
+    MOVED = 75  # EX_TEMPFAIL, it was evicted: restart
+    INTERRUPTED = 130  # it was told to end: do not restart
+
+
+class SettingError(ValueError):
+    """A setting, argument or input file is wrong, so another try would fail in the same way.
+
+    Commands print the message as one line and exit with code 2, on which nothing is restarted.
+    Raise it in a task of your own to get the same.
+    """
+
+
+class OutageError(ValueError):
+    """A server, port or lock cannot be had now, and may be later: one line, and exit code 1.
+
+    It is a ValueError because programs written against 0.2.0 catch that.
+    """
+
+
+def wants_traceback() -> bool:
+    """Whether the user asks for the tracebacks of errors that are otherwise told in one line."""
+    return os.environ.get("HYDRA_FULL_ERROR", "") not in ("", "0")
+
+
+def wrong_setting(error: BaseException) -> str | None:
+    """The message of a wrong setting or a missing extra; None for any other error."""
+    return str(error) if isinstance(error, SettingError) else missing_extra(error)
+
+
+def report_error(error: BaseException, prefix: str = "") -> ExitCode:
+    """Print a wrong setting or an outage as one line and return its exit code; raise a bug."""
+    said = wrong_setting(error)
+    if wants_traceback() or (said is None and not isinstance(error, OutageError)):
+        raise error
+    print(prefix + " ".join((said or str(error)).split()), file=sys.stderr, flush=True)
+    return ExitCode.FAILED if said is None else ExitCode.WRONG_SETTING
