@@ -1,3 +1,4 @@
+from .adapter import Adapter as Adapter
 from .checkpoints import RNG_OF_RANKS as RNG_OF_RANKS
 from .checkpoints import has_every_part as has_every_part
 from .checkpoints import load_in_one as load_in_one
@@ -28,6 +29,7 @@ from .cuts import SplitCheckpoint as SplitCheckpoint
 from .cuts import cut_path as cut_path
 from .cuts import put_together as put_together
 from .cuts import write_whole as write_whole
+from .data.samplers import sampler_kwargs as sampler_kwargs
 from .errors import CannotTakePart as CannotTakePart
 from .errors import NotARun as NotARun
 from .fabric import FabricStrategy as FabricStrategy
@@ -40,8 +42,8 @@ from .inner_state import InnerState as InnerState
 from .inner_state import raw_bytes as raw_bytes
 from .learner import Learner as Learner
 from .monitor import DecoupledDiLoCoMonitor as DecoupledDiLoCoMonitor
+from .options import Options as Options
 from .options import identify as identify
-from .samplers import sampler_kwargs as sampler_kwargs
 from .shards import FlatShard as FlatShard
 from .strategy import DecoupledDiLoCoStrategy as DecoupledDiLoCoStrategy
 from .transfers import BackgroundCopy as BackgroundCopy

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from dd_lightning.crash_points import reach
 from dd_lightning.learner.comm import Comm, Delivery
-from dd_lightning.learner.other_state import OtherState, Snapshot
+from dd_lightning.learner.state.other_state import OtherState, Snapshot
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol import (
     NON_FINITE,

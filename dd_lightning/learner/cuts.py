@@ -233,7 +233,7 @@ class CutRecorder(Callback):
         elif shards is None:
             return  # rank 0 writes it all
         copies = session.copies.begin(parts.later)
-        path = cut_path(root, self._learner.door.options.identity.learner, part["id"])
+        path = cut_path(root, self._learner.adapter.options.identity.learner, part["id"])
         self._writer = threading.Thread(
             target=self._write,
             args=(part["id"], path, parts.tree, copies),

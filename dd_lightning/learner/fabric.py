@@ -24,10 +24,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
+from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
-from dd_lightning.learner.joining import Door
-from dd_lightning.learner.learner import MOST_SKIPPED, Learner, unwrapped
+from dd_lightning.learner.learner import Learner, unwrapped
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
 from dd_lightning.lightnings import FABRICS
@@ -216,7 +216,7 @@ class FabricStrategy:
         model = trained[0] if len(trained) == 1 else nn.ModuleList(map(unwrapped, trained))
         scaler = getattr(this.precision, "scaler", None)
         mesh = getattr(self, "_device_mesh", None)
-        door = Door(
+        adapter = Adapter(
             self.options,
             f"Fabric {type(self).__bases__[1].__name__}",
             is_group=_fabric_classes(self)[0].__name__ != _WORKS[0],
@@ -231,7 +231,7 @@ class FabricStrategy:
             scheduler=self._schedulers,
             max_steps=self._max_steps,
             scaler=scaler,
-            door=door,
+            adapter=adapter,
         )
         if self._restored is not None:
             learner.load_state_dict(self._restored)

@@ -24,11 +24,13 @@ from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
 from dd_lightning.learner import checkpoints
+from dd_lightning.learner.adapter import MOST_SKIPPED, TrainerAdapter
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
+from dd_lightning.learner.data.samplers import keep_order, sampler_kwargs, with_own_sampler
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.joining import Door, Session
-from dd_lightning.learner.learner import MOST_SKIPPED, Learner
+from dd_lightning.learner.joining import Session
+from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import (
     LambdaCallback,
     SIGTERMException,
@@ -37,7 +39,6 @@ from dd_lightning.learner.lightning import (
     TrainerFn,
 )
 from dd_lightning.learner.options import Identity, Options
-from dd_lightning.learner.samplers import keep_order, sampler_kwargs, with_own_sampler
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
 from dd_lightning.lightnings import PACKAGES
@@ -198,7 +199,7 @@ class LearnerHooks(Strategy):
         trainer, module = self._trainer, self._trainer.lightning_module
         checkpoints.claim(trainer, self.identity.learner, self._without_folder)
         scaler = getattr(self.precision_plugin, "scaler", None)
-        door = Door(
+        adapter = TrainerAdapter(
             dataclasses.replace(self.options, skip_to=getattr(trainer.datamodule, "skip_to", None)),
             self.inner_name,
             self._is_group,
@@ -210,11 +211,11 @@ class LearnerHooks(Strategy):
             needs_loss=self._automatic,
             keeps_global=self.validate_global,
             most_skipped=MOST_SKIPPED if self._automatic and scaler is not None else None,
-            is_trainer=True,
+            sees_every_batch=True,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         learner = self._learner = Learner(
-            module, self.optimizers, max_steps=max_steps, scaler=scaler, door=door
+            module, self.optimizers, max_steps=max_steps, scaler=scaler, adapter=adapter
         )
         learner.restored, learner.has_checkpoint = self._restored or {}, self._restored is not None
         learner.join()
@@ -224,8 +225,8 @@ class LearnerHooks(Strategy):
 
     def _take_over_loops(self) -> None:
         trainer, learner = self._trainer, self._joined
-        learner.door.root = self.model
-        learner.door.stop.listen()
+        learner.adapter.root = self.model
+        learner.adapter.stop.listen()
         # a loader that was made to count steps, or for a search, is of no use: it is made anew
         trainer.fit_loop._combined_loader = None
         self._first = LambdaCallback(
@@ -267,7 +268,6 @@ class LearnerHooks(Strategy):
                 kwargs = self.distributed_sampler_kwargs
                 dataloader = with_own_sampler(dataloader, self.data, kwargs)
         if self._is_training and self._trainer.training:
-            self._joined.streams.make_own()
             self._joined.reseed(dataloader)
         return super().process_dataloader(dataloader)
 
@@ -355,7 +355,7 @@ class LearnerHooks(Strategy):
         if not self._automatic:
             closure = self._joined.before_step(closure) or closure
             output = super().optimizer_step(optimizer, closure, model, **kwargs)
-            self._joined.trail.stepped()
+            self._joined.trail.after_step()
             return output
 
         def with_copies_finished() -> Any:

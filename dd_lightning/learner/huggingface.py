@@ -10,9 +10,10 @@ from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback
 
 from dd_lightning.errors import SettingError
+from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
-from dd_lightning.learner.learner import Learner, plain_door
+from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
 
@@ -64,7 +65,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             scheduler=parts["lr_scheduler"],
             max_steps=state.max_steps,
             scaler=getattr(parts["optimizer"], "scaler", None),
-            door=plain_door(model, self.options, "Hugging Face Trainer"),
+            adapter=Adapter.of(model, self.options, "Hugging Face Trainer"),
         )
         if state.global_step:
             own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})

@@ -6,45 +6,25 @@ import itertools
 import os
 import socket
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from datetime import timedelta
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 from torch import nn
 
+from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.comm import Runtime, SocketRuntime
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import FollowingSession, LeadingSession
-from dd_lightning.learner.options import Options
 from dd_lightning.learner.session import LearnerSession
-from dd_lightning.learner.stopping import SignalStop, TrainerStop
 from dd_lightning.learner.values import GroupValues, ModelValues
 from dd_lightning.protocol import CutLink, Join, LearnerLink, StateLink, join_of_cut
 from dd_lightning.transport import each_syncer
 from dd_lightning.version import __version__
 
 Session = LearnerSession | FollowingSession
-
-
-@dataclass(slots=True)
-class Door:
-    """What a training loop tells its `Learner` of itself."""
-
-    options: Options
-    name: str  # for status and reports
-    is_group: bool = False  # all ranks of torch.distributed's default group are this learner
-    root: nn.Module | None = None  # the module as DDP or FSDP has wrapped it
-    timeout: timedelta | None = None  # of the process group
-    stop: SignalStop | TrainerStop = field(default_factory=SignalStop)
-    runtime: Runtime | None = None  # None: the real clock, and sockets
-    counts_tokens: bool = True  # this rank's batches are not another rank's too
-    needs_loss: bool = False  # a step without a loss has changed nothing
-    keeps_global: bool = False  # the newest global weights stay in host memory, for validations
-    most_skipped: int | None = None  # boundaries in a row without an optimizer step
-    is_trainer: bool = False  # Lightning's Trainer: it settles copies, and records cuts
 
 
 @dataclass(slots=True)
@@ -58,7 +38,7 @@ class Joining:
     """
 
     module: nn.Module
-    door: Door
+    adapter: Adapter
     group: Group | None
     restored: Mapping[str, Any]
     max_steps: int | None
@@ -88,7 +68,7 @@ class Joining:
 
     @property
     def _runtime(self) -> Runtime:
-        return self.door.runtime or SocketRuntime(self.door.options.identity.key)
+        return self.adapter.runtime or SocketRuntime(self.adapter.options.identity.key)
 
     def _make_session(self) -> Session:
         group, values = self.group, self._make_values()
@@ -97,23 +77,23 @@ class Joining:
             return FollowingSession(values, group, self._runtime.now, position)
         join = self._join_message(values)
         part = self.restored["cut"] if join.cut else None
-        address = self.door.options.identity.syncer.partition(",")[0]
+        address = self.adapter.options.identity.syncer.partition(",")[0]
         first = self._attach(address, join, values, part)
         if group is not None:
             return LeadingSession(first, self._attach_others, group)
-        return LearnerSession(first, self._attach_others, lambda: self.door.stop.told)
+        return LearnerSession(first, self._attach_others, lambda: self.adapter.stop.told)
 
     def _make_values(self, is_first: bool = True) -> Any:
         """For one syncer: ModelValues, of a group GroupValues."""
         if self.group is None:
             return ModelValues(self.module, self.optimizers)
-        return GroupValues(self.module, self.group, self.door.root, is_first, self.optimizers)
+        return GroupValues(self.module, self.group, self.adapter.root, is_first, self.optimizers)
 
     def _attach(
         self, address: str, join: Join, values: ModelValues, part: Mapping[str, Any] | None
     ) -> Attachment:
         """To the syncer at this address; it is not dialled yet."""
-        options, states = self.door.options, StateLink(join.wants_state)
+        options, states = self.adapter.options, StateLink(join.wants_state)
         link = LearnerLink(
             join,
             now=self._runtime.now(),
@@ -123,14 +103,14 @@ class Joining:
             plugins=(states, CutLink()),
         )
         comm = self._runtime.make_comm(link, values.infos)
-        comm.traffic.keeps_theta = self.door.keeps_global
+        comm.traffic.keeps_theta = self.adapter.keeps_global
         comm.staging = values.staging
         return Attachment(comm, states, values, part)
 
     def _attach_others(self, first: Attachment) -> list[Attachment]:
         """To the other syncers of the run, as the first one tells how many there are."""
         _, count = first.config.part
-        where, welcome = self.door.options.identity.syncer, first.welcome
+        where, welcome = self.adapter.options.identity.syncer, first.welcome
         addresses = each_syncer(where, count)
         if len(addresses) == 1:
             addresses += first.config.other_shards
@@ -157,7 +137,7 @@ class Joining:
         return attached
 
     def _join_message(self, values: ModelValues) -> Join:
-        options, restored = self.door.options, self.restored
+        options, restored = self.adapter.options, self.restored
         step = int(restored.get("step", 0))
         held: dict[str, Any] = {"step": step}
         if "cut" in restored and restored["learner"] == options.identity.learner:
@@ -180,7 +160,7 @@ class Joining:
             data_position=int(restored.get("data_position", 0)),
             skips=options.skip_to is not None,
             data_slot=options.data_slot,
-            strategy=self.door.name,
+            strategy=self.adapter.name,
             ranks=1 if self.group is None else self.group.size,
             max_steps=self.max_steps,
             host=socket.gethostname(),

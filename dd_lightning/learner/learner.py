@@ -1,19 +1,15 @@
 """`Learner`: all that a learner does, for any training loop. Needs only torch.
 
 A loop of one's own uses it directly. Lightning's Trainer (`hooks.py`), Fabric (`fabric.py`) and
-Hugging Face's Trainer (`huggingface.py`) call it from their hooks, in this order: `join`, `start`
-right before the first forward pass, `saw` for each batch, `boundary` after each optimizer step,
-`finish`, `leave`.
+Hugging Face's Trainer (`huggingface.py`) call it from their hooks, as `Adapter` describes.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from importlib.metadata import entry_points
 from typing import Any, Self
 
 import torch
@@ -25,38 +21,36 @@ from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints
+from dd_lightning.learner.adapter import Adapter
+from dd_lightning.learner.checks.base import Check, Closure, Training, warn
+from dd_lightning.learner.checks.first_pass import FirstPass
+from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
+from dd_lightning.learner.checks.outsiders import Outsiders
+from dd_lightning.learner.checks.refits import FINISHED, NEW_MODEL, Finished
+from dd_lightning.learner.checks.unsaved import Unsaved
 from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
-from dd_lightning.learner.entries import stepped_by, stepped_outside
+from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.errors import CannotTakePart
-from dd_lightning.learner.first_pass import OVERWRITTEN, Closure, FirstPass, with_outer_step
-from dd_lightning.learner.global_weights import load_shared
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
-from dd_lightning.learner.joining import Door, Joining, Session
-from dd_lightning.learner.last_weights import NOT_UPLOADED, SWAPPED, Trail, Uploaded
+from dd_lightning.learner.joining import Joining, Session
 from dd_lightning.learner.options import Options
-from dd_lightning.learner.randomness import RandomStreams
-from dd_lightning.learner.refits import FINISHED, NEW_MODEL, Finished
-from dd_lightning.learner.shards import is_dtensor, reshard
+from dd_lightning.learner.shards import reshard
+from dd_lightning.learner.state.entries import stepped_by
+from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated
-from dd_lightning.learner.unsaved import unsaved_buffers
 from dd_lightning.protocol import (
-    MOST_REMARK_CHARACTERS,
     STOPPED_EARLY,
     FirstBatches,
     Message,
-    Remark,
     Welcome,
-    some_names,
 )
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)
 
-MOST_SKIPPED = 100  # steps in a row, by the gradient scaler; about 15 are normal at the start
-MOST_WITHOUT_STEP = 10_000  # calls of `step` in a row: more than anybody accumulates
-OBSERVERS = "dd_lightning.observers"  # entry points: Learner -> functions to call after each step
+CHECKS = (Outsiders, Unsaved, FirstPass, Uploaded)  # on rank 0
 UNCOUNTED = (
     "the optimizer steps without a call of the model itself (only of its parts or methods?), so "
     "no inputs are seen, and each such step counts as one token. Where learners differ in their "
@@ -92,7 +86,8 @@ class Learner:
             where this learner begins at a later step than 0.
         max_steps: optimizer steps of the whole schedule; the syncer's defaults follow from it.
         scaler: the loop's `GradScaler`, to tell which steps of a fused optimizer were skipped.
-        door: for loops that call the learner from hooks, in place of `options`.
+        adapter: for loops that call the learner from hooks, in place of `options`.
+        door: the former name of `adapter`.
         **options:
             syncer: "tcp://HOST:PORT", or the run's folder on shared storage; default: DD_SYNCER.
                 Of several syncers all addresses, with commas between them.
@@ -120,12 +115,14 @@ class Learner:
         scheduler: Any = None,
         max_steps: int | None = None,
         scaler: Any = None,
-        door: Door | None = None,
+        door: Adapter | None = None,
+        adapter: Adapter | None = None,
         **options: Any,
     ) -> None:
         if max_steps is not None and (not isinstance(max_steps, int) or max_steps < 1):
             raise SettingError(f"max_steps is {max_steps!r}; allowed: an integer above 0, or None.")
-        self.door = door or plain_door(model, Options.of(**options))
+        adapter = adapter or door
+        self.adapter = self.door = adapter or Adapter.of(model, Options.of(**options))
         self.model, self.max_steps = model, max_steps
         self.optimizers: Sequence[Any] = _several(optimizer)
         self.session: Session | None = None  # from `join` to `leave`
@@ -142,15 +139,14 @@ class Learner:
         self.schedulers, self._scaler = _several(scheduler), scaler
         self._earlier: Finished | None = None  # a training of this process in the same run
         self._digest = BatchDigest()
-        self._first_pass: FirstPass | None = None  # from `start` to `leave`, on rank 0
+        self._checks: list[Check] = []  # from `start` to `leave`
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._watch: RemovableHandle | None = None
-        self._is_plain = door is None
+        self._is_plain = adapter is None
         self._has_uncounted = self._has_stepped = False
         self._skipped = 0
         self._global: Mapping[str, Tensor] = {}  # the global weights at the end, on rank 0
-        self._uploaded: Uploaded | None = None  # from `finish` to `leave`, on rank 0
         self._last_state: dict[str, Any] = {}
         self._last_welcome: Welcome | None = None
 
@@ -158,6 +154,7 @@ class Learner:
 
     def __enter__(self) -> Self:
         self.join()
+        self.streams.make_own()
         self._watch_forward()
         return self
 
@@ -229,7 +226,8 @@ class Learner:
         """Give this learner an order of its own in a loader whose sampler has its own seed or
         generator, as `DistributedSampler` has. Call it before iterating."""
         self.join()
-        if self.door.options.data == "seed":
+        self.streams.make_own()
+        if self.adapter.options.data == "seed":
             self.streams.reseed(loader, 1 if self.group is None else self.group.size)
 
     def state_dict(self) -> dict[str, Any]:
@@ -240,7 +238,7 @@ class Learner:
         state = self.position()
         if self.session is not None and self.counter is not None:
             self.session.checkpointed()
-        return state if self.door.is_group else state | {"rng": checkpoints.rng_states()}
+        return state if self.adapter.is_group else state | {"rng": checkpoints.rng_states()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on from a checkpoint. Call it before the first step, best before entering.
@@ -255,9 +253,9 @@ class Learner:
                 "forward pass, and before `done` or `steps` is read."
             )
         whole = {checkpoints.CHECKPOINT_KEY: dict(state)}
-        self.restored = checkpoints.take_out(whole, self.door.options.identity.learner)
+        self.restored = checkpoints.take_out(whole, self.adapter.options.identity.learner)
         self.has_checkpoint = True
-        if self.door.is_group:
+        if self.adapter.is_group:
             self.restored.pop("rng", None)
         checkpoints.begin_rng(self.restored, 0, 1)
         if (former := self.session) is not None:  # a join says where the learner goes on
@@ -288,7 +286,8 @@ class Learner:
         target = self._module if module is None else self._named(unwrapped(module))
         load_shared(target, self._global, self.group)
         self._remember(target)
-        self._uploaded = None
+        for check in self._checks:
+            check.after_finish()
 
     # ------------------------------------------------------------------ beginning
 
@@ -302,15 +301,15 @@ class Learner:
             return
         if self.has_finished:
             raise RuntimeError("this Learner has left its run; make a new one to train on.")
-        door, options = self.door, self.door.options
-        if door.is_group and self.group is None:
-            self.group = Group(door.timeout, door.stop)
-        door.stop.listen()
+        adapter, options = self.adapter, self.adapter.options
+        if adapter.is_group and self.group is None:
+            self.group = Group(adapter.timeout, adapter.stop)
+        adapter.stop.listen()
         earlier = None if self.has_checkpoint else FINISHED.get(options.identity)
         trains_on = earlier is not None and earlier.module() is self._bare
         joining = Joining(
             self._module,
-            door,
+            adapter,
             self.group,
             self.restored,
             self.max_steps,
@@ -321,7 +320,7 @@ class Learner:
         try:
             session = self.session = joining.open()
         except BaseException:
-            door.stop.release()
+            adapter.stop.release()
             raise
         self._place(session, earlier)
         session.data_position = checkpoints.position_of(
@@ -341,7 +340,7 @@ class Learner:
             if self.group is not None and not self.group.leads:
                 session.steps = 0  # type: ignore[misc]
         else:
-            FINISHED.pop(self.door.options.identity, None)
+            FINISHED.pop(self.adapter.options.identity, None)
         self.first_step = session.steps - int(self.restored.get("step", 0))
         is_new = self._earlier is None and not self.has_checkpoint and not session.steps
         if is_new and welcome.generation > 1 and welcome.initialized:
@@ -352,7 +351,7 @@ class Learner:
 
     def _make_streams(self, session: Session) -> None:
         """The first learner's first training draws what a plain run would."""
-        name = self.door.options.identity.learner
+        name = self.adapter.options.identity.learner
         is_first = self.data_slot == 0 and (name == "0" or session.config.learners == 1)
         salt = "" if is_first and not self.first_step else f"{name} {self.first_step}"
         seed = torch.initial_seed() if "rng" in self.restored else None
@@ -360,10 +359,8 @@ class Learner:
             again = f"{name} {self.first_step} {session.steps}"  # not the numbers of step 0 again
         else:
             again = salt
-        own = self.door.options.own_randomness
+        own = self.adapter.options.own_randomness
         self.streams = RandomStreams(again if own else "", salt, seed)
-        if not self.door.is_trainer:  # whose hooks may still initialize weights
-            self.streams.make_own()
 
     def start(self) -> None:
         """Right before the first forward pass, unless that is done: upload the first weights or
@@ -371,33 +368,26 @@ class Learner:
         if self.counter is not None:
             return
         self.join()
-        session, door, module = self._joined, self.door, self._module
+        session, adapter, module = self._joined, self.adapter, self._module
         self._refuse_new_model()
         optimizers = [getattr(one, "optimizer", one) for one in self.optimizers]  # of wrappers
-        door.stop.listen()
+        adapter.stop.listen()
         session.load(optimizers)
         if self.group is None:
             session.exchange(InnerState(module, optimizers))
         else:
             session.exchange(GroupInnerState(module, optimizers, self.group))
-        self._warn_of_outsiders(optimizers)
-        if session.syncers and self._earlier is None:  # else training may have changed them
-            self._say(unsaved_buffers(module, session.config.algorithm))
-        if session.syncers:
-            names = with_outer_step(session.syncers[0].join.tensors, session.config.algorithm)
-            self._first_pass = FirstPass(module, names)
-        self.trail = Trail(stepped_by(optimizers, module))
+        self._begin_checks(optimizers)
         self.counter = StepCounter(
-            TokenCounter(self._bare, door.options.tokens),
+            TokenCounter(self._bare, adapter.options.tokens),
             optimizers,
             self._scaler,
-            automatic=door.needs_loss,
+            automatic=adapter.needs_loss,
             batches=session.data_position,
         )
-        if not door.is_trainer:
-            self._hooks = [one.register_step_pre_hook(self._step_hook) for one in optimizers]
-            self._advance_schedulers(session.steps)
-            self._observe()
+        self._hooks = adapter.hook_steps(optimizers, self.before_step)
+        self._advance_schedulers(session.steps)
+        self._observers = adapter.observers(self)
         self.streams.make_own()
         session.clock.begin(session.now())
 
@@ -405,22 +395,23 @@ class Learner:
         if self._earlier is None:
             return
         if self.group is not None:
-            reshard(self.door.root or self._module)
+            reshard(self.adapter.root or self._module)
         is_same = self._earlier.has_left(self._module)
         if self.group is not None:
             is_same = all(row[0] for row in self.group.all_gather([is_same]))
         if not is_same:
-            name = self.door.options.identity.learner
+            name = self.adapter.options.identity.learner
             raise CannotTakePart(NEW_MODEL.format(learner=name, run=self.welcome.run_id))
 
-    def _warn_of_outsiders(self, optimizers: Sequence[Optimizer]) -> None:
-        if outside := stepped_outside(optimizers, self._module):
-            shapes = some_names(str(list(one.shape)) for one in outside)
-            self._warn(
-                f"the optimizer trains parameters that are not in the model (shapes: {shapes}), so "
-                "they are neither merged nor exported: make them part of it, as a submodule or in "
-                "an nn.ModuleList with it"
-            )
+    def _begin_checks(self, optimizers: Sequence[Optimizer]) -> None:
+        session, module = self._joined, self._module
+        self.trail = Trail(stepped_by(optimizers, module))
+        self._checks = [self.trail]
+        if session.syncers:
+            tensors, algorithm = session.syncers[0].join.tensors, session.config.algorithm
+            is_first = self._earlier is None
+            training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
+            self._checks += [check(training) for check in CHECKS]
 
     def _advance_schedulers(self, steps: int) -> None:
         for scheduler in self.schedulers if steps and not self.has_checkpoint else ():
@@ -432,14 +423,6 @@ class Learner:
             if checkpoints.can_advance(scheduler, steps):
                 for _ in range(target - getattr(scheduler, "last_epoch", 0)):
                     scheduler.step()
-
-    def _observe(self) -> None:
-        if checkpoints.RUN_CONFIG not in os.environ:
-            return
-        if not (points := entry_points(group=OBSERVERS)):
-            log.warning("the run's faults do not reach this loop: install dd_lightning again")
-        for point in points:
-            self._observers += point.load()(self)
 
     def _watch_forward(self) -> None:
         """The first forward passes: `start` comes before them, and their inputs are the batches."""
@@ -470,36 +453,29 @@ class Learner:
         """An optimizer is about to change the weights: copies of them must be complete.
 
         Returns:
-            A closure to use in place of the step's own, or None.
+            The closure that the step is to use.
         """
         self._joined.copies.settle()
-        return None if self._first_pass is None else self._first_pass.before_step(closure)
-
-    def _step_hook(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """`before_step` as an optimizer's hook, whose `args` begin with the optimizer."""
-        is_positional = len(args) == 2 and callable(args[1]) and not isinstance(args[1], nn.Module)
-        if closure := self.before_step(args[1] if is_positional else kwargs.get("closure")):
-            if is_positional:
-                return (args[0], closure), kwargs
-            return args, kwargs | {"closure": closure}
-        return None
+        for check in self._checks:
+            closure = check.before_step(closure)
+        return closure
 
     def boundary(self) -> None:
         """Between two optimizer steps: all that learner and syncer have for each other."""
-        session, counter, door = self._joined, self.counter, self.door
+        session, counter, adapter = self._joined, self.counter, self.adapter
         assert counter is not None  # started
         has_stepped = counter.has_stepped()
         if self.has_finished:
             raise RuntimeError("training goes on after this learner has made its last upload.")
         if has_stepped:
             self._skipped, self._has_stepped = 0, True
-            if not door.is_trainer and not counter.in_the_middle:
+            if not adapter.sees_every_batch and not counter.in_the_middle:
                 self._count_unseen()
             is_last = self.is_done_at(session.steps + 1)
             tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
-            self.trail.stepped()
-            session.step(tokens if door.counts_tokens else 0, loss)
-            self.trail.merged()
+            for check in self._checks:
+                check.after_step()
+            session.step(tokens if adapter.counts_tokens else 0, loss)
             self._after_step(session)
         else:
             session.poll()
@@ -508,7 +484,7 @@ class Learner:
             for optimizer in self.optimizers:
                 optimizer.state.clear()
             session.reset_inner = False
-        if not door.is_trainer and (door.stop.is_agreed if self.group else door.stop.told):
+        if adapter.must_exit():
             error = Terminated(LEFT_CODE)
             self.leave(error)
             raise error
@@ -523,16 +499,11 @@ class Learner:
     def _after_step(self, session: Session) -> None:
         if not self._digest.is_over:
             self._report_batches()
-        if self._first_pass is not None and (names := self._first_pass.overwritten()):
-            self._warn(OVERWRITTEN.format(names=some_names(names, 4)))
-        if self.door.is_trainer:
-            return
+        for check in self._checks:
+            check.after_merges()
         self.streams.make_own()
-        for syncer in session.syncers if session.cut_is_ordered else ():
-            syncer.cuts.refuse(
-                f"its loop ({self.door.name}) writes its own checkpoints; cuts need "
-                "Lightning's Trainer"
-            )
+        if session.cut_is_ordered:
+            self.adapter.answer_cut(session.syncers)
         for observer in self._observers:
             observer()
 
@@ -545,7 +516,7 @@ class Learner:
     def _count_skipped(self) -> None:
         """Raises RuntimeError where no step is ever made: the loop would not end."""
         self._skipped += 1
-        if self.door.most_skipped is None or self._skipped < self.door.most_skipped:
+        if self.adapter.most_skipped is None or self._skipped < self.adapter.most_skipped:
             return
         if self._scaler is None:
             raise RuntimeError(
@@ -591,7 +562,7 @@ class Learner:
         assert counter is not None  # started
         if counter.is_behind:
             tokens, _ = counter.take(wait=True)
-            session.poll(tokens if self.door.counts_tokens else 0)
+            session.poll(tokens if self.adapter.counts_tokens else 0)
         if has_stopped is None:
             has_stopped = self.max_steps is not None
         is_early = has_stopped and not self.is_done_at(session.steps)
@@ -602,16 +573,17 @@ class Learner:
             self._warn(SWAPPED)
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
         self._global, self.has_finished = session.theta, True
-        FINISHED[self.door.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
+        FINISHED[self.adapter.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
         self._remember(self._module)
-        self._uploaded = Uploaded(self._module) if leads else None
+        for check in self._checks:
+            check.after_finish()
 
     def holds_other_weights(self) -> bool:
         """Whether the weights were replaced since the last step. All ranks call it."""
         if self.group is None:
-            return self.trail.is_left
-        reshard(self.door.root or self._module)
-        return any(row[0] for row in self.group.all_gather([self.trail.is_left]))
+            return self.trail.is_replaced
+        reshard(self.adapter.root or self._module)
+        return any(row[0] for row in self.group.all_gather([self.trail.is_replaced]))
 
     def end(self, error: BaseException | None = None) -> None:
         """`finish` unless an error has ended the loop, then `leave`."""
@@ -642,22 +614,22 @@ class Learner:
                 error.code = MOVED_CODE
         elif self.has_finished:
             self._remember(self._module)
-            if self._uploaded is not None and (changed := self._uploaded.changed()):
-                log.warning(NOT_UPLOADED, some_names(changed))  # the syncer has let it go
-        self.trail, self._uploaded = Trail(()), None
+            for check in self._checks:
+                check.before_leave()
+        self.trail, self._checks = Trail(()), []
         self._last_state = self.position()
         for hook in (*self._hooks, *([self._watch] if self._watch else [])):
             hook.remove()
         if self.counter is not None:
             self.counter.close()
         self._last_welcome = session.welcome
-        self.session = self.counter = self._watch = self._first_pass = None
-        self.door.stop.release()
+        self.session = self.counter = self._watch = None
+        self.adapter.stop.release()
         session.close(reason if says_goodbye else "")
 
     def _remember(self, module: nn.Module) -> None:
         """A later training in this process may go on with these weights."""
-        if (finished := FINISHED.get(self.door.options.identity)) is not None:
+        if (finished := FINISHED.get(self.adapter.options.identity)) is not None:
             if self.group is not None and dist.is_initialized():
                 reshard(module)
             finished.add(module)
@@ -682,7 +654,7 @@ class Learner:
         if session is not None:
             state["run_id"], state["data_position"] = self.welcome.run_id, session.data_position
             state["step"], state["start_step"] = session.steps - self.first_step, self.first_step
-        name = self.door.options.identity.learner
+        name = self.adapter.options.identity.learner
         return state | {
             "version": checkpoints.STATE_VERSION,
             "release": __version__,
@@ -701,11 +673,10 @@ class Learner:
 
     def _warn(self, text: str) -> None:
         """In this learner's log, and among the run's warnings."""
-        log.warning("%s", text)
-        self._say(Remark(generation=0, text=text[:MOST_REMARK_CHARACTERS]))
+        warn(text, self._say)
 
     def _named(self, module: nn.Module) -> nn.Module:
-        for name in reversed(self.door.options.prefix.split(".")):
+        for name in reversed(self.adapter.options.prefix.split(".")):
             module = nn.ModuleDict({name: module}) if name else module
         return module
 
@@ -722,13 +693,6 @@ class _UncopiedHook:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), ()
-
-
-def plain_door(model: nn.Module, options: Options, name: str = "PyTorch") -> Door:
-    """For a loop that has set up its process group itself, if it has one."""
-    has_ranks = dist.is_available() and dist.is_initialized()
-    is_group = has_ranks and (dist.get_world_size() > 1 or any(map(is_dtensor, model.parameters())))
-    return Door(options, name, is_group, root=model, most_skipped=MOST_WITHOUT_STEP)
 
 
 def unwrapped(model: nn.Module) -> nn.Module:

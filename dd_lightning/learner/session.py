@@ -22,7 +22,7 @@ from dd_lightning.learner.comm import Delivery
 from dd_lightning.learner.counting import StepClock
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.inner_state import InnerExchange, InnerState
-from dd_lightning.learner.other_state import OtherState
+from dd_lightning.learner.state.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import (
     Checkpointed,

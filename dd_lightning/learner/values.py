@@ -30,9 +30,8 @@ from dd_lightning.algorithm import (
     split_name,
 )
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.entries import Entries, is_plain, stepped_by
+from dd_lightning.learner.checks.undone import UndoCheck
 from dd_lightning.learner.group import Group, Op, Order
-from dd_lightning.learner.masters import MasterCopies, UndoCheck
 from dd_lightning.learner.shards import (
     full_shape,
     gather,
@@ -42,6 +41,9 @@ from dd_lightning.learner.shards import (
     reshard,
     scatter,
 )
+from dd_lightning.learner.state.entries import Entries, is_plain, stepped_by
+from dd_lightning.learner.state.masters import MasterCopies
+from dd_lightning.learner.state.sample import sample_of
 from dd_lightning.learner.transfers import (
     CPU,
     READY_BLOCKS,
@@ -54,8 +56,6 @@ from dd_lightning.learner.transfers import (
     copy_into,
     in_pieces,
 )
-from dd_lightning.learner.watch import SAMPLE as WATCHED
-from dd_lightning.learner.watch import sample_of
 from dd_lightning.protocol import TensorInfo, Why, checksum, some_names
 from dd_lightning.transport import as_real
 
@@ -486,7 +486,7 @@ class ModelValues:
         return split_name(name)[0] if is_sharded(self._whole(name)) else name
 
     def _sample(self, name: str) -> Tensor:
-        return sample_of(self._tensor(self._sampled(name)), WATCHED)
+        return sample_of(self._tensor(self._sampled(name)))
 
     def _moving(self, fragment: int) -> list[str]:
         return [name for name in self._fragments[fragment] if self._moves(name)]

@@ -28,7 +28,7 @@ class AsTrainer:
 
 def observers_of(learner: Learner, config: Path) -> list[Callable[[], None]]:
     """What the learner is to call after each step. `config` is the run's `config.yaml`."""
-    name = learner.door.options.identity.learner
+    name = learner.adapter.options.identity.learner
     values = learner_values(read_yaml(config), name)
     callbacks: list[Any] = callbacks_of_run(values, name, config.parent / "learners" / name)
     trainer, model = AsTrainer(learner), learner.model

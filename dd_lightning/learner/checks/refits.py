@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.learner.options import Identity
-from dd_lightning.learner.shards import local_part
+from dd_lightning.learner.state.sample import rounded_sample, spread
 from dd_lightning.protocol import Welcome
 
-TENSORS, ELEMENTS = 16, 64  # of a sample of the weights
+TENSORS = 16  # that are compared
 NEW_MODEL = (
     "learner {learner!r} has finished a training in run {run}, and now begins another with other "
     "weights, which the run's would replace: give each model (fold, trial, stage) a run of its "
@@ -37,14 +37,17 @@ class Finished:
     def add(self, module: nn.Module) -> None:
         """These weights are that training's too."""
         trained = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
-        chosen = trained[:: max(1, len(trained) // TENSORS)]
-        self.samples.append({canonical_name(name): _sample(one) for name, one in chosen})
+        chosen = spread(trained, TENSORS)
+        self.samples.append({canonical_name(name): rounded_sample(one) for name, one in chosen})
 
     def has_left(self, module: nn.Module) -> bool:
         """Whether the module has weights that this training left."""
         own = {canonical_name(name): one for name, one in module.named_parameters()}
         return any(
-            all(name in own and torch.equal(_sample(own[name]), was) for name, was in one.items())
+            all(
+                name in own and torch.equal(rounded_sample(own[name]), was)
+                for name, was in one.items()
+            )
             for one in self.samples
         )
 
@@ -57,12 +60,3 @@ class Finished:
 
 
 FINISHED: dict[Identity, Finished] = {}  # the last of each learner of this process
-
-
-def _sample(parameter: Tensor) -> Tensor:
-    """In 16 bits, so that a change of precision is none of the model."""
-    flat = local_part(parameter.detach()).reshape(-1)
-    some = flat[:: max(1, flat.numel() // ELEMENTS)][:ELEMENTS]
-    return (
-        (some.real if some.is_complex() else some).to("cpu", torch.bfloat16, copy=True).nan_to_num()
-    )

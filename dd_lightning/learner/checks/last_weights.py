@@ -6,14 +6,24 @@ would be merged as if training had led there (`Trail`); after it, the export lac
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from dd_lightning.learner.entries import Entries, is_plain
+from dd_lightning.learner.checks.base import Check, Training
 from dd_lightning.learner.shards import is_dtensor, local_part
-from dd_lightning.learner.watch import SAMPLE, sample_of
+from dd_lightning.learner.state.entries import Entries, is_plain
+from dd_lightning.learner.state.sample import (
+    SAMPLE,
+    rounded_sample,
+    sample_of,
+    spread,
+)
+from dd_lightning.protocol import some_names
+
+log = logging.getLogger(__name__)
 
 FOLLOWED = 3  # parameters, spread over the model
 MOST_STEPS = 8  # weights within so many steps' length of the trained ones count as those
@@ -29,35 +39,33 @@ NOT_UPLOADED = (
 )
 
 
-class Trail:
+class Trail(Check):
     """Follows a few elements of this rank's trained parameters from step to step.
 
-    Only `is_left` waits for the device.
+    Only `is_replaced` waits for the device.
     """
 
     def __init__(self, parameters: Iterable[Tensor]) -> None:
         dense = [one for one in parameters if is_plain(one) and local_part(one).numel()]
         large = [one for one in dense if local_part(one).numel() >= SAMPLE] or dense
         large = [one for one in large if one.device == large[0].device]
-        self._parameters = large[:: -(-len(large) // FOLLOWED) or 1]
+        self._parameters = spread(large, FOLLOWED)
         self._shapes = self._present_shapes()
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
         self._now = self._sample()
         self._step: tuple[Tensor, Tensor] | None = None  # before the last one, and after it
 
-    def stepped(self) -> None:
-        """An optimizer has made a step."""
+    def after_step(self) -> None:
         before, self._now = self._now, self._sample()
         self._step = before, self._now
 
-    def merged(self) -> None:
-        """Merges may have been applied."""
+    def after_merges(self) -> None:
         self._now = self._sample()
 
     @property
-    def is_left(self) -> bool:
-        """Whether the weights have moved since then, much further than the last step took them."""
+    def is_replaced(self) -> bool:
+        """Whether the weights have moved since the last step, much further than it took them."""
         if self._step is None or self._shapes != self._present_shapes():
             return False
         samples = [*self._step, self._now, self._sample()]
@@ -74,21 +82,25 @@ class Trail:
     def _sample(self) -> Tensor:
         parts = [local_part(one) if is_dtensor(one) else one for one in self._parameters]
         if (addresses := [one.data_ptr() for one in parts]) != self._addresses:
-            self._addresses, self._views = addresses, [sample_of(one, SAMPLE) for one in parts]
+            self._addresses, self._views = addresses, [sample_of(one) for one in parts]
         return torch.cat(self._views) if self._views else torch.zeros(0, device="cpu")
 
 
-class Uploaded:
-    """A few elements of every tensor of a module, as they were at its last upload."""
+class Uploaded(Check):
+    """Warns of tensors that change between the last upload and the end of the loop."""
 
-    def __init__(self, module: nn.Module) -> None:
-        self._entries = Entries(module)
+    def __init__(self, training: Training) -> None:
+        self._module = training.module
+        self._samples: dict[str, tuple[torch.Size, Tensor]] = {}
+
+    def after_finish(self) -> None:
+        self._entries = Entries(self._module)
         self._samples = self._sample()
 
-    def changed(self) -> list[str]:
-        """Names of the tensors that have other values by now, or are new."""
+    def before_leave(self) -> None:
         self._entries.refresh()
-        return [name for name, now in self._sample().items() if self._differs(name, now)]
+        if changed := [name for name, now in self._sample().items() if self._differs(name, now)]:
+            log.warning(NOT_UPLOADED, some_names(changed))  # the syncer has let this learner go
 
     def _differs(self, name: str, now: tuple[torch.Size, Tensor]) -> bool:
         if name not in self._samples:
@@ -96,13 +108,12 @@ class Uploaded:
         shape, before = self._samples[name]
         if shape != now[0] or before.shape != now[1].shape:  # FSDP may have it whole just now
             return not self._entries.by_name[name].is_pinned
-        rounded = (one.to(torch.bfloat16).nan_to_num() for one in (before, now[1]))
-        return not torch.equal(*rounded)
+        return not torch.equal(before, now[1])
 
     def _sample(self) -> dict[str, tuple[torch.Size, Tensor]]:
         tensors = {name: self._entries.find(name) for name in list(self._entries.by_name)}
         return {
-            name: (local_part(one).shape, sample_of(one, SAMPLE).to("cpu", copy=True))
+            name: (local_part(one).shape, rounded_sample(one))
             for name, one in tensors.items()
             if one is not None and is_plain(one) and not one.is_meta
         }

@@ -9,9 +9,18 @@ from collections.abc import Iterator
 from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.learner.checks.base import Check, Training
 from dd_lightning.learner.shards import is_sharded
 from dd_lightning.protocol import MOST_UNSAVED, AlgorithmConfig, UnsavedBuffers
 from dd_lightning.transport import digest_of, digest_text
+
+
+class Unsaved(Check):
+    """Sends the digests, unless an earlier training may have changed the buffers."""
+
+    def __init__(self, training: Training) -> None:
+        if training.is_first:
+            training.say(unsaved_buffers(training.module, training.algorithm))
 
 
 def unsaved_buffers(module: nn.Module, algorithm: AlgorithmConfig) -> UnsavedBuffers:

@@ -18,8 +18,8 @@ from torch.utils.data import (
 )
 
 from dd_lightning.errors import SettingError
+from dd_lightning.learner.data.randomness import parts_of
 from dd_lightning.learner.lightning import DistributedSamplerWrapper, _update_dataloader
-from dd_lightning.learner.randomness import parts_of
 
 
 def sampler_kwargs(

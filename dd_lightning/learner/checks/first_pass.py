@@ -6,16 +6,18 @@ The run has its first weights by then, so the outer optimizer takes the jump for
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
-from dd_lightning.learner.entries import Entries, is_plain
+from dd_lightning.learner.checks.base import Check, Closure, Training
+from dd_lightning.learner.state.entries import Entries, is_plain
+from dd_lightning.learner.state.sample import (
+    copied_sample,
+)
 from dd_lightning.learner.transfers import Late
-from dd_lightning.learner.watch import SAMPLE, sample_of
-from dd_lightning.protocol import AlgorithmConfig, TensorInfo
+from dd_lightning.protocol import AlgorithmConfig, TensorInfo, some_names
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 LEAST_JUMP = 0.1  # of a tensor's norm; smaller changes, as from rounding, are ignored
@@ -25,7 +27,6 @@ OVERWRITTEN = (
     "by lr / (1 - momentum). Do it once before `fit`, `fabric.setup` or `with Learner`, for "
     "example with a forward pass."
 )
-Closure = Callable[..., Any]
 
 
 def with_outer_step(tensors: Iterable[TensorInfo], algorithm: AlgorithmConfig) -> Iterator[str]:
@@ -36,14 +37,16 @@ def with_outer_step(tensors: Iterable[TensorInfo], algorithm: AlgorithmConfig) -
             yield one.name
 
 
-class FirstPass:
-    """Compares a few elements of the named parameters, now and before the first optimizer step.
+class FirstPass(Check):
+    """Compares a few elements of trained parameters, now and before the first optimizer step.
 
     Never waits for the device. FSDP's shards are left out: a forward pass works on copies of them.
     So are embeddings with `max_norm`, which every forward pass rescales.
     """
 
-    def __init__(self, module: nn.Module, names: Iterable[str]) -> None:
+    def __init__(self, training: Training) -> None:
+        module, self._warn = training.module, training.warn
+        names = with_outer_step(training.tensors, training.algorithm)
         self._entries = Entries(module)
         tables = (one for one in module.modules() if isinstance(one, EMBEDDINGS) and one.max_norm)
         rescaled = {id(weight) for one in tables for weight in one.parameters()}
@@ -52,17 +55,13 @@ class FirstPass:
         self._has_jumped: dict[str, Late] = {}
 
     def before_step(self, closure: Closure | None) -> Closure | None:
-        """An optimizer begins a step. Only the first call counts.
-
-        Returns:
-            A closure to use in place of the step's own, where that makes the first gradients.
-        """
+        """Compare at the first step; after its closure, if that makes the first gradients."""
         if not self._before:
-            return None
+            return closure
         parameters = self._entries.module.parameters()
         if closure is None or any(one.is_leaf and one.grad is not None for one in parameters):
             self._compare()
-            return None
+            return closure
 
         def compared(*args: Any, **kwargs: Any) -> Any:
             loss = closure(*args, **kwargs)
@@ -78,16 +77,17 @@ class FirstPass:
             if (now.shape, now.device) == (then.shape, then.device):
                 self._has_jumped[name] = Late((now - then).norm() > LEAST_JUMP * then.norm())
 
-    def overwritten(self) -> list[str]:
-        """After a step: the names of those that had jumped; once, as soon as all are known."""
+    def after_merges(self) -> None:
+        """Warn of the parameters that have jumped, as soon as all answers are known."""
         self._before = {}
         if not all(answer.has_come for answer in self._has_jumped.values()):
-            return []
+            return
         answers, self._has_jumped = self._has_jumped, {}
-        return [name for name, answer in answers.items() if answer.value]
+        if names := [name for name, answer in answers.items() if answer.value]:
+            self._warn(OVERWRITTEN.format(names=some_names(names, 4)))
 
     def _samples(self, names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:
         for name in names:
             one = self._entries.find(name)
             if one is not None and is_plain(one) and not self._entries.by_name[name].is_pinned:
-                yield name, sample_of(one, SAMPLE).to(torch.float32, copy=True)
+                yield name, copied_sample(one)

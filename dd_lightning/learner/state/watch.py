@@ -15,23 +15,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from dd_lightning.learner.entries import is_plain
-from dd_lightning.learner.shards import is_sharded, local_part
+from dd_lightning.learner.shards import is_sharded
+from dd_lightning.learner.state.entries import is_plain
+from dd_lightning.learner.state.sample import sample_of
 from dd_lightning.learner.transfers import Late
-from dd_lightning.transport import BITS, as_real, digest_of
+from dd_lightning.transport import BITS, digest_of
 
-SAMPLE = 32  # elements of a tensor that are compared at every look
 Mark = tuple[int, int, torch.Size]
-
-
-def sample_of(tensor: Tensor, count: int) -> Tensor:
-    """A view of about so many elements, spread over this rank's part of a dense tensor."""
-    local = as_real(local_part(tensor))
-    local = local.permute(sorted(range(local.dim()), key=local.stride, reverse=True))
-    while local.numel() and not local.is_contiguous():
-        local = local[0]
-    flat = local.reshape(-1)
-    return flat[:: len(flat) // count | 1]
 
 
 def _mark(tensor: Tensor) -> Mark:
@@ -42,7 +32,7 @@ def _mark(tensor: Tensor) -> Mark:
 
 def _bits(tensor: Tensor) -> Tensor:
     """Its sample as integers, of which NaN equals NaN."""
-    sample = sample_of(tensor, SAMPLE)
+    sample = sample_of(tensor)
     return sample.view(BITS[sample.element_size()])
 
 
@@ -104,7 +94,7 @@ class Watch:
 
     @property
     def digests(self) -> Mapping[str, Tensor]:
-        """Of those that are still watched."""
+        """The digests of the tensors that are still watched."""
         return self._digests
 
     def look(self) -> set[str]:

@@ -1,0 +1,140 @@
+"""`Adapter`: all that a `Learner` knows of the training loop that calls it."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from importlib.metadata import entry_points
+from typing import Any, Self
+
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from dd_lightning.learner.attachment import Attachment
+from dd_lightning.learner.checkpoints import RUN_CONFIG
+from dd_lightning.learner.checks.base import Closure
+from dd_lightning.learner.comm import Runtime
+from dd_lightning.learner.options import Options
+from dd_lightning.learner.shards import is_dtensor
+from dd_lightning.learner.stopping import SignalStop, TrainerStop
+
+log = logging.getLogger(__name__)
+
+MOST_SKIPPED = 100  # steps in a row, by the gradient scaler; about 15 are normal at the start
+MOST_WITHOUT_STEP = 10_000  # calls of `step` in a row: more than anybody accumulates
+OBSERVERS = "dd_lightning.observers"  # entry points: Learner -> functions to call after each step
+BeforeStep = Callable[[Closure | None], Closure | None]
+
+
+@dataclass
+class Adapter:
+    """Describes a training framework to its `Learner`.
+
+    Make `Learner(model, optimizer, adapter=Adapter.of(model, Options.of(), "NAME"))`, and call it
+    from the framework's hooks, on every rank:
+
+    | when | call |
+    |---|---|
+    | a checkpoint was loaded | `load_state_dict` |
+    | model and optimizer exist | `join` |
+    | right before the first forward pass | `start` |
+    | for each micro-batch | `saw` |
+    | after each optimizer step | `boundary`, then read `done` |
+    | around a validation | `pause`, `resume` |
+    | after the last step | `finish` |
+    | at the end, also after an error | `end` |
+
+    The methods do what most frameworks leave to the learner. Override those that yours does itself.
+
+    Attributes:
+        options: the user's arguments.
+        name: the framework's name in `status` and in reports.
+        is_group: all ranks of torch.distributed's default group are this learner.
+        root: the module as DDP or FSDP has wrapped it.
+        timeout: that of the process group.
+        stop: notes SIGTERM.
+        runtime: clock and connections; None for the real ones.
+        counts_tokens: this rank's batches are not another rank's too.
+        needs_loss: a step without a loss has changed nothing.
+        keeps_global: the newest global weights stay in host memory, for validations.
+        most_skipped: so many boundaries in a row without an optimizer step are an error.
+        sees_every_batch: if False, a step without a call of `saw` counts as one token.
+    """
+
+    options: Options
+    name: str
+    is_group: bool = False
+    root: nn.Module | None = None
+    timeout: timedelta | None = None
+    stop: SignalStop | TrainerStop = field(default_factory=SignalStop)
+    runtime: Runtime | None = None
+    counts_tokens: bool = True
+    needs_loss: bool = False
+    keeps_global: bool = False
+    most_skipped: int | None = None
+    sees_every_batch: bool = False
+
+    @classmethod
+    def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:
+        """The adapter of a loop that has set up its process group itself, if it has one."""
+        has_ranks = dist.is_available() and dist.is_initialized()
+        is_group = has_ranks and (
+            dist.get_world_size() > 1 or any(map(is_dtensor, model.parameters()))
+        )
+        return cls(options, name, is_group, root=model, most_skipped=MOST_WITHOUT_STEP)
+
+    def hook_steps(
+        self, optimizers: Sequence[Optimizer], before_step: BeforeStep
+    ) -> list[RemovableHandle]:
+        """Have `before_step` called whenever an optimizer is about to change the weights."""
+
+        def hook(_: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+            # `args` begin with the optimizer
+            if len(args) == 2 and callable(args[1]) and not isinstance(args[1], nn.Module):
+                return (args[0], before_step(args[1]) or args[1]), kwargs
+            closure = before_step(kwargs.get("closure"))
+            return None if closure is None else (args, kwargs | {"closure": closure})
+
+        return [one.register_step_pre_hook(hook) for one in optimizers]
+
+    def observers(self, learner: object) -> list[Callable[[], None]]:
+        """Functions to call after each step: the planned faults of `dd-lightning run`."""
+        if RUN_CONFIG not in os.environ:
+            return []
+        if not (points := entry_points(group=OBSERVERS)):
+            log.warning("the run's faults do not reach this loop: install dd_lightning again")
+        return [observer for point in points for observer in point.load()(learner)]
+
+    def answer_cut(self, syncers: Sequence[Attachment]) -> None:
+        """The syncers ask for this learner's part of a consistent cut. Refuses it."""
+        for syncer in syncers:
+            syncer.cuts.refuse(
+                f"its loop ({self.name}) writes its own checkpoints; cuts need Lightning's Trainer"
+            )
+
+    def must_exit(self) -> bool:
+        """Whether the learner is to raise SystemExit after this step, because of SIGTERM."""
+        return self.stop.is_agreed if self.is_group else self.stop.told
+
+
+class TrainerAdapter(Adapter):
+    """Lightning's Trainer, whose strategy and callbacks do all of this themselves."""
+
+    def hook_steps(
+        self, optimizers: Sequence[Optimizer], before_step: BeforeStep
+    ) -> list[RemovableHandle]:
+        return []
+
+    def observers(self, learner: object) -> list[Callable[[], None]]:
+        return []
+
+    def answer_cut(self, syncers: Sequence[Attachment]) -> None:
+        """`CutRecorder` records it."""
+
+    def must_exit(self) -> bool:
+        return False

@@ -1,0 +1,66 @@
+"""The interface of a check, and what a check is given."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from dd_lightning.protocol import (
+    MOST_REMARK_CHARACTERS,
+    AlgorithmConfig,
+    Message,
+    Remark,
+    TensorInfo,
+)
+
+log = logging.getLogger(__name__)
+
+Closure = Callable[..., Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Training:
+    """The training that is checked, as rank 0 sees it once the global weights are loaded."""
+
+    module: nn.Module
+    optimizers: Sequence[Optimizer]
+    tensors: Sequence[TensorInfo]  # as the join stated them
+    algorithm: AlgorithmConfig
+    is_first: bool  # this process has not trained in the run before
+    say: Callable[[Message], None]  # sends to the syncer
+
+    def warn(self, text: str) -> None:
+        """Put a warning into this learner's log, and among the run's."""
+        warn(text, self.say)
+
+
+def warn(text: str, say: Callable[[Message], None]) -> None:
+    """Log a warning, and send it to the syncer."""
+    log.warning("%s", text)
+    say(Remark(generation=0, text=text[:MOST_REMARK_CHARACTERS]))
+
+
+class Check:
+    """Follows a training. A check is made right before the first forward pass, and overrides the
+    events that it needs. The events of a step must not wait for the device."""
+
+    def before_step(self, closure: Closure | None) -> Closure | None:
+        """An optimizer begins a step. Returns the closure that the step is to use."""
+        return closure
+
+    def after_step(self) -> None:
+        """The optimizer has changed the weights."""
+
+    def after_merges(self) -> None:
+        """The step boundary is over, and may have written merges into the weights."""
+
+    def after_finish(self) -> None:
+        """The last upload is made, or the global weights were loaded after it."""
+
+    def before_leave(self) -> None:
+        """The learner has finished, and leaves the run without an error."""

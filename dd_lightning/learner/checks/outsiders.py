@@ -1,0 +1,20 @@
+"""Notices parameters that the optimizer trains although they are not in the model."""
+
+from __future__ import annotations
+
+from dd_lightning.learner.checks.base import Check, Training
+from dd_lightning.learner.state.entries import stepped_outside
+from dd_lightning.protocol import some_names
+
+
+class Outsiders(Check):
+    """Warns of them at the start."""
+
+    def __init__(self, training: Training) -> None:
+        if outside := stepped_outside(training.optimizers, training.module):
+            shapes = some_names(str(list(one.shape)) for one in outside)
+            training.warn(
+                f"the optimizer trains parameters that are not in the model (shapes: {shapes}), so "
+                "they are neither merged nor exported: make them part of it, as a submodule or in "
+                "an nn.ModuleList with it"
+            )

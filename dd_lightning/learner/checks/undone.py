@@ -1,0 +1,121 @@
+"""Ends the training if something writes the former weights back after every merge.
+
+`ModelValues` owns this check, since only it knows which tensors a merge writes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from dd_lightning.learner.checks.base import Check
+from dd_lightning.learner.errors import PrintedAlone
+from dd_lightning.learner.state.sample import copied_sample
+from dd_lightning.learner.transfers import Late
+
+
+class MergesAreUndone(PrintedAlone, RuntimeError):
+    """Something writes the former weights back after every merge."""
+
+
+@dataclass(slots=True)
+class _Trial:
+    """Samples of one parameter: before a merge, after it, and after each of the next two steps."""
+
+    samples: list[Tensor] = field(default_factory=list)
+    verdict: Late | None = None
+
+    def judge(self) -> None:
+        """1: the step went back to before the merge, and further than a step goes. -1: the merge
+        has lasted. 0: it was too small to tell."""
+        before, merged, first, second = self.samples
+        back, step = (first - before).norm(), (second - first).norm()
+        jump = (first - merged).norm()
+        is_undone = (2 * back < jump) & (2 * step < jump)
+        self.verdict = Late(is_undone.int() - (2 * jump < back).int())
+
+
+class UndoCheck(Check):
+    """Follows a sample of one parameter through each of a learner's first merges.
+
+    A single trial can mislead, since a module may set some parameter by itself. So it takes three,
+    on two parameters if there are two. `DD_CHECK_MERGES=false` switches it off.
+
+    Args:
+        find: the parameter that has a name.
+        count: of the trained parameters.
+    """
+
+    SAMPLE, TRIALS = 256, 96
+    UNDONE, LASTED = 3, 6  # so many verdicts settle it
+
+    def __init__(
+        self, optimizers: Sequence[Optimizer], find: Callable[[str], Tensor], count: int
+    ) -> None:
+        self._optimizers = " or ".join(sorted({type(one).__name__ for one in optimizers}))
+        self._find, self._count = find, count
+        self._trials: dict[str, _Trial] = {}
+        self._undone: list[str] = []
+        self._lasted = 0
+        # L-BFGS runs to a learner's own optimum in one step, wherever it begins
+        solves = any(isinstance(one, torch.optim.LBFGS) for one in optimizers)
+        is_off = os.environ.get("DD_CHECK_MERGES", "").lower() in ("false", "0")
+        self._left = 0 if is_off or solves or not optimizers else self.TRIALS
+
+    @contextlib.contextmanager
+    def merging(self, names: Iterable[str]) -> Iterator[None]:
+        """The block writes a merge into these parameters."""
+        trained = []
+        if self._left or self._trials:
+            written = {name: self._find(name) for name in names}
+            for name in written:
+                self._trials.pop(name, None)
+            trained = [name for name, one in written.items() if one.requires_grad]
+            trained.sort(key=lambda name: -written[name].numel())
+        if not trained or not self._left:
+            yield
+            return
+        self._left -= 1
+        name = trained[self._left % min(4, len(trained))]
+        before = self._sample(name)
+        yield
+        self._trials[name] = _Trial([before, self._sample(name)])
+
+    def after_step(self) -> None:
+        """Raises MergesAreUndone."""
+        for name, trial in list(self._trials.items()):
+            if trial.verdict is None:
+                trial.samples.append(self._sample(name))
+                if trial.samples[-1].shape != trial.samples[0].shape:
+                    del self._trials[name]
+                elif len(trial.samples) == 4:
+                    trial.judge()
+            if trial.verdict is not None and trial.verdict.has_come:
+                del self._trials[name]
+                self._count_in(name, trial.verdict.value)
+
+    def _count_in(self, name: str, verdict: int) -> None:
+        self._lasted += verdict < 0
+        self._undone += [name] * (verdict > 0)
+        if self._lasted >= self.LASTED:
+            self._left = 0
+        names = sorted(set(self._undone))
+        is_clear = len(self._undone) >= self.UNDONE * (1 + self._lasted)
+        if is_clear and len(names) >= min(2, self._count):
+            raise MergesAreUndone(
+                f"every merge is undone: the next step puts {', '.join(names)} back to where it "
+                f"was, so this learner learns nothing from the others. The optimizer "
+                f"({self._optimizers}) or a hook seems to keep master weights of its own. Keep "
+                "them in optimizer.state[parameter], where merges reach them, or use "
+                "precision=bf16-mixed with a plain optimizer. If this is meant to be, set "
+                "DD_CHECK_MERGES=false."
+            )
+
+    def _sample(self, name: str) -> Tensor:
+        return copied_sample(self._find(name), self.SAMPLE)

@@ -1,0 +1,1 @@
+"""Which samples a learner trains on, and in which order."""

@@ -1,0 +1,40 @@
+"""The one rule by which a few elements stand for a tensor, where reading it all costs too much."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from dd_lightning.learner.shards import local_part
+from dd_lightning.transport import as_real
+
+SAMPLE = 32  # elements
+T = TypeVar("T")
+
+
+def sample_of(tensor: Tensor, count: int = SAMPLE) -> Tensor:
+    """A view of about so many elements, spread over this rank's part of a dense tensor."""
+    local = as_real(local_part(tensor))
+    local = local.permute(sorted(range(local.dim()), key=local.stride, reverse=True))
+    while local.numel() and not local.is_contiguous():
+        local = local[0]
+    flat = local.reshape(-1)
+    return flat[:: len(flat) // count | 1]
+
+
+def copied_sample(tensor: Tensor, count: int = SAMPLE) -> Tensor:
+    """A copy of the sample in float32, on the tensor's device. Does not wait for the device."""
+    return sample_of(tensor.detach(), count).to(torch.float32, copy=True)
+
+
+def rounded_sample(tensor: Tensor) -> Tensor:
+    """A copy of the sample in host memory, which stays equal when the model is cast to bfloat16."""
+    return sample_of(tensor.detach()).to("cpu", torch.bfloat16, copy=True).nan_to_num()
+
+
+def spread(items: Sequence[T], count: int) -> Sequence[T]:
+    """At most `count` of the items, evenly spaced."""
+    return items[:: -(-len(items) // count) or 1]
