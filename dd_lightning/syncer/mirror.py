@@ -2,7 +2,7 @@
 
     files/DIGEST-NAME    checkpoints, cuts, and the tape in parts; never changed once written
     copies/START-N.json  lists the files of one whole copy, and is written after them
-    starts/START.json    a start of the syncer, with the run's settings
+    starts/START.json    a start of the syncer, with the run's settings; it claims the mirror
 
 Only what a copy lists is ever read, and each file is checked against its digest. So an upload that
 was cut off is never taken, and the next copy removes it. `protocol/checkpoints.py` says when.
@@ -44,7 +44,11 @@ LEAST_COPIES = 2
 BUCKETS = {"s3", "gs", "abfs", "oss"}  # stores without folders
 # a store is not trusted with where its files go
 _PATH = re.compile(r"tape\.jsonl|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))")
-_NAMES = {FILES: r"[0-9a-f]{32}-[\w.-]+", COPIES: r"\d{15}-\d{9}\.json", STARTS: r"\d{15}\.json"}
+_NAMES = {
+    FILES: r"[0-9a-f]{32}-[\w.-]+",
+    COPIES: r"\d{15}-\d{9}\.json",
+    STARTS: r"\d{15}(-[0-9a-f]{16})?\.json",
+}
 
 
 class MirrorError(OSError):
@@ -74,6 +78,11 @@ class Contents:
 
     started: Started | None = None  # the latest start
     copies: tuple[Copy, ...] = ()  # newest first
+
+    @property
+    def run_id(self) -> str:
+        """The run that the mirror belongs to; "" if it is empty."""
+        return self.copies[0].run_id if self.copies else self.started.run_id if self.started else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,12 +139,15 @@ class Mirror:
         self._copies: dict[str, Copy] = {}  # by name; they never change
         self._digests: dict[tuple[Any, ...], str] = {}  # of local files, by what identifies them
         self._number = 0
+        self._has_warned = False
 
     def contents(self) -> Contents:
         """Look into the store. Raises MirrorError."""
         with self._errors():
-            starts = self._read_all(STARTS, Started)
-            return Contents(next(iter(starts.values()), None), tuple(self._read_copies().values()))
+            copies = tuple(self._read_copies().values())
+            starts = self._read_all(STARTS, Started).values()
+            own = (start for start in starts if not copies or start.run_id == copies[0].run_id)
+            return Contents(next(own, None), copies)
 
     # ------------------------------------------------------------------ to the store
 
@@ -150,33 +162,50 @@ class Mirror:
             Replaced: nothing was written.
         """
         with self._lock, self._errors():
-            copies = self._read_copies()
-            if other := {copy.run_id for copy in copies.values()} - {started.run_id}:
-                raise MirrorError(f"it holds run {min(other)}; give --mirror an empty place")
-            self._announce(started)
+            copies = self._claim(started)
             checkpoint = newest_checkpoint(run_dir / "syncer")
             if checkpoint is None:
                 return ""
             copy = self._upload(run_dir, checkpoint, started.run_id, list(copies.values()))
-            self._announce(started)
+            self._claim(started)
             self._number += 1
             name = f"{started.began_ms:015d}-{self._number:09d}.json"
             self._put(COPIES, name, [msgspec.json.encode(copy)])
             self._remove_old({name: copy, **copies}, max(LEAST_COPIES, keep))
             return checkpoint.name
 
-    def _announce(self, started: Started) -> None:
-        """Make this start the mirror's only writer. Raises Replaced."""
-        name, starts = f"{started.began_ms:015d}.json", self._read_all(STARTS, Started)
-        for other in starts.values():
-            if other.run_id == started.run_id and other.began_ms > started.began_ms:
+    def _claim(self, started: Started) -> dict[str, Copy]:
+        """Make this start the mirror's only writer; returns the copies that are there.
+
+        Few stores have locks. A start writes its record and then looks again: of two runs that
+        come at once, at least one sees the other and withdraws before it has uploaded anything.
+        """
+        name = f"{started.began_ms:015d}-{xxhash.xxh3_64_hexdigest(started.run_id.encode())}.json"
+        starts = self._own_starts(started)
+        if name not in starts:
+            self._put(STARTS, name, [msgspec.json.encode(started)])
+            try:
+                starts = self._own_starts(started)
+            except MirrorError:
+                self._remove(STARTS, [name])
+                raise
+        self._remove(STARTS, starts - {name})
+        return dict(self._copies)
+
+    def _own_starts(self, started: Started) -> set[str]:
+        """Raises MirrorError if the mirror is another run's, Replaced if a later start's."""
+        starts = self._read_all(STARTS, Started)
+        owners = {one.run_id for one in (self._read_copies() or starts).values()}
+        if others := owners - {started.run_id}:
+            raise MirrorError(f"it holds run {min(others)}; give --mirror an empty place")
+        own = {name: one for name, one in starts.items() if one.run_id == started.run_id}
+        for other in own.values():
+            if other.began_ms > started.began_ms:
                 raise Replaced(
                     f"epoch {other.epoch} of this run has started, and writes to {self.url}; this "
                     f"is epoch {started.epoch}, which may not write any more"
                 )
-        if name not in starts:
-            self._put(STARTS, name, [msgspec.json.encode(started)])
-        self._remove(STARTS, [other for other in starts if other != name])
+        return set(own)
 
     def _upload(self, run_dir: Path, checkpoint: Path, run_id: str, before: list[Copy]) -> Copy:
         there = _parts_of(before) & self._list(FILES)
@@ -207,8 +236,8 @@ class Mirror:
     def _remove_old(self, copies: dict[str, Copy], keep: int) -> None:
         """Lists go before the files that they name. `copies`: newest first."""
         kept = dict(list(copies.items())[:keep])
-        self._remove(COPIES, self._list(COPIES) - kept.keys())
-        self._remove(FILES, self._list(FILES) - _parts_of(kept.values()))
+        if self._remove(COPIES, self._list(COPIES) - kept.keys()):
+            self._remove(FILES, self._list(FILES) - _parts_of(kept.values()))
 
     # ------------------------------------------------------------------ from the store
 
@@ -330,10 +359,18 @@ class Mirror:
                 file.flush()
                 os.fsync(file.fileno())
 
-    def _remove(self, folder: str, names: Iterable[str]) -> None:
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                self._store.rm_file(self._path(folder, name))
+    def _remove(self, folder: str, names: Iterable[str]) -> bool:
+        """Returns whether all are gone. A store that refuses it costs space, not the copy."""
+        try:
+            for name in names:
+                with contextlib.suppress(FileNotFoundError):
+                    self._store.rm_file(self._path(folder, name))
+        except Exception as error:
+            if not self._has_warned:
+                log.warning("old files stay in %s, which grows meanwhile: %s", self.url, error)
+            self._has_warned = True
+            return False
+        return True
 
 
 def set_tape_aside(run_dir: Path) -> None:

@@ -63,9 +63,9 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
                 ) from error
             log.warning("the mirror does not answer (%s); starting without what it holds", error)
     copy = mirrored.copies[0] if mirrored.copies else None
-    if mirror and copy and started and checkpoint and copy.run_id != started.run_id:
+    if mirror and started and checkpoint and mirrored.run_id not in ("", started.run_id):
         allowed = f"the mirror of run {started.run_id}, or an empty place"
-        raise refuse("--mirror", mirror.url, allowed, f"It holds run {copy.run_id}.")
+        raise refuse("--mirror", mirror.url, allowed, f"It holds run {mirrored.run_id}.")
     if copy and (checkpoint is None or number_of(Path(copy.checkpoint)) > number_of(checkpoint)):
         return Past(mirrored.started or started, copy.config, mirrored, is_mirror_ahead=True)
     if checkpoint is not None:

@@ -277,9 +277,9 @@ def _check_run_dir(
     if not resume and ((run_dir / TAPE).exists() or list_checkpoints(syncer)):
         fix = "To go on with that run, give --resume."
         raise refuse("--run-dir", str(run_dir), "a folder that holds no run yet", fix)
-    if not resume and past.config is not None:
+    if not resume and past.mirrored.run_id:
         raise SettingError(
-            f"--mirror holds run {past.mirrored.copies[0].run_id}; allowed: an empty place. To go "
+            f"--mirror holds run {past.mirrored.run_id}; allowed: an empty place. To go "
             "on with that run, give --resume."
         )
     # some storage has a file only once it is closed, and the lock is held open
@@ -327,7 +327,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--listen",
         default="tcp://127.0.0.1:0",
-        help="tcp://HOST:PORT: takes PORT and PORT+1; 0: any",
+        help="tcp://HOST:PORT, which learners dial; PORT+1 must be free too; 0: any",
     )
     add("--run-dir", required=True, help="folder of the run")
     add("--config", type=_path, help="YAML file of settings (the keys of SyncerConfig)")

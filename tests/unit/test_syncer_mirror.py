@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from dd_lightning.syncer import Started, read_started
+from dd_lightning.syncer import Started, parse, read_started
 from dd_lightning.syncer import mirror as module
 from dd_lightning.syncer.mirror import Mirror, MirrorError, Replaced, within
 from dd_lightning.theta import STATE_KEY
@@ -145,3 +145,44 @@ def test_a_store_that_hangs_holds_nobody() -> None:
     with pytest.raises(MirrorError, match=r"no answer within 0\.01 s"):
         within(0.01, released.wait)
     released.set()
+
+
+@pytest.mark.parametrize("moment", ["starts", "files", "copies"])
+def test_of_two_runs_that_begin_at_once_one_gets_the_mirror(site, tmp_path, monkeypatch, moment):
+    """The second makes its whole copy just before the first writes into that folder."""
+    other, copied = Site(tmp_path / "other", site.url), []
+    makedirs = site.mirror._store.makedirs
+
+    def attempt(who: Site, merges: int, started: Started) -> None:
+        try:
+            copied.append(who.write(merges, started))
+        except MirrorError as error:
+            assert "it holds run" in str(error)
+
+    def meanwhile(path, exist_ok):
+        if path.endswith(moment):
+            patch.undo()
+            attempt(other, 2, Started("other", 0.0, began_ms=FIRST.began_ms))
+        makedirs(path, exist_ok)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(site.mirror._store, "makedirs", meanwhile)
+        attempt(site, 1, FIRST)
+    assert site.fetch() == copied == ["step-1-2.ckpt" if moment == "starts" else "step-1-1.ckpt"]
+    assert len(list((site.store / "starts").iterdir())) == 1
+
+
+def test_a_new_run_is_refused_before_the_owner_has_a_checkpoint(site) -> None:
+    assert site.mirror.copy(site.run, FIRST, keep=2) == ""
+    with pytest.raises(ValueError, match="--mirror holds run r;"):
+        parse(["--run-dir", str(site.empty), "--mirror", site.url])
+
+
+def test_without_the_right_to_delete_copies_go_on(site, monkeypatch, caplog) -> None:
+    def refuse(path):
+        raise PermissionError("Access Denied")
+
+    monkeypatch.setattr(site.mirror._store, "rm_file", refuse)
+    for merges in range(1, 5):
+        site.write(merges, Started("r", 0.0, began_ms=1000 * merges))
+    assert site.fetch() == ["step-1-4.ckpt"] and caplog.text.count("Access Denied") == 1
