@@ -32,6 +32,9 @@ where the files go:
 
 Copy them by a way you trust (scp, a secret store): a learner's file holds the syncer's public key,
 which is how it knows the right syncer. On one machine `launcher.keys=true` does all this."""
+IN_PROJECT = """\
+These keys lie below the current folder. Git ignores them, but `COPY .` in a Dockerfile and uploads
+of the folder may not: keep them outside your project, as with --dir ~/dd-keys."""
 
 
 def main(argv: list[str]) -> int:
@@ -58,6 +61,8 @@ def main(argv: list[str]) -> int:
         print(path)
     print(f"fingerprint of the syncer's key: {fingerprint(public)}")
     print(f"\n{WHERE}")
+    if folder.resolve().is_relative_to(Path.cwd()):
+        print(f"\n{IN_PROJECT}")
     return 0
 
 

@@ -36,6 +36,7 @@ from dd_lightning.yaml_files import read_yaml
 SYNCER, LEARNER, OPERATOR = "syncer", "learner", "operator"
 SYNCER_FILE, ALLOWED_FILE = "syncer.key", "allowed.yaml"
 KEY_CHARS = 40  # of a key in Z85, the form ZeroMQ takes
+SECRET_FILES = ("*.key", "*.site")
 SECRET_MODE = 0o600
 OTHERS = stat.S_IRWXG | stat.S_IRWXO
 MAKE = "Make one with `dd-lightning keys new`."
@@ -247,6 +248,19 @@ def key_file(folder: Path, kind: str, name: str) -> Path:
     return folder / (f"{kind}-{quote(name, safe='')}.key")
 
 
+def make_private_folder(folder: Path) -> None:
+    """Make a folder for secret files, which git and SkyPilot's rsync are told to leave out."""
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    git, sky = folder / ".gitignore", folder / ".skyignore"
+    # a new .skyignore at the top of a project would turn its .gitignore off
+    is_project = any(folder.iterdir())
+    for path in [git] if is_project and not sky.exists() else [git, sky]:
+        there = path.read_text(errors="replace").splitlines() if path.exists() else []
+        if missing := [pattern for pattern in SECRET_FILES if pattern not in there]:
+            with open(path, "a") as file:
+                file.write("\n" * bool(there) + "\n".join(missing) + "\n")
+
+
 def _write(
     folder: Path,
     dialing: Sequence[tuple[str, str]],
@@ -272,7 +286,7 @@ def _write(
                 f"{path} is there already, and keys are never overwritten; allowed: a folder "
                 "without it (--dir), or `dd-lightning keys add` for more learners of that run."
             )
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    make_private_folder(folder)
     for path, text in files.items():
         # never over an existing file, and never readable by others, not even for a moment
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, SECRET_MODE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 
 import pytest
 
@@ -154,3 +155,17 @@ def test_the_command_makes_them_and_says_where_they_go(tmp_path, capsys):
     assert f"{folder}/learner-2.key" in text and "dd-lightning syncer --key" in text
     assert main(["keys", "add", "--dir", str(folder), "--learner", "a\tb"]) == 2
     assert main(["keys", "new", "--dir", str(tmp_path / "b"), "--learners", "0,0"]) == 2
+
+
+@pytest.mark.parametrize("where", ["keys", "."])
+def test_keys_made_in_a_project_are_not_among_its_files(tmp_path, monkeypatch, capsys, where):
+    monkeypatch.chdir(tmp_path)
+    subprocess.run(["git", "init", "-q"], check=True)
+    (tmp_path / ".gitignore").write_text("secrets.env")
+    for name in ("secrets.env", "train.py"):
+        (tmp_path / name).touch()
+    assert main(["keys", "new", "--dir", where]) == 0
+    assert "outside your project" in capsys.readouterr().out
+    listed = subprocess.check_output(["git", "ls-files", "-o", "--exclude-standard"], text=True)
+    assert "train.py" in listed and ".key" not in listed and "secrets.env" not in listed
+    assert (tmp_path / where / ".skyignore").exists() == (where == "keys")
