@@ -38,8 +38,8 @@ ENGINES = {  # its command, and what it is for
     "skypilot": ("sky", "docs/deploy/skypilot-*.yaml"),
 }
 PORTS = (
-    "from every learner to the syncer's machine, TCP: the port of --listen (launcher.listen) and "
-    "the next one, as 29400 and 29401. Learners need no open port."
+    "from every learner to the syncer's machine, TCP: the port of --listen (launcher.listen), as "
+    "29400; directly, or through DD_PROXY. Learners need no open port."
 )
 LEARNER_ADDRESSES = ("127.0.1.1", "127.0.1.8")
 

@@ -6,6 +6,7 @@ A simulation derives its own `SyncerRuntime`, so that the very same syncer runs 
 from __future__ import annotations
 
 import contextlib
+import resource
 import socket
 import threading
 import time
@@ -28,6 +29,7 @@ from dd_lightning.transport import (
     rendezvous_values,
 )
 
+MOST_FILES = 1 << 16
 MOVED = (
     "the syncer listens at {new}, because its earlier port {old.port} or the next one is taken. "
     "Learners of `run` and `launch` find it, as do those that were given the run's folder. If "
@@ -85,6 +87,7 @@ class SyncerRuntime:
             OSError: the given address is taken.
             ValueError: it is open to other hosts without keys.
         """
+        _allow_more_files()
         folder, given = settings.run_dir / "syncer", parse_address(settings.listen)
         host, name = given.host, config.advertise or socket.gethostname()
         old_port = _old_port(folder, name) if settings.resume and not given.port else 0
@@ -110,6 +113,13 @@ class SyncerRuntime:
         return Listening(channel, str(address), " ".join(cautions))
 
 
+def _allow_more_files() -> None:
+    """A learner takes up to 30 descriptors here, and the usual soft limit is 1,024."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, MOST_FILES)), hard))
+
+
 def _bind(
     address: Address, settings: SyncerSettings, config: SyncerConfig, close: contextlib.ExitStack
 ) -> SyncerChannel:
@@ -125,8 +135,10 @@ def _bind(
         fingerprint = keys.fingerprint if keys is not None else ""
         values = rendezvous_values(config.run_id, channel.port, fingerprint, config.advertise or "")
         # plain by nature: it tells where the channel is, and nothing in it is trusted
-        store = StoreServer(str(address), values, insecure=config.insecure or keys is not None)
+        is_open = config.insecure or keys is not None
+        store = StoreServer(str(address), values, is_open, channel.origins)
         bound.callback(store.close)
+        bound.callback(channel.close)  # first, so that the store relays its last messages
         reach("start.store_serves")
         close.push(bound.pop_all())
     return channel

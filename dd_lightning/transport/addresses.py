@@ -8,7 +8,7 @@ import secrets
 import socket
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 import msgspec
@@ -133,6 +133,11 @@ def family_of(host: str) -> socket.AddressFamily:
 def unmapped(host: str) -> str:
     """An IPv4 peer of a socket that listens on `[::]`, as IPv4 writes it."""
     return host.removeprefix("::ffff:") if "." in host else host
+
+
+def host_and_port(name: tuple[Any, ...]) -> str:
+    """A socket's own or peer's name as `host:port`."""
+    return f"{unmapped(name[0])}:{name[1]}"
 
 
 def is_loopback(host: str) -> bool:

@@ -31,6 +31,7 @@ from dd_lightning.transport.frames import (
 )
 from dd_lightning.transport.keys import OVERHEAD_BYTES, DialKeys, about_keys, secure_dialer
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, connections_for
+from dd_lightning.transport.proxies import Tunnels
 from dd_lightning.transport.rendezvous import Rendezvous
 from dd_lightning.transport.tcp import Pace, prefer_bbr, tcp_info
 
@@ -82,6 +83,7 @@ class LearnerChannel:
     Raises:
         KeyRefused: the syncer has this learner's key not on its allow-list.
         ChannelTimeout: nothing answered in time.
+        ProxyError: the proxy makes no connection.
         ChannelError: no connection came about for another reason.
     """
 
@@ -100,7 +102,7 @@ class LearnerChannel:
         silence_s: Callable[[], float] | None = None,
         pace: Pace | None = None,
     ) -> None:
-        self._ipv6 = rendezvous.ipv6 or ":" in rendezvous.host
+        self._ipv6 = not rendezvous.proxy and (rendezvous.ipv6 or ":" in rendezvous.host)
         self.address = Address(rendezvous.host, rendezvous.channel_port)
         self.session = secrets.token_bytes(frames.TOKEN_BYTES).hex()
         self._pieces = connections_for(most_bytes)
@@ -124,8 +126,12 @@ class LearnerChannel:
         self._closed = False
         self._poller = zmq.Poller()
         self._poller.register(self._waker.reader, zmq.POLLIN)
+        self._tunnels: Tunnels | None = None
+        roles = (CONTROL, DATA, *self._pieces) if most_bytes else (CONTROL,)
         try:
-            for role in (CONTROL, DATA, *self._pieces) if most_bytes else (CONTROL,):
+            if proxy := rendezvous.proxy:
+                self._tunnels = Tunnels(proxy, self.address, len(roles), connect_timeout_s)
+            for role in roles:
                 self._open(role)
             self._await_handshakes(connect_timeout_s, dial_timeout_s or connect_timeout_s)
         except BaseException:
@@ -150,7 +156,10 @@ class LearnerChannel:
         if self._keys is not None:
             secure_dialer(socket, self._keys)
         monitor = self._monitors[role] = Monitor(self._context, socket, _EVENTS)
-        socket.connect(str(self.address))
+        address = self.address
+        if self._tunnels is not None:
+            address, self._descriptors[role] = self._tunnels.take()
+        socket.connect(str(address))
         self._poller.register(socket, zmq.POLLIN)
         self._poller.register(monitor.socket, zmq.POLLIN)
 
@@ -179,9 +188,9 @@ class LearnerChannel:
                 for event, value in self._monitors[role].drain():
                     if event == zmq.Event.CONNECTED:
                         connected.add(role)
-                        self._descriptors[role] = value
+                        self._descriptors.setdefault(role, value)
                         if role != CONTROL:
-                            prefer_bbr(value)
+                            prefer_bbr(self._descriptors[role])
                     elif event == zmq.Event.HANDSHAKE_SUCCEEDED:
                         poller.unregister(monitored)
                         del waiting[monitored]
@@ -355,6 +364,8 @@ class LearnerChannel:
         for dealer in self._sockets.values():
             dealer.close(linger=round(1000 * linger_s))
         self._context.term()
+        if self._tunnels is not None:
+            self._tunnels.close(linger_s)
         self._waker.close()
 
 

@@ -5,6 +5,9 @@ Torch's server has no authentication and keeps whatever a stranger sends, withou
 be written to. Torch's client waits past its timeout for a server that stays silent, believes any
 length, and prints a stack trace for each attempt that fails; ours makes one bounded attempt, and
 checks everything as if a stranger had written it.
+
+The store's port also leads to the channel: a connection that begins with ZeroMQ's greeting is
+relayed there. So learners need one port, under whatever number a tunnel or port mapping gives it.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ import contextlib
 import logging
 import socket
 import struct
-import threading
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -23,10 +25,15 @@ from dd_lightning.protocol import PROTOCOL_VERSION
 from dd_lightning.transport.addresses import (
     Address,
     family_of,
+    host_and_port,
+    is_loopback,
     parse_address,
     require_loopback,
     unmapped,
 )
+from dd_lightning.transport.proxies import Proxy, configured_proxy, proxy_hint, receive
+from dd_lightning.transport.relay import Relay, limit_buffers, until_readable
+from dd_lightning.transport.tcp import prefer_bbr
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)
@@ -42,13 +49,17 @@ _WAIT_FOR_KEYS = struct.pack("=BQ", WAIT, len(KEYS)) + b"".join(_KEYS)
 _MARK, _SAID = b"dd", struct.Struct("<2sH")
 LAST_OF_FIRST_RELEASE = 10  # the protocols of 0.1.0, whose clients do not say theirs
 _GET_KEYS = b"".join(bytes([GET]) + key for key in _KEYS)
+_PEER = f"/{PREFIX}peer".encode()  # the asker's address; only a store that relays has it
+_GET_PEER = struct.pack("=BQ", GET, len(_PEER)) + _PEER
+ZEROMQ = b"\xff"  # the first byte of its greeting, and of no question to a TCPStore
 
 # The syncer's side
 MOST_CONNECTIONS = 1000
 LONGEST_S = 10.0  # that a connection stays open; learners ask once and leave
-MOST_UNREAD_BYTES = 1024  # of a connection
+READ_BYTES = 64 << 10  # of a connection at a time
 MOST_KEYS, LONGEST_KEY = 16, 256  # of one question
-STOP_S = 5.0
+LINGER_S = 1.0  # at the end, for relayed connections to deliver the syncer's last messages
+ACCEPT_AGAIN_S = 0.1  # where the process is out of descriptors
 TELL_EVERY_S = 60.0  # of clients of another protocol, who may try every second
 
 # The learner's side
@@ -76,25 +87,46 @@ def rendezvous_values(
 
 @dataclass(slots=True)
 class _Client:
-    host: str
+    connection: socket.socket
+    peer: str  # host:port
     protocol: int | None = None
+    unread: bytes = b""
+
+    async def read(self, length: int) -> bytes:
+        loop = asyncio.get_running_loop()
+        while len(self.unread) < length:
+            if not (piece := await loop.sock_recv(self.connection, READ_BYTES)):
+                raise ConnectionError
+            self.unread += piece
+        data, self.unread = self.unread[:length], self.unread[length:]
+        return data
+
+    async def read_key(self) -> bytes:
+        (length,) = struct.unpack("=Q", await self.read(8))
+        return await self.read(min(length, LONGEST_KEY))
 
 
 class StoreServer:
     """Serves `values` at `listen` until `close`, in a thread. Port 0: any free one, known at once
-    as `address`.
+    as `address`. Given the `origins` of a `SyncerChannel`, it also relays connections to that.
 
     Raises OSError if the port is taken, ValueError if others could reach it without `insecure`.
     """
 
-    def __init__(self, listen: str, values: Mapping[str, str], insecure: bool = False) -> None:
+    def __init__(
+        self,
+        listen: str,
+        values: Mapping[str, str],
+        insecure: bool = False,
+        origins: dict[str, str] | None = None,
+    ) -> None:
         address = parse_address(listen)
         host, port = address.host, address.port
         require_loopback(host, insecure)
         takes_both = host == "::" and socket.has_dualstack_ipv6()
         try:
             self._listener = socket.create_server(
-                (host, port), family=family_of(host), backlog=128, dualstack_ipv6=takes_both
+                (host, port), family=family_of(host), backlog=1024, dualstack_ipv6=takes_both
             )
         except OSError as error:
             raise OSError(
@@ -104,61 +136,89 @@ class StoreServer:
         self.address = str(Address(host, self._listener.getsockname()[1]))
         self._values = {f"/{key}".encode(): value.encode() for key, value in values.items()}
         self._tell_s = 0.0  # not before
-        self._open: set[asyncio.StreamWriter] = set()
-        self._loop, self._closing = asyncio.new_event_loop(), asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="store", daemon=True)
-        self._thread.start()
+        self._relays = origins is not None
+        self._origins = {} if origins is None else origins
+        self._open: set[socket.socket] = set()
+        self._asking = 0  # connections that are not relayed
+        self._listener.setblocking(False)
+        self._relay = Relay("store")
+        self._relay.start(self._listen())
 
     def close(self) -> None:
         """Frees the address."""
-        self._loop.call_soon_threadsafe(self._closing.set)
-        self._thread.join(STOP_S)
-
-    def _run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._listen())
-
-    async def _listen(self) -> None:
-        options = {"sock": self._listener, "limit": MOST_UNREAD_BYTES}
-        server = await asyncio.start_server(self._serve, **options)
-        await self._closing.wait()
-        server.close()
-        for connection in self._open:
+        self._relay.close(LINGER_S)
+        for connection in (self._listener, *self._open):
             connection.close()
 
-    def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open.add(writer)
-        talk = asyncio.create_task(self._talk(reader, writer))
-        talk.add_done_callback(lambda _: (writer.close(), self._open.discard(writer)))
+    async def _listen(self) -> None:
+        while True:
+            await until_readable(self._listener)
+            try:
+                connection, peer = self._listener.accept()
+            except OSError:
+                await asyncio.sleep(ACCEPT_AGAIN_S)
+                continue
+            self._open.add(connection)
+            self._relay.start(self._serve(_Client(connection, host_and_port(peer))))
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection; it ends with the first question that a reader would not ask."""
-        client = _Client(unmapped((writer.get_extra_info("peername") or ("unknown",))[0]))
-        with contextlib.suppress(ConnectionError, TimeoutError, asyncio.IncompleteReadError):
+    async def _serve(self, client: _Client) -> None:
+        with client.connection as connection, contextlib.suppress(OSError):
+            connection.setblocking(False)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if self._asking < MOST_CONNECTIONS and await self._talk(client):
+                await self._to_channel(client)
+        self._open.discard(connection)
+
+    async def _talk(self, client: _Client) -> bool:
+        """Answers up to the first question that a reader would not ask. True: the client wants
+        the channel instead, and nothing of it has been read."""
+        self._asking += 1
+        try:
             async with asyncio.timeout(LONGEST_S):
-                while len(self._open) <= MOST_CONNECTIONS:
-                    answer = await self._answer(reader, client)
-                    if answer is None:
-                        return
-                    writer.write(answer)
-                    await writer.drain()
+                await until_readable(client.connection)
+                if client.connection.recv(1, socket.MSG_PEEK) == ZEROMQ:
+                    return self._relays
+                while (answer := await self._answer(client)) is not None:
+                    await asyncio.get_running_loop().sock_sendall(client.connection, answer)
+                    await asyncio.sleep(0)  # one who asks without pause must not hold the loop
+                return False
+        finally:
+            self._asking -= 1
 
-    async def _answer(self, reader: asyncio.StreamReader, client: _Client) -> bytes | None:
+    async def _to_channel(self, client: _Client) -> None:
+        host = unmapped(client.connection.getsockname()[0])
+        port = int(self._values[f"/{PREFIX}channel_port".encode()])
+        prefer_bbr(client.connection.fileno())
+        with socket.socket(family_of(host)) as local:
+            local.setblocking(False)
+            limit_buffers(local)
+            local.bind((host, 0))
+            name = host_and_port(local.getsockname())
+            self._origins[name] = client.peer
+            try:
+                async with asyncio.timeout(LONGEST_S):
+                    await asyncio.get_running_loop().sock_connect(local, (host, port))
+                await self._relay.join(client.connection, local)
+            finally:
+                del self._origins[name]
+
+    async def _answer(self, client: _Client) -> bytes | None:
         """To the next question; None closes the connection."""
-        (kind,) = await reader.readexactly(1)
+        (kind,) = await client.read(1)
         if kind == VALIDATE:
-            return b"" if await reader.readexactly(4) == struct.pack("=I", MAGIC) else None
+            return b"" if await client.read(4) == struct.pack("=I", MAGIC) else None
         if kind == PING:
-            echo = await reader.readexactly(_SAID.size)
+            echo = await client.read(_SAID.size)
             mark, protocol = _SAID.unpack(echo)
             client.protocol = protocol if mark == _MARK else None
             return echo
         if kind == WAIT:
-            (count,) = struct.unpack("=Q", await reader.readexactly(8))
-            keys = [await _key(reader) for _ in range(min(count, MOST_KEYS))]
+            (count,) = struct.unpack("=Q", await client.read(8))
+            keys = [await client.read_key() for _ in range(min(count, MOST_KEYS))]
             return b"\0" if all(key in self._values for key in keys) else None
         if kind == GET:
-            value = self._values.get(key := await _key(reader))
+            key = await client.read_key()
+            value = client.peer.encode() if key == _PEER and self._relays else self._values.get(key)
             if key == f"/{PREFIX}protocol".encode():
                 self._tell_of(client)
             return None if value is None else struct.pack("=Q", len(value)) + value
@@ -171,13 +231,9 @@ class StoreServer:
             log.warning(
                 "a learner or operator at %s cannot join: it speaks %s, this syncer %s. Install "
                 "the same version of dd-lightning at both ends.",
-                client.host, _release(client.protocol), _release(PROTOCOL_VERSION),
+                client.peer.rpartition(":")[0],
+                _release(client.protocol), _release(PROTOCOL_VERSION),
             )  # fmt: skip
-
-
-async def _key(reader: asyncio.StreamReader) -> bytes:
-    (length,) = struct.unpack("=Q", await reader.readexactly(8))
-    return await reader.readexactly(min(length, LONGEST_KEY))
 
 
 # --------------------------------------------------------------------- the learner's side
@@ -203,29 +259,26 @@ class Rendezvous:
     channel_port: int
     key_fingerprint: str = ""
     ipv6: bool = False  # `host` is a name, to be dialled by its IPv6 address
+    proxy: Proxy | None = None
 
 
 def lookup(address: str, timeout_s: float) -> Rendezvous:
     """One attempt to read the store at `address`, within `timeout_s` seconds.
 
+    The channel is then dialled the way the store was reached, through `DD_PROXY` if that is set.
+    Its own port is used where the syncer advertises a host for it, and on the syncer's machine.
+
     Raises ValueError for an address that cannot be read, RendezvousError if it is closed or holds
     nonsense (ProtocolMismatch: another version), RendezvousTimeout if it did not answer.
     """
-    target = parse_address(address)
+    target, proxy = parse_address(address), configured_proxy()
     deadline = time.monotonic() + timeout_s
-    try:
-        remote = socket.create_connection((target.host, target.port), timeout_s)
-    except TimeoutError:
-        raise RendezvousTimeout(f"{target}: no connection within {timeout_s:g} s.") from None
-    except OSError as error:
-        cause = error.strerror or error
-        raise RendezvousError(f"{target}: {cause}. Is the syncer running there?") from None
-    with remote:
+    with proxy.connect(target, timeout_s) if proxy else _connect(target, timeout_s) as remote:
         try:
             said = _SAID.pack(_MARK, PROTOCOL_VERSION)
             remote.sendall(struct.pack("=BIB", VALIDATE, MAGIC, PING) + said + _WAIT_FOR_KEYS)
-            _receive(remote, len(said) + 1, deadline)
-            remote.sendall(_GET_KEYS)
+            receive(remote, len(said) + 1, deadline)
+            remote.sendall(_GET_KEYS + _GET_PEER)
             values = {key: _answer(remote, deadline) for key in KEYS}
         except TimeoutError:
             raise RendezvousTimeout(
@@ -240,29 +293,46 @@ def lookup(address: str, timeout_s: float) -> Rendezvous:
             raise RendezvousError(
                 f"{target}: closed the connection: no syncer's store, or it ended."
             ) from None
-    return _checked(target, values, remote.family)
+        port, fingerprint, advertised = _checked(target, values)
+        if proxy is not None:
+            return Rendezvous(target.host, target.port, fingerprint, proxy=proxy)
+        if not advertised and _needs_relay(remote, deadline):
+            port = target.port
+    host = advertised or target.host
+    family = remote.family if host == target.host else family_of(host)
+    return Rendezvous(host, port, fingerprint, family == socket.AF_INET6)
+
+
+def _connect(target: Address, timeout_s: float) -> socket.socket:
+    hint = "" if is_loopback(target.host) else proxy_hint()
+    try:
+        return socket.create_connection((target.host, target.port), timeout_s)
+    except TimeoutError:
+        raise RendezvousTimeout(f"{target}: no connection within {timeout_s:g} s.{hint}") from None
+    except OSError as error:
+        cause = error.strerror or error
+        raise RendezvousError(f"{target}: {cause}. Is the syncer running there?{hint}") from None
+
+
+def _needs_relay(remote: socket.socket, deadline: float) -> bool:
+    """Whether the store relays, and is not itself the other end of a loopback connection."""
+    own = remote.getsockname()
+    try:
+        return _answer(remote, deadline) != host_and_port(own).encode() or not is_loopback(own[0])
+    except (OSError, ValueError):
+        return False
 
 
 def _answer(remote: socket.socket, deadline: float) -> bytes:
     """The next value: a length and so many bytes. Raises ValueError for one that is too long."""
-    (length,) = struct.unpack("=Q", _receive(remote, 8, deadline))
+    (length,) = struct.unpack("=Q", receive(remote, 8, deadline))
     if length > MAX_ANSWER_BYTES:
         raise ValueError
-    return _receive(remote, length, deadline)
+    return receive(remote, length, deadline)
 
 
-def _receive(remote: socket.socket, length: int, deadline: float) -> bytes:
-    data = b""
-    while len(data) < length:
-        remote.settimeout(max(0.001, deadline - time.monotonic()))
-        piece = remote.recv(length - len(data))
-        if not piece:
-            raise ConnectionError
-        data += piece
-    return data
-
-
-def _checked(target: Address, raw: dict[str, bytes], family: socket.AddressFamily) -> Rendezvous:
+def _checked(target: Address, raw: dict[str, bytes]) -> tuple[int, str, str]:
+    """The channel's port, the fingerprint of its key, and its advertised host."""
     values = {}
     for key, value in raw.items():
         text = values[key] = value.decode("ascii", "replace")
@@ -282,7 +352,4 @@ def _checked(target: Address, raw: dict[str, bytes], family: socket.AddressFamil
         )
     if not values["run_id"]:
         raise RendezvousError(f"{target}: {PREFIX}run_id is empty: no syncer has written it.")
-    host = values["advertise"] or target.host
-    if host != target.host:  # else the channel is dialled as the store was reached
-        family = family_of(host)
-    return Rendezvous(host, int(port), values["key_fingerprint"], family == socket.AF_INET6)
+    return int(port), values["key_fingerprint"], values["advertise"]

@@ -20,7 +20,13 @@ import zmq
 
 from dd_lightning.protocol import Corrupt, Message, messages
 from dd_lightning.transport import frames
-from dd_lightning.transport.addresses import Address, family_of, require_loopback, unmapped
+from dd_lightning.transport.addresses import (
+    Address,
+    family_of,
+    host_and_port,
+    require_loopback,
+    unmapped,
+)
 from dd_lightning.transport.frames import (
     CONTROL,
     DATA,
@@ -44,6 +50,7 @@ from dd_lightning.transport.keys import (
     secure_listener,
 )
 from dd_lightning.transport.pieces import KeptPayloads, Payloads, WrongPieces
+from dd_lightning.transport.relay import limit_buffers
 from dd_lightning.transport.tcp import connection_of, prefer_bbr, tcp_info
 
 log = logging.getLogger(__name__)
@@ -86,6 +93,7 @@ class Connection:
     settled_s: float = field(default_factory=time.monotonic)  # when that was
     verdict: str = ""  # why we close it
     told: bool = False  # of that
+    relay: str = ""  # host:port that ZeroMQ sees in place of `peer`, if the store relays it
 
 
 class Connections:
@@ -99,6 +107,7 @@ class Connections:
     """
 
     def __init__(self) -> None:
+        self.origins: dict[str, str] = {}
         self._open: dict[int, Connection] = {}
         self._unnamed: list[Connection] = []  # closed before their first frame was read
         self._gone: set[tuple[bytes, int]] = set()  # named and closed; frames may still be read
@@ -129,10 +138,12 @@ class Connections:
                 old.closed, old.fault = True, fault
                 (closed if old.identity else self._unnamed).append(old)
             if event == zmq.Event.ACCEPTED:
-                peer = "unknown"
+                new = self._open[value] = Connection(value, "unknown")
                 with contextlib.suppress(OSError, ValueError), connection_of(value) as accepted:
-                    peer = _peer_of(accepted)
-                self._open[value] = Connection(value, peer)
+                    new.peer = _peer_of(accepted)
+                    if origin := self.origins.get(new.peer):
+                        new.peer, new.relay = origin, new.peer
+                        limit_buffers(accepted)
         if self._denied and all(c.identity for c in self._open.values()):
             self._denied = 0  # those have closed
         self._gone.update((connection.identity, connection.fd) for connection in closed)
@@ -169,8 +180,7 @@ class Connections:
 
 
 def _peer_of(connection: socket.socket) -> str:
-    host, port = connection.getpeername()[:2]
-    return f"{unmapped(host)}:{port}"
+    return host_and_port(connection.getpeername())
 
 
 def shut_down(connection: Connection) -> None:
@@ -182,7 +192,7 @@ def shut_down(connection: Connection) -> None:
     if connection.closed:
         return
     with contextlib.suppress(OSError, ValueError), connection_of(connection.fd) as found:
-        if _peer_of(found) == connection.peer:
+        if _peer_of(found) == (connection.relay or connection.peer):
             found.shutdown(socket.SHUT_RDWR)
 
 
@@ -276,6 +286,9 @@ class SyncerChannel:
     """Listens at once; with `keys`, only to who holds a key of the allow-list.
 
     Raises ValueError if the port is taken, or open to others without keys (`insecure` allows it).
+
+    Attributes:
+        origins: the real peer of each relayed connection, by the relay's own `host:port`.
     """
 
     def __init__(
@@ -284,6 +297,7 @@ class SyncerChannel:
         require_loopback(host, insecure or keys is not None)
         self._overhead = OVERHEAD_BYTES if keys is not None else 0
         self._connections = Connections()
+        self.origins = self._connections.origins
         self._kept = KeptPayloads()
         self._sweep_due_s = 0.0
         self._sessions: dict[str, Session] = {}
@@ -386,7 +400,7 @@ class SyncerChannel:
             return f"its handshake is none (ZeroMQ's error {connection.fault:#x})"
         if self._gate is None:
             return "closed without a word of this protocol"
-        said = self._gate.refusal(connection.peer.rpartition(":")[0])
+        said = self._gate.refusal((connection.relay or connection.peer).rpartition(":")[0])
         return said or "closed in the handshake, as a learner without a key does"
 
     def _read(self) -> list[zmq.Frame] | None:
@@ -456,7 +470,8 @@ class SyncerChannel:
         connection = session.connections[role]
         connection.taken, connection.read = connection.taken + size, True
         if frames.is_hello(body):
-            session.peer = session.peer or unmapped(str(body[0].get("Peer-Address")))
+            origin = connection.peer.rpartition(":")[0]
+            session.peer = session.peer or origin or unmapped(str(body[0].get("Peer-Address")))
             return []
         try:
             arrivals = session.payloads.receive(role, body, size, messages.decode_at_syncer)

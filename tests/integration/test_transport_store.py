@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import socket
@@ -104,8 +105,8 @@ def test_strangers_harm_nobody(store, monkeypatch):
                 raw.sendall(said)
                 raw.shutdown(socket.SHUT_WR)
                 assert raw.recv(1) == b""
-            except ConnectionError:
-                pass
+            except OSError as error:  # a reset, which `shutdown` reports as ENOTCONN
+                assert isinstance(error, ConnectionError) or error.errno == errno.ENOTCONN
     silent = [dial(store) for _ in range(50)]
     with pytest.raises(RendezvousError, match="closed the connection"):
         lookup(store.address, LOOKUP_S)

@@ -144,7 +144,7 @@ def test_the_command_makes_them_and_says_where_they_go(tmp_path, capsys):
     options = ["--dir", str(folder), "--learners", "0,1", "--learner", "far, away", "--json"]
     assert main(["keys", "new", *options]) == 0
     said = json.loads(capsys.readouterr().out)
-    assert sorted(said["files"]) == sorted(path.name for path in folder.iterdir())
+    assert sorted(said["files"]) == sorted(path.name for path in folder.glob("[!.]*"))
     assert said["learners"] == ["0", "1", "far, away"]
     keys = load_dial_keys(key_file(folder, LEARNER, "far, away"))
     assert said["fingerprint"] == keys.fingerprint
