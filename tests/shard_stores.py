@@ -85,12 +85,14 @@ class Handler(SimpleHTTPRequestHandler):
         file = Path(self.translate_path(self.path))
         if not (self.server.ranges and self.headers["Range"] and file.is_file()):
             return super().send_head()
-        start, content = int(self.headers["Range"][6:-1]), file.read_bytes()
+        first, last = self.headers["Range"][6:].split("-")
+        start, content = int(first), file.read_bytes()
+        part = content[start : int(last or len(content)) + 1]
         self.send_response(206 if start < len(content) else 416)
-        self.send_header("Content-Range", f"bytes {start}-{len(content) - 1}/{len(content)}")
-        self.send_header("Content-Length", str(len(content[start:])))
+        self.send_header("Content-Range", f"bytes {start}-{start + len(part) - 1}/{len(content)}")
+        self.send_header("Content-Length", str(len(part)))
         self.end_headers()
-        return io.BytesIO(content[start:])
+        return io.BytesIO(part)
 
     def log_message(self, *_: object) -> None:
         """Nothing on the terminal."""

@@ -1,7 +1,7 @@
 """Files here or at a URL, as streams or as checked copies: bounded waits, retries with backoff.
 
-HTTP is spoken by `web.py`, every other protocol by fsspec. A stream that breaks off goes on at the
-byte where it broke. Nothing limits how long a download takes while bytes keep coming.
+HTTP and the hub's files are read by `web.py`, all else by fsspec. A stream that breaks off goes on
+at the byte where it broke. Nothing limits how long a download takes while bytes keep coming.
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ import io
 import itertools
 import logging
 import os
+import re
 import select
 import subprocess
 import tempfile
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -29,12 +31,15 @@ from dd_lightning.errors import OutageError, SettingError
 
 from . import web
 from .progress import ProgressLog
+from .refusals import remedy
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 SETTING = "task.data.path"
 PIPE = "pipe:"  # as in webdataset: the output of a shell command
+HUB = "hf://"
 STALL_TIMEOUT_S = 60.0  # a try ends after so long without a byte
+LISTING_S = 7200.0  # a listing may take so long, while its store answers
 ATTEMPTS = 4  # at least
 OUTAGE_S = 480.0  # tries go on for so long: less than ranks wait for each other
 RETRY_AFTER_S = 1.0  # before the second try; doubled before each other
@@ -124,12 +129,14 @@ def retried(url: str, work: Callable[[], T]) -> T:
             return work()
         except FetchError:
             raise
-        except FINAL as error:
-            status = f": {error}" if web.is_http(url) else ""
-            raise Inaccessible(
-                f"{web.shown(url)} cannot be opened ({type(error).__name__}){status}"
-            ) from error
         except Exception as error:  # each file system has errors of its own
+            if (advice := remedy(url, error)) or isinstance(error, FINAL):
+                said = str(error).strip().partition("\n")[0]
+                status = f": {said}" if advice or web.is_http(url) else ""
+                raise Inaccessible(
+                    f"{web.shown(url)} cannot be opened ({type(error).__name__}){status}"
+                    + (f"; {advice}" if advice else "")
+                ) from error
             failure, left_s = f"{type(error).__name__}: {error}", deadline - time.monotonic()
             if attempt >= ATTEMPTS and left_s <= 0:
                 raise _given_up(url, attempt, failure) from error
@@ -145,7 +152,30 @@ def retried(url: str, work: Callable[[], T]) -> T:
 
 
 def from_store(url: str, work: Callable[[Any, str], T]) -> T:
-    """The result of `work(file system, path)`, bounded in time and retried. Raises as `retried`."""
+    """The result of `work(file system, path)`, bounded in time and retried. Raises as `retried`.
+
+    The work may be a listing of many pages, of which fsspec tells nothing before the last. So it
+    is waited for as long as the store answers another question, up to `LISTING_S`.
+    """
+    system, path = file_system(url)
+    folder = re.split(r"/[^/]*[*?\[]", path)[0]
+
+    def attempt() -> T:
+        deadline, waiting = time.monotonic() + LISTING_S, ProgressLog(f"listing {url}")
+
+        def answers() -> bool:
+            waiting.advance(0)
+            with suppress(*FINAL):  # a new name each time, which no cache knows
+                _bounded(lambda _: system.info(f"{folder}/{uuid.uuid4().hex}"))
+            return time.monotonic() < deadline
+
+        return _bounded(lambda _: work(system, path), answers)
+
+    return retried(url, attempt)
+
+
+def _ask_store(url: str, work: Callable[[Any, str], T]) -> T:
+    """As `from_store`, for work that is a single request."""
     system, path = file_system(url)
     return retried(url, lambda: _bounded(lambda progress: work(system, path)))
 
@@ -178,7 +208,7 @@ def file_info(url: str) -> dict[str, Any]:
     """What its server tells of a file: `size` and more. Raises as `retried`."""
     if web.is_http(url):
         return retried(url, lambda: web.info(url, STALL_TIMEOUT_S))
-    return from_store(url, lambda system, path: dict(system.info(path)))
+    return _ask_store(url, lambda system, path: dict(system.info(path)))
 
 
 def fingerprint(url: str) -> str:
@@ -192,7 +222,9 @@ def fingerprint(url: str) -> str:
 
 
 @contextmanager
-def open_file(url: str, seeks: bool = False, typed: bool = False) -> Iterator[IO[bytes]]:
+def open_file(
+    url: str, seeks: bool = False, typed: bool = False, size: int | None = None
+) -> Iterator[IO[bytes]]:
     """A path, a URL or a `pipe:` as a buffered stream; only what is read is fetched.
 
     Args:
@@ -200,6 +232,7 @@ def open_file(url: str, seeks: bool = False, typed: bool = False) -> Iterator[IO
             then copied to a temporary one first.
         typed: `url` is the user's own word. Only then is a `pipe:` run: of a name that was found in
             a folder, a table or an index it is part of a path.
+        size: of the file, where a listing has told it; that saves a request.
 
     Raises:
         FetchError: as `retried`, also from the stream's methods; a command has failed.
@@ -210,7 +243,7 @@ def open_file(url: str, seeks: bool = False, typed: bool = False) -> Iterator[IO
         with path.open("rb", buffering=BUFFER_BYTES) as file:
             yield file
         return
-    raw = _Command(url) if is_command else _RemoteFile(url)
+    raw = _Command(url) if is_command else _RemoteFile(url, seeks, size)
     with io.BufferedReader(raw, BUFFER_BYTES) as stream:
         if not seeks or raw.has_ranges():
             yield stream
@@ -221,19 +254,31 @@ def open_file(url: str, seeks: bool = False, typed: bool = False) -> Iterator[IO
             yield copy
 
 
+def expect(stream: IO[bytes], end: int) -> None:
+    """Say that a stream of `open_file` will be read up to byte `end`, so that no more is asked of
+    its server. Reading past it still works."""
+    if isinstance(raw := getattr(stream, "raw", None), _RemoteFile):
+        raw.expected_end = end
+
+
 class _RemoteFile(io.RawIOBase):
     """A file at a URL; each read is retried by itself, so any number of breaks is survived."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, seeks: bool, size: int | None) -> None:
         super().__init__()
-        self._url, self._position = url, 0
+        self._url, self._position, self._size = url, 0, size
+        self.expected_end: int | None = 0 if seeks else None  # None: the file is read through
+        self._unexpected = 0  # bytes read in a row past that end
         self._http = web.Download(url, STALL_TIMEOUT_S) if web.is_http(url) else None
-        self._size: int | None = None
+        if url.startswith(HUB):
+            self._http = _ask_store(url, _hub_download)
         self._block = (0, b"")  # of a store: where it begins, and its bytes
         self._block_bytes = BLOCK_BYTES  # of the next one
 
     def has_ranges(self) -> bool:
-        return self._http is None or retried(self._url, self._http.has_ranges)
+        if self._http is None or self._url.startswith(HUB):
+            return True
+        return retried(self._url, self._http.has_ranges)
 
     def readable(self) -> bool:
         return True
@@ -244,14 +289,20 @@ class _RemoteFile(io.RawIOBase):
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         if whence == os.SEEK_END:
             offset += self._length()
-        self._position = offset + (self._position if whence == os.SEEK_CUR else 0)
+        offset += self._position if whence == os.SEEK_CUR else 0
+        if offset != self._position:
+            self._position, self._unexpected = offset, 0
         return self._position
 
     def readinto(self, buffer: Any) -> int:
+        end = self.expected_end
+        if is_past := end is not None and end <= self._position:
+            end = self._position + max(len(buffer), self._unexpected // 4)  # ranges grow
         if (http := self._http) is not None:
-            content = retried(self._url, lambda: http.read(self._position, len(buffer)))
+            content = retried(self._url, lambda: http.read(self._position, len(buffer), end))
         else:
-            content = self._read_store(len(buffer))
+            content = self._read_store(len(buffer), end)
+        self._unexpected = self._unexpected + len(content) if is_past else 0
         buffer[: len(content)] = content
         self._position += len(content)
         return len(content)
@@ -262,11 +313,13 @@ class _RemoteFile(io.RawIOBase):
         super().close()
 
     def _length(self) -> int:
+        if self._size is None and self._http is not None:
+            self._size = self._http.size
         if self._size is None:
             self._size = int(file_info(self._url)["size"])
         return self._size
 
-    def _read_store(self, count: int) -> bytes:
+    def _read_store(self, count: int, end: int | None) -> bytes:
         start, block = self._block
         if not start <= self._position < start + len(block):
             start, size = self._position, self._length()
@@ -277,11 +330,16 @@ class _RemoteFile(io.RawIOBase):
                 # A block shows no progress until it is whole: on a slow link, ask for less.
                 wanted = self._block_bytes
                 self._block_bytes = max(BUFFER_BYTES, wanted // 4)
-                return bytes(system.cat_file(path, start=start, end=min(start + wanted, size)))
+                stop = min(start + wanted, size, end or size)
+                # fsspec's own `cat_file` reads ahead, and throws that away
+                is_plain = type(system).cat_file is fsspec.AbstractFileSystem.cat_file
+                options = {"cache_type": "none"} if is_plain else {}
+                block = bytes(system.cat_file(path, start=start, end=stop, **options))
+                self._block_bytes = min(BLOCK_BYTES, 2 * wanted)
+                return block
 
-            block = from_store(self._url, read)
+            block = _ask_store(self._url, read)
             self._block = (start, block)
-            self._block_bytes = min(BLOCK_BYTES, max(BUFFER_BYTES, 2 * len(block)))
         return block[self._position - start : self._position - start + count]
 
 
@@ -324,6 +382,14 @@ class _Command(io.RawIOBase):
         super().close()
 
 
+def _hub_download(system: Any, path: str) -> web.Download:
+    """A file of the hub over plain HTTP. Its own client makes a request for each block, and the hub
+    limits their number."""
+    from huggingface_hub.utils import build_hf_headers
+
+    return web.Download(system.url(path), STALL_TIMEOUT_S, build_hf_headers(token=system.token))
+
+
 def _download(url: str, target: Path) -> None:
     if web.is_http(url):
         with open_file(url) as stream, target.open("wb") as file:
@@ -347,9 +413,10 @@ def _given_up(url: str, tries: int, failure: str) -> FetchError:
     )
 
 
-def _bounded(work: Callable[[Progress], T]) -> T:
+def _bounded(work: Callable[[Progress], T], is_alive: Callable[[], bool] = lambda: False) -> T:
     """The result of `work`, from a thread of its own, since not every file system bounds its waits.
-    A thread that stalls is left behind and ends with its next byte."""
+    A thread that stalls is left behind and ends with its next byte, unless `is_alive` says to
+    wait on."""
     progress = Progress()
     results: list[T] = []
     failures: list[Exception] = []
@@ -364,7 +431,9 @@ def _bounded(work: Callable[[Progress], T]) -> T:
     thread.start()
     while thread.is_alive():
         left_s = progress.heard + STALL_TIMEOUT_S - time.monotonic()
-        if left_s <= 0:
+        if left_s <= 0 and is_alive():
+            progress.relative_update()
+        elif left_s <= 0:
             progress.abandoned = True
             raise TimeoutError(f"nothing came for {STALL_TIMEOUT_S:g} s")
         thread.join(left_s)

@@ -11,6 +11,8 @@ import re
 import ssl
 import urllib.error
 import urllib.request
+from collections.abc import Mapping
+from contextlib import nullcontext, suppress
 from http.client import HTTPResponse
 from typing import Any
 from urllib.parse import quote, unquote, urljoin, urlsplit
@@ -18,6 +20,7 @@ from urllib.parse import quote, unquote, urljoin, urlsplit
 import fsspec
 
 PASSING = (408, 425, 429)  # statuses below 500 after which another try may succeed
+DENIED = (401, 403, 407)
 READ_THROUGH_BYTES = 2**20  # a shorter jump forward is cheaper than another request
 _LINK = re.compile(r"""<a\s[^>]*?href=["']([^"'#?]+)["']""", re.IGNORECASE)
 _URL_CHARACTERS = "%/:?=&;@+$,!~*'()[]"
@@ -35,6 +38,16 @@ class Unavailable(Exception):
         self.retry_after_s = retry_after_s
 
 
+class _Redirects(urllib.request.HTTPRedirectHandler):
+    """Passes a login on within its server, and to no other."""
+
+    def redirect_request(self, req: urllib.request.Request, *args: Any, **kwargs: Any) -> Any:
+        moved = super().redirect_request(req, *args, **kwargs)
+        if moved is not None and urlsplit(moved.full_url)[:2] == urlsplit(req.full_url)[:2]:
+            moved.unredirected_hdrs.update(req.unredirected_hdrs)
+        return moved
+
+
 def is_http(url: str) -> bool:
     """Whether `url` is one for this module."""
     return url.startswith(("http://", "https://"))
@@ -45,10 +58,17 @@ def shown(url: str) -> str:
     return re.sub(r"(?<=://)[^/@]*@", "", url).partition("?")[0] if is_http(url) else url
 
 
-def request(url: str, timeout_s: float, method: str = "GET", start: int | None = None) -> Any:
-    """The open response, of the bytes from `start` on where the server knows ranges.
+def request(
+    url: str,
+    timeout_s: float,
+    method: str = "GET",
+    start: int | None = None,
+    end: int | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> Any:
+    """The open response, of the bytes from `start` to `end` where the server knows ranges.
 
-    Headers, as for a token, come from fsspec's configuration of the protocol.
+    Without `headers`, as for a token, they come from fsspec's configuration of the protocol.
 
     Raises:
         FileNotFoundError, PermissionError, Refused: for good.
@@ -59,15 +79,15 @@ def request(url: str, timeout_s: float, method: str = "GET", start: int | None =
     path, query = (quote(part, safe=_URL_CHARACTERS) for part in (parts.path, parts.query))
     bare = parts._replace(netloc=host, path=path, query=query).geturl()
     asked = urllib.request.Request(bare, method=method, headers={"User-Agent": "dd-lightning"})
-    private = dict(fsspec.config.conf.get(parts.scheme, {}).get("headers", {}))
+    private = dict(headers or fsspec.config.conf.get(parts.scheme, {}).get("headers", {}))
     if login:
         private["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
     for name, value in private.items():
         asked.add_unredirected_header(name, value)
     if start is not None:
-        asked.add_header("Range", f"bytes={start}-")
+        asked.add_header("Range", f"bytes={start}-{'' if end is None else end - 1}")
     try:  # a new opener each time: it reads the proxies from the environment
-        return urllib.request.build_opener().open(asked, timeout=timeout_s)
+        return urllib.request.build_opener(_Redirects).open(asked, timeout=timeout_s)
     except urllib.error.HTTPError as error:
         if error.code == 416:  # `start` is the end of the file
             return error
@@ -102,32 +122,43 @@ def links(folder: str, timeout_s: float) -> list[str]:
 class Download:
     """Bytes of one file from any position; reading on uses the same response."""
 
-    def __init__(self, url: str, timeout_s: float) -> None:
-        self._url, self._timeout_s = url, timeout_s
+    def __init__(
+        self, url: str, timeout_s: float, headers: Mapping[str, str] | None = None
+    ) -> None:
+        self._url, self._timeout_s, self._headers = url, timeout_s, headers
         self._response: HTTPResponse | None = None
         self._position = 0  # of the response
+        self._end: int | None = None  # of the response, if it is a range
         self._size: int | None = None
         self._version: tuple[int | None, str | None] | None = None  # size and ETag
         self._ranges: bool | None = None
 
+    @property
+    def size(self) -> int | None:
+        """The file's size, if a response has told it."""
+        return self._size
+
     def has_ranges(self) -> bool:
         """Whether the server sends parts of the file. Raises as `request`."""
         if self._ranges is None:
-            self._open(0)
+            self._open(0, 1)
         return bool(self._ranges)
 
-    def read(self, position: int, count: int) -> bytes:
-        """At most `count` bytes; none only at the end of the file. Raises as `request`."""
+    def read(self, position: int, count: int, end: int | None = None) -> bytes:
+        """At most `count` bytes; none only at the end of the file. Raises as `request`.
+
+        Args:
+            end: of the range that is asked for, if a request is needed.
+        """
         if self._size is not None and position >= self._size:
             return b""
         try:
-            ahead = position - self._position
-            if self._response is None or ahead < 0 or (self._ranges and ahead > READ_THROUGH_BYTES):
-                self._open(position)
-            while self._position < position:
-                if not self._next(min(position - self._position, READ_THROUGH_BYTES)):
-                    return b""
-            return self._next(count)
+            if self._reaches(position):
+                # A server drops a response that lay idle. That is no outage: ask again at once.
+                with suppress(ConnectionError) if self._ranges else nullcontext():
+                    return self._read_on(position, count)
+            self._open(position, end)
+            return self._read_on(position, count)
         except BaseException:
             self.close()
             raise
@@ -138,11 +169,24 @@ class Download:
             self._response.close()
             self._response = None
 
-    def _open(self, position: int) -> None:
+    def _reaches(self, position: int) -> bool:
+        """Whether the open response is the cheapest way to `position`."""
+        ahead = position - self._position
+        if self._response is None or ahead < 0 or (self._end and position >= self._end):
+            return False
+        return not self._ranges or ahead <= READ_THROUGH_BYTES
+
+    def _read_on(self, position: int, count: int) -> bytes:
+        while self._position < position:
+            if not self._next(min(position - self._position, READ_THROUGH_BYTES)):
+                return b""
+        return self._next(count)
+
+    def _open(self, position: int, end: int | None) -> None:
         self.close()
-        response = request(self._url, self._timeout_s, start=position)
+        response = request(self._url, self._timeout_s, "GET", position, end, self._headers)
         self._response, self._ranges = response, response.status != 200
-        self._position = position if self._ranges else 0
+        self._position, self._end = (position, end) if self._ranges else (0, None)
         if response.status == 416:
             self._size = position
             return
@@ -175,4 +219,4 @@ def _failure(error: urllib.error.HTTPError) -> Exception:
         return Unavailable(status, float(asked) if asked.isdecimal() else 0.0)
     if error.code in (404, 410):
         return FileNotFoundError(status)
-    return PermissionError(status) if error.code in (401, 403, 407) else Refused(status)
+    return PermissionError(status) if error.code in DENIED else Refused(status)

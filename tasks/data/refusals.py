@@ -1,0 +1,62 @@
+"""Tells a store's refusal from its outage, and names the remedy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from . import web
+
+# Errors of botocore, google-auth and Azure, by name: none of these need be installed.
+NO_LOGIN = (
+    "NoCredentialsError",
+    "PartialCredentialsError",
+    "ProfileNotFound",
+    "UnauthorizedSSOTokenError",
+    "DefaultCredentialsError",
+    "ClientAuthenticationError",
+)
+_GOOGLE = "set GOOGLE_APPLICATION_CREDENTIALS, or FSSPEC_GCS_TOKEN=anon for a public bucket"
+REMEDIES = {
+    "hf": "check its name, accept its terms on the hub, and set HF_TOKEN or run `hf auth login`",
+    "s3": "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or FSSPEC_S3_ANON=true for a public "
+    "bucket",
+    "gs": _GOOGLE,
+    "gcs": _GOOGLE,
+}
+
+
+def remedy(url: str, error: BaseException) -> str | None:
+    """What to do if `error` says that access to `url` is denied; None if it says anything else."""
+    if any(type(one).__name__ == "OfflineModeIsEnabled" for one in _causes(error)):
+        return "unset HF_HUB_OFFLINE, or download the files and name their folder"
+    if not any(map(_is_denial, _causes(error))):
+        return None
+    if web.is_http(url):
+        return "give a login or a fresh signature in the URL, or headers in fsspec's configuration"
+    return REMEDIES.get(url.partition("://")[0], "give a login in fsspec's configuration")
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether a library has failed because its server is away or overloaded."""
+    kinds = {kind.__name__ for one in _causes(error) for kind in type(one).__mro__}
+    if kinds & {"ConnectionError", "TimeoutError", "TransportError"}:  # the last is httpx's
+        return "OfflineModeIsEnabled" not in kinds
+    return any(_status(one) in (*web.PASSING, 500, 502, 503, 504) for one in _causes(error))
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    for _ in range(8):  # a chain may be a ring
+        if error is not None:
+            yield error
+            error = error.__cause__
+
+
+def _is_denial(error: BaseException) -> bool:
+    has_no_login = isinstance(error, PermissionError) or type(error).__name__ in NO_LOGIN
+    return has_no_login or _status(error) in web.DENIED
+
+
+def _status(error: BaseException) -> object:
+    answer = getattr(error, "response", error)
+    statuses = (getattr(answer, name, None) for name in ("status_code", "status", "code"))
+    return next(filter(None, statuses), None)
