@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Real
 from typing import TYPE_CHECKING, Any
@@ -95,12 +95,14 @@ def optimizer_of(
     module: pl.LightningModule,
     config: OptimizerConfig,
     matrices: Sequence[torch.nn.Parameter] | None = None,
+    options: Callable[[torch.nn.Parameter, Mapping[str, Any]], dict[str, Any]] | None = None,
 ) -> dict[str, Any]:
     """What `configure_optimizers` returns: the optimizer of the trainable parameters, and its rate
     for each step.
 
     Args:
         matrices: what Muon trains; None: all weights of two dimensions but embeddings and heads.
+        options: gives for a weight and its group the options that are to differ, such as `lr`.
 
     Raises:
         ValueError: a schedule without an end, or Muon without a matrix.
@@ -108,6 +110,9 @@ def optimizer_of(
     import torch
 
     optimizer = _muon(module, config, matrices) if config.kind == "muon" else _adamw(module, config)
+    if options is not None:
+        groups = optimizer.param_groups
+        groups[:] = [part for group in groups for part in _split(group, options)]
     total_steps = _total_steps(module, config) if config.schedule != "constant" else 0
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: config.factor(step, total_steps)
@@ -116,6 +121,15 @@ def optimizer_of(
         "optimizer": optimizer,
         "lr_scheduler": {"scheduler": schedule, "interval": "step"},
     }
+
+
+def _split(group: dict[str, Any], options: Callable[..., dict[str, Any]]) -> list[dict[str, Any]]:
+    """One group for each set of options that its weights have."""
+    parts: dict[tuple[Any, ...], dict[str, Any]] = {}
+    for weight in group["params"]:
+        own = {key: new for key, new in options(weight, group).items() if new != group[key]}
+        parts.setdefault(tuple(own.items()), group | own | {"params": []})["params"].append(weight)
+    return list(parts.values()) or [group]
 
 
 def _adamw(module: pl.LightningModule, config: OptimizerConfig) -> torch.optim.Optimizer:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 import lightning.pytorch as pl
 import torch
 from PIL import Image
+from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
 from dd_lightning.tasks import models
@@ -41,6 +44,33 @@ def batch_for(module):
         return {"pixel_values": images, "labels": torch.arange(len(COLOURS))}
     captions = torch.stack([module.encode_caption(one)[0] for one in COLOURS])
     return {"pixel_values": images, "input_ids": captions}
+
+
+def talk(*turns):
+    """Messages of a user and an assistant in turns; "@" is an image."""
+    return [
+        {
+            "role": ("user", "assistant")[number % 2],
+            "content": [
+                {"type": "image"} if part == "@" else {"type": "text", "text": part}
+                for part in re.findall("@|[^@]+", turn)
+            ],
+        }
+        for number, turn in enumerate(turns)
+    ]
+
+
+def conversation_batch(module, *talks):
+    """For `vlm`; the images have the first of `COLOURS`."""
+    ids, labels, images, _ = zip(*map(module.encode_conversation, talks), strict=True)
+    batch = {
+        "input_ids": pad_sequence([*map(torch.tensor, ids)], True),
+        "labels": pad_sequence([*map(torch.tensor, labels)], True, -100),
+        "attention_mask": pad_sequence([torch.ones(len(one)).long() for one in ids], True),
+    }
+    if any(images):
+        batch["pixel_values"] = batch_for(module)["pixel_values"][: sum(images)]
+    return batch
 
 
 def loader(*batches):

@@ -21,5 +21,5 @@ task:
       warmup_steps: 1000
       final_ratio: 0.05
       beta2: 0.99
-      weight_decay: 4.8e-05       # 1 / steps
+      weight_decay: 0.028        # 1 / (steps * lr): torch's AdamW multiplies it by the rate
   data: {sequence_length: 2048, batch_size: 7, num_workers: 2}  # 21 sequences a step and learner

@@ -9,9 +9,12 @@ module:
   config: {}                     # fields that differ: +task.module.config.num_hidden_layers=4
   lora: null                     # fields of peft's LoraConfig, as {r: 16}: train only adapters
   z_loss: 0.0                    # weight of the squared log of the softmax's normalizer
+  document_masks: false          # true: no attention between the documents of a sequence
+  chat_template: null            # a Jinja file; null: the tokenizer's, else a plain one
   compile: false                 # torch.compile, block by block
   activation_checkpointing: false  # recompute each block in the backward pass
-  peak_tflops: null              # of a device, for the MFU; null: by Lightning's table
+  peak_tflops: null              # of a device, for the MFU; null: by its name
+  tf32: true                     # on a GPU, for the products that are in float32
   optimizer:
     kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
     lr: 6e-4                     # of AdamW, at its peak

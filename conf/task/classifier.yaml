@@ -13,7 +13,8 @@ module:
   classes: ${task.data.classes}
   compile: false                 # torch.compile, block by block
   activation_checkpointing: false  # recompute each block in the backward pass
-  peak_tflops: null              # of a device, for the MFU; null: by Lightning's table
+  peak_tflops: null              # of a device, for the MFU; null: by its name
+  tf32: true                     # on a GPU, for the products that are in float32
   optimizer:
     kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
     lr: 1e-3                     # of AdamW, at its peak

@@ -7,9 +7,12 @@ module:
   pretrained: false              # a tag of open_clip or a file; true for hf-hub: and folders
   loss: clip                     # or siglip
   config: {}                     # fields that differ: +task.module.config.vision_cfg.image_size=160
+  prompts: simple                # for zero-shot accuracy: 7; openai: the 80 of published figures
+  decay_positions: false         # true: weight decay on the positional embeddings too
   compile: false                 # torch.compile, block by block
   activation_checkpointing: false  # recompute each block in the backward pass
-  peak_tflops: null              # of a device, for the MFU; null: by Lightning's table
+  peak_tflops: null              # of a device, for the MFU; null: by its name
+  tf32: true                     # on a GPU, for the products that are in float32
   optimizer:
     kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
     lr: 5e-4                     # of AdamW, at its peak

@@ -1,4 +1,4 @@
-# Image tokens into a language model (LLaVA), on your captions and plain text: docs/pretraining.md.
+# Image tokens into a language model (LLaVA), on captions or conversations: docs/pretraining.md.
 name: vlm  # in reports
 
 module:
@@ -10,9 +10,16 @@ module:
   tokenizer: null                # hub name, folder or bytes; null: the language model's
   config: {}                     # fields of the language model that differ
   caption_length: 64             # tokens; longer captions are cut, and counted
+  conversation_length: null      # the same, with the images' tokens; null: up to 2,048
+  chat_template: null            # a Jinja file; null: the tokenizer's, else a plain one
+  part_lr:
+    vision: auto                 # its peak rate; auto: optimizer.lr, at most 5e-5 if pretrained
+    projector: auto              # auto: optimizer.lr
+    language: auto               # as vision
   compile: false                 # torch.compile, block by block
   activation_checkpointing: false  # recompute each block in the backward pass
-  peak_tflops: null              # of a device, for the MFU; null: by Lightning's table
+  peak_tflops: null              # of a device, for the MFU; null: by its name
+  tf32: true                     # on a GPU, for the products that are in float32
   optimizer:
     kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
     lr: 6e-4                     # of AdamW, at its peak
@@ -24,12 +31,12 @@ module:
 
 data:
   _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
-  train: ""                      # webdataset shards, or a CSV or TSV of path and caption
+  train: ""                      # images with captions or conversations: docs/data.md
   validation: null               # null: the validation files beside train, else a held-out part
   text: null                     # plain text that is mixed in, as causal_lm's train
   text_batch_size: 0             # its sequences in each step and rank
   text_length: 128               # their tokens
-  batch_size: 16                 # images a step and rank
+  batch_size: 16                 # samples a step and rank
   num_workers: 0                 # loader processes of each rank
   validation_samples: 512        # null: all
   shuffle_buffer: 1000           # samples that are shuffled together

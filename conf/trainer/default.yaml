@@ -2,7 +2,7 @@
 max_steps: 1000
 max_epochs: -1              # the data streams are endless: max_steps ends a learner
 accelerator: auto           # a GPU for each rank where there are any, else the CPU; simulated: cpu
-precision: 32-true
+precision: null             # 32-true; on a GPU that has it, bf16-mixed for the pretraining tasks
 gradient_clip_val: 1.0
 accumulate_grad_batches: 1
 log_every_n_steps: 10

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import lightning.pytorch as pl
+import torch
 import torch.distributed as dist
 from lightning.pytorch.strategies import FSDPStrategy
 from lightning.pytorch.trainer.states import TrainerFn
@@ -19,6 +20,7 @@ from dd_lightning.records import write_mfu
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimizer_of
 
 from . import blocks
+from .precision import autocast_experts
 from .settings import check_flag, check_number
 from .speed import Speedometer, peak_flops
 
@@ -32,16 +34,18 @@ class PretrainingModule(pl.LightningModule):
 
     A task defines `build`, `loss`, `measure` and `count_tokens`. The network exists only after
     `configure_model`, so making the module is cheap, and checks its settings. Training logs
-    `train_loss`, `tokens_per_s` and, where the device's peak is known, `mfu`.
+    `train_loss`, `lr`, `grad_norm` (before clipping), `tokens_per_s` and, where it is known, `mfu`.
 
     Args:
         optimizer: fields of `OptimizerConfig`.
         compile: `torch.compile` each block for training.
         activation_checkpointing: recompute each block's activations in the backward pass.
-        peak_tflops: of one device, for the MFU; None looks the device up in Lightning's table.
+        peak_tflops: of one device, for the MFU; None looks the device up by its name.
+        tf32: on a GPU, train with TF32 for the products that are in float32.
     """
 
     export_format: ClassVar[str]  # of `dd-lightning export`, that the network's library loads
+    gpu_precision: ClassVar[str] = "bf16-mixed"  # what `trainer.precision=null` is on a GPU
     model: Any
 
     def __init__(
@@ -50,10 +54,15 @@ class PretrainingModule(pl.LightningModule):
         compile: bool = False,
         activation_checkpointing: bool = False,
         peak_tflops: float | None = None,
+        tf32: bool = False,
     ) -> None:
         super().__init__()
         self.optimizer_config = build_config(OptimizerConfig, "optimizer", optimizer or {})
-        self._for_training = []  # applied to the network before its first fit
+        self._tf32 = check_flag("tf32", tf32)
+        self._matmul_precision: str | None = None  # of the process, before the fit
+        self._of_step: dict[str, Any] = {}  # logged with the batch that has made the step
+        self._for_training: list[Callable[[nn.Module], None]] = []  # before the first fit
+        self._for_training.append(autocast_experts)
         if check_flag("compile", compile):
             self._for_training.append(blocks.compile_blocks)
         if check_flag("activation_checkpointing", activation_checkpointing):
@@ -89,6 +98,14 @@ class PretrainingModule(pl.LightningModule):
         """The metrics of a validation, from the means of `measure` over all batches and ranks."""
         return means
 
+    def group_options(self, name: str, group: Mapping[str, Any]) -> dict[str, Any]:
+        """The optimizer's options that differ from its group's for this weight of the network."""
+        return {}
+
+    def has_fixed_cost(self, batch: Batch) -> bool:
+        """Whether batches of this kind all take the same FLOPs, as the MFU assumes."""
+        return True
+
     # --- Building ---------------------------------------------------------------------------------
 
     def configure_model(self) -> None:
@@ -116,11 +133,21 @@ class PretrainingModule(pl.LightningModule):
         whole = self.build(weights=True) if mesh.get_local_rank() == 0 else None
         with blocks.parameters_on_meta():
             network = self.build(weights=False)
-        blocks.shard(network, whole, mesh, self.trainer.strategy.root_device)
+        device, precision = self.trainer.strategy.root_device, str(self.trainer.precision)
+        blocks.shard(network, whole, mesh, device, precision)
         return network
 
     def configure_optimizers(self) -> Any:
-        return optimizer_of(self, self.optimizer_config, blocks.hidden_matrices(self.model))
+        names = {id(weight): name for name, weight in self.model.named_parameters()}
+
+        def options(weight: nn.Parameter, group: Mapping[str, Any]) -> dict[str, Any]:
+            # By group: an AdamW that is made with `fused` unscales its own gradients, and Lightning
+            # then refuses to clip them.
+            fused = {"fused": True} if "fused" in group and weight.is_cuda else {}
+            return fused | self.group_options(names.get(id(weight), ""), group)
+
+        matrices = blocks.hidden_matrices(self.model)
+        return optimizer_of(self, self.optimizer_config, matrices, options)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self.model(*args, **kwargs)
@@ -128,24 +155,41 @@ class PretrainingModule(pl.LightningModule):
     # --- Training ---------------------------------------------------------------------------------
 
     def on_train_start(self) -> None:
+        if self._tf32 and self.device.type == "cuda":
+            self._matmul_precision = torch.get_float32_matmul_precision()
+            torch.set_float32_matmul_precision("high")
         peak = self._peak or peak_flops(self.device, str(self.trainer.precision))
-        trained = sum(weight.numel() for weight in self.parameters() if weight.requires_grad)
-        self._speed = Speedometer(peak, trained / sum(one.numel() for one in self.parameters()))
+        self._speed = Speedometer(peak)
+
+    def on_train_end(self) -> None:
+        if self._matmul_precision is not None:
+            torch.set_float32_matmul_precision(self._matmul_precision)
 
     def training_step(self, batch: Batch, batch_index: int) -> Tensor:
+        if not self.has_fixed_cost(batch):
+            self._speed.drop_mfu()
         with self._speed.forward(self.count_tokens(batch)):
             loss = self.loss(batch)
         self.log("train_loss", loss.detach(), batch_size=1)
         return loss
 
+    def on_before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
+        every = self.trainer.log_every_n_steps  # type: ignore[attr-defined]
+        if every and (self.trainer.global_step + 1) % every == 0:
+            gradients = [one.grad for one in self.parameters() if one.grad is not None]
+            norm = torch.nn.utils.get_total_norm(gradients)
+            self._of_step = {
+                "lr": max(group["lr"] for group in optimizer.param_groups if group["params"]),
+                "grad_norm": norm.full_tensor() if hasattr(norm, "full_tensor") else norm,
+            }
+
     def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
         self._speed.end_batch()
         trainer = self.trainer
-        every = trainer.log_every_n_steps  # type: ignore[attr-defined]
-        has_stepped = (batch_index + 1) % trainer.accumulate_grad_batches == 0
-        if has_stepped and every and trainer.global_step % every == 0:
+        of_step, self._of_step = self._of_step, {}
+        if of_step:
             rates = self._speed.report(trainer.world_size)
-            self.log_dict(rates, batch_size=1)
+            self.log_dict(rates | of_step, batch_size=1)
             is_learner = hasattr(trainer.strategy, "identity")
             if "mfu" in rates and is_learner and trainer.is_global_zero:
                 write_mfu(Path(trainer.default_root_dir), rates["mfu"])

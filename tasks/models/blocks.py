@@ -18,6 +18,8 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils.checkpoint import checkpoint
 
+from .precision import gathering_policy
+
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
@@ -87,7 +89,11 @@ def parameters_on_meta() -> Iterator[None]:
 
 @torch.no_grad()
 def shard(
-    empty: nn.Module, whole: nn.Module | None, mesh: DeviceMesh, device: torch.device
+    empty: nn.Module,
+    whole: nn.Module | None,
+    mesh: DeviceMesh,
+    device: torch.device,
+    precision: str = "32-true",
 ) -> None:
     """Apply FSDP2 to a network on the meta device, and fill its shards one tensor at a time.
 
@@ -100,7 +106,7 @@ def shard(
     from torch.distributed.tensor import DTensor, distribute_tensor
 
     for unit in (*blocks_of(empty), empty):
-        fully_shard(unit, mesh=mesh)
+        fully_shard(unit, mesh=mesh, mp_policy=gathering_policy(unit, precision))
     empty.to_empty(device=device)
     for name, own in empty.named_parameters():
         assert isinstance(own, DTensor)

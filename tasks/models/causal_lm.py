@@ -1,6 +1,6 @@
 """Next-token prediction with any causal language model of transformers, dense or with experts.
 
-Shapes: B sequences, L tokens, V the vocabulary.
+Shapes: B sequences, L tokens.
 """
 
 from __future__ import annotations
@@ -22,20 +22,16 @@ from dd_lightning.tasks.vision.extra import require
 
 from . import hub
 from .base import Batch, PretrainingModule, Sums
+from .chat import ConversationEncoder, chat_template_of
+from .head_loss import IGNORED, HeadLoss, Prediction
 from .settings import applying, check_fields, check_flag, check_number, require_packages
 
-IGNORED = -100  # a label that does not count
 
-
-def next_token_loss(logits_BLV: Tensor, labels_BL: Tensor) -> tuple[Tensor, Tensor]:
-    """The summed cross-entropy of each next token in nats, and the number of these tokens.
-
-    Args:
-        labels_BL: not shifted, as in transformers.
-    """
-    targets = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
-    total = F.cross_entropy(logits_BLV.flatten(0, 1).float(), targets, reduction="sum")
-    return total, (targets != IGNORED).sum()
+def document_positions(ids_BL: Tensor, end: int) -> Tensor:
+    """Positions that begin at 0 after each `end`. transformers masks attention by them."""
+    places = torch.arange(ids_BL.shape[1], device=ids_BL.device)
+    begins = F.pad(ids_BL[:, :-1] == end, (1, 0))
+    return places - (places * begins).cummax(1).values
 
 
 def with_perplexity(means: dict[str, float]) -> dict[str, float]:
@@ -56,7 +52,8 @@ def check_length(config: Any, length: int, setting: str) -> None:
 
 
 class CausalLMModule(PretrainingModule):
-    """Trains on batches `{"input_ids": [B, L]}`; optional `labels` are -100 at padding.
+    """Trains on batches `{"input_ids": [B, L]}`; optional `labels` are -100 where no loss is
+    taken, as `encode_conversation` makes them.
 
     Validation logs `val_loss` (nats a token, without auxiliary losses) and `perplexity`.
 
@@ -67,6 +64,8 @@ class CausalLMModule(PretrainingModule):
         config: fields of its transformers configuration that are to differ.
         lora: fields of peft's `LoraConfig`; only the adapters are then trained and sent.
         z_loss: weight of the squared log of the softmax's normalizer in the training loss.
+        document_masks: a token attends only to its own document or conversation.
+        chat_template: a Jinja file; None takes the tokenizer's, or else a plain one.
         training: arguments of `PretrainingModule`.
     """
 
@@ -80,6 +79,8 @@ class CausalLMModule(PretrainingModule):
         config: Mapping[str, Any] | None = None,
         lora: Mapping[str, Any] | None = None,
         z_loss: float = 0.0,
+        document_masks: bool = False,
+        chat_template: str | None = None,
         **training: Any,
     ) -> None:
         require_packages("CausalLMModule")
@@ -98,6 +99,12 @@ class CausalLMModule(PretrainingModule):
         )
         self.vocab_size: int = self.config.get_text_config().vocab_size
         self._balance = balancing_weight(self.config.get_text_config())
+        self._masks = check_flag("document_masks", document_masks)
+        self._head_loss = HeadLoss()
+        template = chat_template_of(self.tokenizer, chat_template)
+        if chat_template or not self.tokenizer.chat_template:
+            self.tokenizer.chat_template = template  # for the export
+        self.encode_conversation = ConversationEncoder(self.tokenizer, template)
 
     def build(self, weights: bool) -> nn.Module:
         from transformers import AutoModelForCausalLM
@@ -107,27 +114,36 @@ class CausalLMModule(PretrainingModule):
             network = hub.load_weights(AutoModelForCausalLM, "model", self._name, config)
         else:
             network = AutoModelForCausalLM.from_config(config, dtype=torch.get_default_dtype())
+        if weights and self._masks and not _separates_documents(network):
+            raise SettingError(
+                f"document_masks is true, but a {config.model_type} model cannot keep documents "
+                "apart; allowed: false, or a model such as Llama or Qwen3."
+            )
         return network if self._lora is None else _with_adapters(network, self._lora)
 
-    def _predict(self, batch: Batch, **options: Any) -> tuple[Any, Tensor, Tensor]:
+    def _predict(self, batch: Batch, **options: Any) -> Prediction:
         ids_BL = batch["input_ids"]
         check_length(self.config, ids_BL.shape[1], "task.data.sequence_length")
-        output = self.model(input_ids=ids_BL, use_cache=False, **options)
-        return output, *next_token_loss(output.logits, batch.get("labels", ids_BL))
+        if self._masks and "position_ids" in batch:
+            options["position_ids"] = batch["position_ids"]
+        elif self._masks:
+            options["position_ids"] = document_positions(ids_BL, self.tokenizer.eos_token_id)
+        labels_BL, sparse = batch.get("labels", ids_BL), "position_ids" in batch
+        return self._head_loss(self.model, labels_BL, sparse=sparse, input_ids=ids_BL, **options)
 
     def loss(self, batch: Batch) -> Tensor:
         options = {"output_router_logits": True} if self._balance else {}
-        output, total, count = self._predict(batch, **options)
+        total, count, balance = self._predict(batch, z_loss=self._z_loss, **options)
         loss = total / count.clamp(min=1)
-        if self._balance and output.get("aux_loss") is not None:  # Llama 4 has only the weight
-            loss = loss + self._balance * output.aux_loss
-        if self._z_loss:
-            loss = loss + self._z_loss * output.logits.float().logsumexp(-1).square().mean()
+        if self._balance and balance is not None:  # Llama 4 has only the weight
+            loss = loss + self._balance * balance
         return loss
 
     def measure(self, batch: Batch) -> Sums:
-        _, total, count = self._predict(batch)
-        return {"val_loss": (total, count)}
+        return {"val_loss": self._predict(batch)[:2]}
+
+    def has_fixed_cost(self, batch: Batch) -> bool:
+        return "position_ids" not in batch  # which packed conversations have
 
     def summarize(self, means: dict[str, float]) -> dict[str, float]:
         return with_perplexity(means)
@@ -146,8 +162,21 @@ class CausalLMModule(PretrainingModule):
             self.model.save_pretrained(folder / "adapter", save_embedding_layers=False)
             _untie_adapted(self.model)
             self.model = self.model.merge_and_unload()
+        self.encode_conversation.stop_after_answers(self.model.generation_config)
         self.model.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
+
+
+@torch.no_grad()
+def _separates_documents(network: Any) -> bool:
+    """Whether a document's logits are the same after two different ones. Recurrent layers and
+    some older models take the positions, and look across them all the same."""
+    ids = torch.tensor([[5, 6, 9, 10], [7, 8, 9, 10]], device=network.device)
+    positions = ids.new_tensor([[0, 1, 0, 1]] * 2)
+    logits = network.eval()(input_ids=ids, position_ids=positions, use_cache=False).logits
+    network.train()
+    change = (logits[0] - logits[1]).abs()
+    return bool(change[2:].max() <= 1e-4 * change[:2].max())
 
 
 def _untie_adapted(network: Any) -> None:

@@ -24,9 +24,10 @@ from .base import Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
 from .classifier import top_k_hits
 from .retrieval import recalls
-from .settings import applying, check_fields, did_you_mean, require_packages
+from .settings import applying, check_fields, check_flag, did_you_mean, require_packages
 
 LOSSES = ("clip", "siglip")
+PROMPTS = {"simple": "SIMPLE_IMAGENET_TEMPLATES", "openai": "OPENAI_IMAGENET_TEMPLATES"}
 MAX_LOGIT_SCALE = math.log(100)  # as in CLIP
 SIGLIP_START = {"init_logit_scale": math.log(10), "init_logit_bias": -10.0}  # as in SigLIP
 TOKENIZER_FIELDS = ("hf_tokenizer_name", "tokenizer_kwargs", "tokenizer_mode")  # of text_cfg
@@ -47,6 +48,8 @@ class CLIPModule(PretrainingModule):
             list one of its tags, such as "laion2b_s34b_b79k", or a file.
         loss: "clip" (softmax) or "siglip" (sigmoid).
         config: fields of its open_clip configuration that are to differ.
+        prompts: for zero-shot accuracy: "simple" (7), or "openai" (the 80 of published figures).
+        decay_positions: weight decay also on the positional embeddings, which open_clip exempts.
         training: arguments of `PretrainingModule`.
     """
 
@@ -58,6 +61,8 @@ class CLIPModule(PretrainingModule):
         pretrained: bool | str = False,
         loss: str = "clip",
         config: Mapping[str, Any] | None = None,
+        prompts: str = "simple",
+        decay_positions: bool = True,
         **training: Any,
     ) -> None:
         require_packages("CLIPModule")
@@ -67,6 +72,10 @@ class CLIPModule(PretrainingModule):
 
         if loss not in LOSSES:
             raise SettingError(f"loss is {loss!r}; allowed: {', '.join(LOSSES)}.")
+        if prompts not in PROMPTS:
+            raise SettingError(f"prompts is {prompts!r}; allowed: {', '.join(PROMPTS)}.")
+        self._prompts = prompts
+        self._decays_positions = check_flag("decay_positions", decay_positions)
         self._name, self.config = _find(model)
         self._pretrained, self._loss = _checked_weights(self._name, pretrained), loss
         _check_config(self.config, config or {})
@@ -138,6 +147,10 @@ class CLIPModule(PretrainingModule):
         finally:
             theirs.removeFilter(is_told)
 
+    def group_options(self, name: str, group: Mapping[str, Any]) -> dict[str, Any]:
+        is_exempt = not self._decays_positions and name in self.model.no_weight_decay()
+        return {"weight_decay": 0.0} if is_exempt else {}
+
     def _contrast(self, output: Mapping[str, Tensor], rank: int, ranks: int) -> Tensor:
         from open_clip.loss import ClipLoss, SigLipLoss
 
@@ -189,7 +202,7 @@ class CLIPModule(PretrainingModule):
                 self.model,
                 self.tokenizer,
                 _in_words(list(classes)),
-                open_clip.SIMPLE_IMAGENET_TEMPLATES,
+                getattr(open_clip, PROMPTS[self._prompts]),
                 device=self.device,
             )
         return self._class_embeddings

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.tasks.data.encoder import END_TOKENS
+from dd_lightning.tasks.data.refusals import is_outage
 
 from .settings import did_you_mean
 
@@ -55,11 +57,17 @@ LANGUAGE_PRESETS: dict[str, tuple[dict[str, Any], str]] = {
 
 @contextmanager
 def loading(setting: str, name: object, allowed: str) -> Iterator[None]:
-    """Turn a library's failure to load `name` into a ValueError of one line about the setting."""
+    """Turn a library's failure to load `name` into a SettingError or an OutageError of one line."""
     try:
         yield
-    except (OSError, ValueError) as error:
+    except Exception as error:
         reason = str(error).strip().partition("\n")[0].rstrip(".")
+        if is_outage(error):
+            raise OutageError(
+                f"{setting} is {name!r}, which is no folder, and the hub does not answer: {reason}."
+            ) from error
+        if not isinstance(error, OSError | ValueError):
+            raise
         raise SettingError(
             f"{setting} is {name!r}, which cannot be loaded: {reason}. Allowed: {allowed}."
         ) from error
@@ -232,12 +240,15 @@ def load_weights(auto_class: Any, setting: str, name: str, config: Any, **option
     """
     import torch
 
+    # On a GPU transformers would by default fetch kernels from the hub, and run them.
+    use_kernels = os.environ.get("USE_HUB_KERNELS", "").upper() in ("1", "ON", "YES", "TRUE")
     with loading(setting, name, "with pretrained=true a model whose weights fit its settings"):
         model, report = auto_class.from_pretrained(
             located(name),
             config=config,
             dtype=torch.get_default_dtype(),
             trust_remote_code=False,
+            use_kernels=use_kernels,
             output_loading_info=True,
             ignore_mismatched_sizes=True,  # reported below
             **options,

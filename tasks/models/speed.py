@@ -4,29 +4,55 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
-from lightning.fabric.utilities.throughput import get_available_flops
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
 log = logging.getLogger(__name__)
+# Dense TFLOP/s in bfloat16 by the data sheets, for the whole name that the driver reports. A part
+# of a name is not enough: an L40S is no L4, and a MIG slice no whole device.
+PEAK_TFLOPS = {
+    r"NVIDIA (H100 \d+GB HBM3|H200|GH200 \d+GB?( HBM3e?)?)": 989,
+    r"NVIDIA H[12]00 NVL": 835,
+    r"NVIDIA H100 PCIe": 756,
+    r"NVIDIA B200": 2250,
+    r"NVIDIA GB200": 2500,
+    r"NVIDIA A100(-(SXM4|PCIE)-\d+GB| 80GB PCIe)": 312,
+    r"NVIDIA A40": 150,
+    r"NVIDIA A10": 125,
+    r"NVIDIA L40S": 362,
+    r"NVIDIA L40": 181,
+    r"NVIDIA L4": 121,
+    r"NVIDIA RTX A6000": 155,
+    r"NVIDIA GeForce RTX 4090": 165,
+    r"NVIDIA GeForce RTX 3090": 71,
+    r"AMD Instinct MI3(00|25)X": 1307,
+}
 
 
 def peak_flops(device: torch.device, precision: str) -> float | None:
-    """FLOP/s of one device by Lightning's table of data sheets; None if it is not listed."""
+    """FLOP/s of one device's tensor cores; None if they are unknown, or not used."""
     if device.type == "cpu":
         return None
-    dtypes = {"bf16": torch.bfloat16, "16": torch.float16, "64": torch.float64}
-    peak = get_available_flops(device, dtypes.get(precision.partition("-")[0], torch.float32))
-    if peak is None:
-        log.warning("no MFU is logged: set task.module.peak_tflops to this device's peak")
-    return peak
+    name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    bits = precision.partition("-")[0]
+    is_tf32 = bits == "32" and torch.get_float32_matmul_precision() != "highest"
+    for pattern, tflops in PEAK_TFLOPS.items():
+        if re.fullmatch(pattern, name) and (is_tf32 or bits in ("bf16", "16")):
+            peak = tflops / 2 if is_tf32 else tflops
+            log.info("mfu is a share of %g TFLOP/s, the peak of %s in %s", peak, name, precision)
+            return 1e12 * peak
+    log.warning(
+        "no MFU is logged: set task.module.peak_tflops to the peak of %s in %s", name, precision
+    )
+    return None
 
 
 class FlopCounter(TorchDispatchMode):
@@ -34,11 +60,12 @@ class FlopCounter(TorchDispatchMode):
 
     It uses the formulas of torch's `FlopCounterMode`, but not its hooks on every module of the
     process, and also knows attention on a CPU and the grouped products of a mixture of experts.
+    `total` is what has run, `backward` what the gradients of that will take.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.total = 0
+        self.total = self.backward = 0
 
     def __torch_dispatch__(
         self,
@@ -49,34 +76,50 @@ class FlopCounter(TorchDispatchMode):
     ) -> Any:
         result = func(*args, **(kwargs or {}))
         operator = getattr(func, "overloadpacket", func)
-        if operator in flop_registry:
-            self.total += flop_registry[operator](*args, **(kwargs or {}), out_val=result)
+        operator = torch.ops.aten.addmm if operator is torch.ops.aten.addmm_ else operator
+        if "grouped_mm" in str(operator):  # each row goes through one expert
+            flops = 2 * math.prod(args[0].shape) * args[1].shape[-1]
         elif operator is torch.ops.aten._scaled_dot_product_flash_attention_for_cpu:
-            query, key = args[:2]
-            self.total += 4 * query.numel() * key.shape[-2]
-        elif "grouped_mm" in str(operator):  # each row goes through one expert
-            self.total += 2 * math.prod(args[0].shape) * args[1].shape[-1]
+            flops = 4 * args[0].numel() * args[1].shape[-2]
+        elif operator in flop_registry:
+            flops = flop_registry[operator](*args, **(kwargs or {}), out_val=result)
+        else:
+            return result
+        self.total += flops
+        self.backward += flops * _gradients(str(operator), args)
         return result
+
+
+def _gradients(operator: str, args: Sequence[Any]) -> int:
+    """How many products of the same size the backward pass makes: one for each factor that needs
+    a gradient."""
+    if not torch.is_grad_enabled() and "grouped_mm" not in operator:  # a custom one turns it off
+        return 0
+    needs = [one.requires_grad for one in args[:3] if isinstance(one, Tensor)]
+    if "attention" in operator:
+        return 2 * any(needs)
+    return sum(needs[1:] if "add" in operator else needs[:2])
 
 
 class Speedometer:
     """Measures one rank's rate between two reports, and never waits for the device in between.
 
-    The model FLOPs of a batch are those of the first forward pass, times three for the backward
-    pass (two where nearly all weights are frozen). Recomputed activations do not count.
+    The model FLOPs of a batch are those of the first one's forward and backward pass. Recomputed
+    activations do not count.
 
     Args:
         peak: FLOP/s of the device; None: no MFU.
-        trained_share: of the weights, those that get a gradient.
+        trained_share: of the weights, those that get a gradient, to estimate the backward pass by;
+            None: it is counted.
     """
 
     def __init__(
         self,
         peak: float | None,
-        trained_share: float,
+        trained_share: float | None = None,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self._peak, self._passes, self._clock = peak, 2 + trained_share, clock
+        self._peak, self._trained_share, self._clock = peak, trained_share, clock
         self._batch_flops: float | None = None
         self._eager = ExitStack()
         self.restart()
@@ -98,7 +141,15 @@ class Speedometer:
         self._eager.enter_context(torch.compiler.set_stance("force_eager"))
         with FlopCounter() as counter:
             yield
-        self._batch_flops = self._passes * counter.total
+        share = self._trained_share
+        backward = counter.backward if share is None else (1 + share) * counter.total
+        self._batch_flops = counter.total + backward
+
+    def drop_mfu(self) -> None:
+        """Report no MFU from now on: the batch that was counted does not stand for the others."""
+        if self._peak is not None:
+            log.warning("no MFU is logged: batches of conversations differ in their FLOPs")
+        self._peak = None
 
     def end_batch(self) -> None:
         """Call after each backward pass. Only the batch that is counted runs uncompiled."""

@@ -1,14 +1,14 @@
-"""A vision-language model: an image's patches become tokens at the start of a language model's
-input, which then predicts the caption. It is transformers' LLaVA, made of two models by name.
+"""A vision-language model: an image's patches become tokens in a language model's input, which
+then predicts a caption or answers. It is transformers' LLaVA, made of two models by name.
 
-Shapes: B captions, C tokens of a caption, L tokens of a whole sequence.
+Shapes: B samples, C tokens of a caption, L tokens of a whole sequence.
 """
 
 from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +19,11 @@ from dd_lightning.errors import SettingError
 
 from . import hub
 from .base import Batch, PretrainingModule, Sums
-from .causal_lm import IGNORED, balancing_weight, check_length, next_token_loss, with_perplexity
-from .settings import check_flag, check_number, require_packages
+from .causal_lm import balancing_weight, check_length, with_perplexity
+from .chat import IMAGE_TOKEN, JOIN_PARTS, ConversationEncoder, chat_template_of
+from .head_loss import IGNORED, HeadLoss
+from .settings import check_fields, check_flag, check_number, require_packages
 
-IMAGE_TOKEN = "<image>"
 VISION_PRESETS: dict[str, dict[str, Any]] = {
     "tiny": {
         "model_type": "siglip_vision_model",
@@ -46,24 +47,36 @@ HAS_CLASS_TOKEN = {
 # of all others.
 UNUSED = ("post_layernorm.", "layernorm.", "pooler.", "embeddings.mask_token")
 PARTS = ("vision", "language")
+PREFIXES = {  # of each part's weights
+    "vision": ("model.vision_tower.",),
+    "projector": ("model.multi_modal_projector.",),
+    "language": ("model.language_model.", "lm_head."),
+}
+PRETRAINED_LR = 5e-5  # nanoVLM's rate for its encoder and its language model
+CONVERSATION_LENGTH = 2048
 LOGIT_FACTORS = ("logit_scale", "logits_scaling", "lm_head_multiplier")  # that LLaVA ignores
 
 
 class VLMModule(PretrainingModule):
     """Trains on `{"pixel_values": [B, 3, H, W], "input_ids": [B, C]}`, the captions as
-    `encode_caption` makes them. Plain text in `text_ids` is trained on in the same step; the loss
-    is the mean over the tokens of both.
+    `encode_caption` makes them. A batch with `labels` has conversations, as `encode_conversation`
+    makes them, padded at the end, and all their images in order, if any. Plain text in `text_ids`
+    is trained on in the same step; the loss is the mean over the tokens of both.
 
-    Validation logs `val_loss` (nats a token of the captions) and `perplexity`.
+    Validation logs `val_loss` (nats a token of the captions or answers) and `perplexity`.
 
     Args:
         vision: a SigLIP, CLIP, DINOv2 or ViT by hub name or folder, or one of `VISION_PRESETS`.
         language: a causal language model, as `CausalLMModule` takes it. The folder of an export is
             named as both.
         pretrained: start from the weights of those two that are no presets.
-        tokenizer, config: of the language model, as in `CausalLMModule`.
+        tokenizer, config, chat_template: of the language model, as in `CausalLMModule`.
         caption_length: tokens of a caption with its end; longer ones are cut.
         freeze: pretrained parts that are not trained: "vision", "language".
+        conversation_length: tokens of a conversation with its images; longer ones are cut. None:
+            2,048, or the model's positions if they are fewer.
+        part_lr: the peak rate of "vision", "projector" and "language". "auto" is the optimizer's,
+            but at most 5e-5 for a pretrained part. A part that is not named has the optimizer's.
         training: arguments of `PretrainingModule`.
     """
 
@@ -78,6 +91,9 @@ class VLMModule(PretrainingModule):
         config: Mapping[str, Any] | None = None,
         caption_length: int = 64,
         freeze: Sequence[str] = (),
+        conversation_length: int | None = None,
+        chat_template: str | None = None,
+        part_lr: Mapping[str, float | str] | None = None,
         **training: Any,
     ) -> None:
         require_packages("VLMModule")
@@ -109,6 +125,28 @@ class VLMModule(PretrainingModule):
         self.encode_caption: Callable[[str], tuple[Tensor, bool]] = functools.partial(
             _encode_caption, self.tokenizer, self.config.image_token_id, length
         )
+        self.encode_conversation = self._conversation_encoder(chat_template, conversation_length)
+        self._rates = _rates(part_lr or {}, self.optimizer_config.lr, self._sources)
+        self._head_loss = HeadLoss()
+
+    def _conversation_encoder(self, file: str | None, length: int | None) -> ConversationEncoder:
+        """Make the encoder, and give the processor that is exported the same template."""
+        if length is None:
+            positions = getattr(self.config.text_config, "max_position_embeddings", None)
+            length = min(CONVERSATION_LENGTH, positions or CONVERSATION_LENGTH)
+        length = int(check_number("conversation_length", length, 2))
+        check_length(self.config, length, "task.module.conversation_length")
+        tokenizer = self.processor.tokenizer
+        template = chat_template_of(tokenizer, file).removeprefix(JOIN_PARTS)
+        self.processor.chat_template = tokenizer.chat_template = JOIN_PARTS + template
+        image_tokens = self._prefix.count(self.config.image_token_id)
+        return ConversationEncoder(tokenizer, template, image_tokens, length)
+
+    def group_options(self, name: str, group: Mapping[str, Any]) -> dict[str, Any]:
+        for part, rate in self._rates.items():
+            if name.startswith(PREFIXES[part]):  # Muon's rate changes by the same factor
+                return {"lr": group["lr"] * (rate / self.optimizer_config.lr)}
+        return {}
 
     def image_transform(self, train: bool) -> Callable[[Any], Tensor]:
         """From a PIL image to `pixel_values`, by the image processor that is exported."""
@@ -147,43 +185,62 @@ class VLMModule(PretrainingModule):
             _copy(language.base_model, network.model.language_model)
             _copy(language.get_output_embeddings(), network.lm_head)
 
-    def _caption_loss(self, batch: Batch) -> tuple[Tensor, Tensor]:
-        captions_BC = batch["input_ids"]
-        prefix = captions_BC.new_tensor(self._prefix).expand(len(captions_BC), -1)
+    def _predict(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        """The summed loss of the captions or answers, and their tokens."""
         # padding needs no mask: it comes last, and attention is causal
-        ids_BL = torch.cat([prefix, captions_BC.clamp(min=0)], dim=1)
-        labels = nn.functional.pad(captions_BC, (1, 0), value=IGNORED)
-        output = self.model(
-            input_ids=ids_BL,
-            pixel_values=batch["pixel_values"],
-            logits_to_keep=labels.shape[1],  # from the image's last token on
-            use_cache=False,
-        )
-        return next_token_loss(output.logits, labels)
+        ids, labels, images = batch["input_ids"], batch.get("labels"), batch.get("pixel_values")
+        if labels is None:
+            labels = nn.functional.pad(ids, (1, 0), value=IGNORED)  # from the image's last token
+            prefix = ids.new_tensor(self._prefix).expand(len(ids), -1)
+            ids = torch.cat([prefix, ids.clamp(min=0)], dim=1)
+        elif images is None:
+            ids, labels, images = self._with_blank_image(ids, labels)
+        inputs: dict[str, Any] = {"input_ids": ids, "pixel_values": images}
+        return self._head_loss(self.model, labels, sparse="labels" in batch, **inputs)[:2]
+
+    def _with_blank_image(self, ids_BL: Tensor, labels_BL: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Add a row with an image and no label. Under DDP and FSDP2 the other ranks would wait
+        forever for a rank that leaves out the image encoder."""
+        from PIL import Image
+
+        more = (0, max(0, len(self._prefix) - ids_BL.shape[1]), 0, 1)
+        ids_BL = nn.functional.pad(ids_BL, more)
+        ids_BL[-1, : len(self._prefix)] = ids_BL.new_tensor(self._prefix)
+        image = self.image_transform(train=False)(Image.new("RGB", (64, 64), "gray"))
+        labels_BL = nn.functional.pad(labels_BL, more, value=IGNORED)
+        return ids_BL, labels_BL, image[None].to(ids_BL.device)
 
     def loss(self, batch: Batch) -> Tensor:
-        total, count = self._caption_loss(batch)
+        total, count = self._predict(batch)
         if (text := batch.get("text_ids")) is not None:
             check_length(self.config, text.shape[1], "the length of the plain text's sequences")
-            more = next_token_loss(self.model(input_ids=text, use_cache=False).logits, text)
-            total, count = total + more[0], count + more[1]
-        return total / count
+            more = self._head_loss(self.model, text, input_ids=text)
+            total, count = total + more.total, count + more.tokens
+        return total / count.clamp(min=1)
 
     def measure(self, batch: Batch) -> Sums:
-        return {"val_loss": self._caption_loss(batch)}
+        return {"val_loss": self._predict(batch)}
+
+    def has_fixed_cost(self, batch: Batch) -> bool:
+        return "labels" not in batch
 
     def summarize(self, means: dict[str, float]) -> dict[str, float]:
         return with_perplexity(means)
 
     def count_tokens(self, batch: Batch) -> Tensor:
-        """Tokens of the images, the captions and the plain text."""
+        """Tokens of the images, the captions or conversations, and the plain text."""
         captions_BC = batch["input_ids"]
         text = batch["text_ids"].numel() if "text_ids" in batch else 0
+        if "labels" in batch:
+            return batch["attention_mask"].sum() + text
         return (captions_BC != IGNORED).sum() + len(captions_BC) * len(self._prefix) + text
 
     def export_hf(self, folder: Path) -> None:
         """Write what `AutoModelForImageTextToText` and `AutoProcessor` load."""
         self.model.generation_config.eos_token_id = self.tokenizer.eos_token_id
+        self.encode_conversation.stop_after_answers(self.model.generation_config)
+        tokenizer = self.processor.tokenizer
+        tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token  # for batches of prompts
         self.model.save_pretrained(folder)
         self.processor.save_pretrained(folder)
 
@@ -206,6 +263,21 @@ def _sources(vision: str, language: str, pretrained: bool, freeze: Sequence[str]
             f"pretrained, which here are {list(sources)}."
         )
     return sources
+
+
+def _rates(given: Mapping[str, Any], lr: float, pretrained: Container[str]) -> dict[str, float]:
+    """The peak rate of each part that `part_lr` names. Raises SettingError."""
+    check_fields("part_lr", given, PREFIXES)
+    rates = dict(given)
+    for part, rate in given.items():
+        if rate == "auto":
+            rates[part] = min(lr, PRETRAINED_LR) if part in pretrained else lr
+        elif type(rate) not in (int, float) or not rate > 0:
+            raise SettingError(
+                f"part_lr.{part} is {rate!r}; allowed: auto, or a number > 0. To leave a part as "
+                "it is, name it in freeze."
+            )
+    return rates
 
 
 def _llava(name: str, tokenizer: str | None, fields: Mapping[str, Any] | None) -> tuple[Any, Any]:
@@ -239,7 +311,9 @@ def _image_encoder(name: str) -> tuple[Any, Any]:
         size = {"height": config.image_size, "width": config.image_size}
         return config, SiglipImageProcessor(size=size)
     with hub.loading("vision", name, "a model with a preprocessor_config.json"):
-        return config, AutoImageProcessor.from_pretrained(hub.located(name))
+        return config, AutoImageProcessor.from_pretrained(
+            hub.located(name), trust_remote_code=False
+        )
 
 
 def _processor(vision: Any, images: Any, tokenizer: Any) -> Any:

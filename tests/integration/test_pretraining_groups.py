@@ -12,7 +12,18 @@ import pytest
 import torch
 
 from dd_lightning.transport import free_pair
-from tests.small_models import QUICK, SMALL, batch_for, fit, loader, small, trainer, validate
+from tests.small_models import (
+    QUICK,
+    SMALL,
+    batch_for,
+    conversation_batch,
+    fit,
+    loader,
+    small,
+    talk,
+    trainer,
+    validate,
+)
 
 pytestmark = [
     pytest.mark.integration,
@@ -22,6 +33,7 @@ pytestmark = [
 ]
 CASES = [*SMALL, "lora"]
 STEPS = 3
+TALKS = [talk("@ or @?", "a"), talk("no image?", "b")]
 
 
 def module_of(case, folder):
@@ -40,6 +52,19 @@ def halves(case, module):
     if case in ("vlm", "moe", "classifier"):
         rows = [rows[0], rows[0]]
     return [{name: tensor[own] for name, tensor in whole.items()} for own in rows]
+
+
+def first_step(module, batch, **options):
+    """The gradient's norm, and the dtypes that the weights of linear layers had when they ran."""
+    dtypes = set()
+
+    def note(layer, _):
+        if isinstance(layer, torch.nn.Linear):
+            dtypes.add(layer.weight.dtype)
+
+    with torch.nn.modules.module.register_module_forward_pre_hook(note):
+        run = fit(module, 1, batch, log_every_n_steps=1, **options)
+    return run.callback_metrics["grad_norm"].item(), list(dtypes)
 
 
 def rank_main(folder):
@@ -63,6 +88,14 @@ def rank_main(folder):
             run.fit(module, loader(*[batch] * STEPS), loader(batch))
             metrics = {name: float(one) for name, one in run.callback_metrics.items()}
             found[case, kind] = metrics, built
+    for case in CASES:
+        module = module_of(case, folder)
+        options = {"strategy": ModelParallelStrategy(2, 1), "precision": "bf16-mixed"}
+        found[case, "bf16"] = first_step(module, halves(case, module)[rank], devices=2, **options)
+    for kind, strategy in (("ddp", "ddp"), ("fsdp2", ModelParallelStrategy(2, 1))):
+        module = module_of("vlm", folder)
+        batch = conversation_batch(module, TALKS[rank])
+        found["talks", kind] = first_step(module, batch, devices=2, strategy=strategy)
     torch.save(found, folder / f"rank{rank}.pt")
 
 
@@ -105,6 +138,26 @@ def test_two_ranks_end_where_one_process_does(case, folder):
             metrics, _ = found[case, kind]
             assert {name: metrics[name] for name in expected} == pytest.approx(expected, rel=1e-3)
     assert [found[case, "fsdp2"][1] for found in ranks] == [[{"cpu"}, {"meta"}], [{"meta"}]]
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_fsdp2_gathers_bf16_and_logs_the_norm_of_the_whole_gradient(case, folder):
+    module = module_of(case, folder)
+    first, second = halves(case, module)
+    both = {name: torch.cat([first[name], second[name]]) for name in first}
+    expected, _ = first_step(
+        module, first if case == "classifier" else both, precision="bf16-mixed"
+    )
+    norm, dtypes = torch.load(folder / "rank0.pt")[case, "bf16"]
+    assert dtypes == [torch.float32 if case == "classifier" else torch.bfloat16]
+    assert norm == pytest.approx(expected, rel=0.05)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_rank_without_an_image_keeps_step_with_one_that_has_two(kind, folder):
+    module = module_of("vlm", folder)
+    expected, _ = first_step(module, conversation_batch(module, *TALKS))
+    assert torch.load(folder / "rank1.pt")["talks", kind][0] == pytest.approx(expected, rel=1e-4)
 
 
 if __name__ == "__main__":

@@ -213,7 +213,7 @@ def test_the_trainers_arguments_are_known_without_lightning():
     assert trainer_parameters() == list(inspect.signature(pl.Trainer).parameters)
     fields = {field.name: field.type for field in msgspec.structs.fields(TrainerArguments)}
     theirs = {one for part in get_args(_PRECISION_INPUT) for one in get_args(part)}
-    assert set(get_args(fields["precision"])) == theirs
+    assert set(get_args(get_args(fields["precision"])[0])) == theirs  # or None
     names = {"auto", "gpu", *AcceleratorRegistry.available_accelerators()}
     assert set(get_args(fields["accelerator"])) == names
 

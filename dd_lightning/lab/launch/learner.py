@@ -43,7 +43,13 @@ from dd_lightning.lab.launch.engine import DEVICES
 from dd_lightning.lab.launch.processes import leave_at_once
 from dd_lightning.lab.launch.settings import GROUPS, Experiment, Learner, data_share, learner_values
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, MOVED_CODE
-from dd_lightning.lab.launch.task import accelerator_here, build_data, build_module, takes_slots
+from dd_lightning.lab.launch.task import (
+    accelerator_here,
+    build_data,
+    build_module,
+    precision_here,
+    takes_slots,
+)
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.protocol import read_struct
 from dd_lightning.scheduler import is_started_again
@@ -128,6 +134,7 @@ def train(
     ranks = ranks_of(experiment.learner)
     accelerator = accelerator_here(experiment.trainer.get("accelerator", "auto"))
     _check_gpus(accelerator, ranks["devices"])
+    precision = precision_here(values, accelerator)
     num_ranks = ranks["devices"] * ranks.get("num_nodes", 1)
     strategy = DecoupledDiLoCoStrategy(
         syncer,
@@ -149,7 +156,7 @@ def train(
         )
         callbacks = [checkpoints, *callbacks_of_run(values, learner, folder)]
     trainer = pl.Trainer(
-        **experiment.trainer | {"accelerator": accelerator},
+        **experiment.trainer | {"accelerator": accelerator, "precision": precision},
         **ranks,
         strategy=strategy,
         default_root_dir=str(folder),

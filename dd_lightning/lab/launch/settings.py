@@ -163,7 +163,7 @@ class TrainerArguments(Struct, frozen=True, kw_only=True):
 
     max_steps: AtLeast1
     accelerator: Literal["auto", "cpu", "cuda", "gpu", "mps", "tpu"] = "auto"
-    precision: Precision = "32-true"
+    precision: Precision | None = None
     gradient_clip_val: Annotated[float, Meta(ge=0)] | None = None
     accumulate_grad_batches: AtLeast1 = 1
     log_every_n_steps: Annotated[int, Meta(ge=0)] = 50

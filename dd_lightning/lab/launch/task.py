@@ -19,7 +19,7 @@ import lightning.pytorch as pl
 import torch
 import yaml
 from hydra.errors import InstantiationException
-from hydra.utils import get_class, instantiate
+from hydra.utils import get_class, get_object, instantiate
 from lightning.pytorch.accelerators import CUDAAccelerator
 
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
@@ -121,6 +121,16 @@ def accelerator_here(name: str) -> str:
     return "cuda" if CUDAAccelerator.is_available() else "cpu"
 
 
+def precision_here(values: Mapping[str, Any], accelerator: str) -> Any:
+    """`trainer.precision`. Null is the module's `gpu_precision` on a GPU that computes in bfloat16
+    (Ampere or later), and else float32."""
+    if (given := values["trainer"].get("precision")) is not None:
+        return given
+    if accelerator not in ("cuda", "gpu") or torch.cuda.get_device_capability()[0] < 8:
+        return "32-true"
+    return getattr(get_object(values["task"]["module"]["_target_"]), "gpu_precision", "32-true")
+
+
 def prepare_task(values: Mapping[str, Any], data: pl.LightningDataModule, folder: Path) -> None:
     """Make the run's data, and that of this machine's learners with files of their own.
 
@@ -193,7 +203,7 @@ def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:
     machine has."""
     asked = (values["trainer"].get("accelerator"), values.get("evaluate", {}).get("accelerator"))
     accelerator = "cpu" if "cpu" in asked else accelerator_here("auto")
-    precision = values["trainer"]["precision"]
+    precision = precision_here(values, accelerator)
     if accelerator == "cpu" and str(precision).startswith("transformer-engine"):
         precision = "bf16-mixed"  # its 8-bit kernels are for GPUs
     return pl.Trainer(

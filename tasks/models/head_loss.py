@@ -1,0 +1,198 @@
+"""A language model's head and its cross-entropy, computed for a chunk of tokens at a time.
+
+Whole logits take 12 to 20 bytes for each token and vocabulary entry: more than many models do.
+
+Shapes: B sequences, L tokens of each, N tokens in all, C of a chunk, D the width, V the vocabulary.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+log = logging.getLogger(__name__)
+IGNORED = -100  # a label that does not count
+CHUNK_LOGITS = 2**24  # at least, so that a small vocabulary needs few chunks
+
+
+class Prediction(NamedTuple):
+    """The summed loss in nats, the number of its tokens, and the experts' balancing loss."""
+
+    total: Tensor
+    tokens: Tensor
+    balance: Tensor | None
+
+
+class HeadLoss:
+    """Computes the next-token loss of a model of transformers without its whole logits.
+
+    The model's own `forward` runs, with hooks that take the hidden states from its head. The loss
+    is computed before that call returns, while FSDP2 has the head's weight gathered.
+
+    The first call checks that the model does nothing to its logits but what its configuration
+    says: a factor and a soft cap. If it does more, or its head is no plain linear layer, whole
+    logits are used from then on, with a warning.
+    """
+
+    def __init__(self) -> None:
+        self._is_chunked: bool | None = None  # None: not checked yet
+
+    def __call__(
+        self,
+        network: Any,
+        labels_BL: Tensor,
+        z_loss: float = 0.0,
+        sparse: bool = False,
+        **inputs: Any,
+    ) -> Prediction:
+        """Run the network on `inputs`.
+
+        Args:
+            labels_BL: of the last L positions; not shifted, as in transformers.
+            z_loss: weight of the mean squared log of the softmax's normalizer.
+            sparse: leave out the positions that predict no label. Finding them waits for the
+                device, and pays where they are many.
+        """
+        targets_N = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
+        counts_N = targets_N != IGNORED
+        chosen = counts_N.nonzero()[:, 0] if sparse else slice(None)
+        targets_N, count = targets_N[chosen], counts_N.sum()
+        z_weight = z_loss * count / max(1, len(targets_N))
+        head, hidden = network.get_output_embeddings(), []
+
+        def rows(values: Tensor) -> Tensor:
+            return values[:, -labels_BL.shape[1] :].flatten(0, 1)[chosen]
+
+        def take_hidden(_: nn.Module, args: tuple[Tensor]) -> Tensor:
+            hidden.append(args[0])
+            return args[0][:0]
+
+        def add_loss(_: nn.Module, args: Any, output: Any) -> None:
+            if self._is_chunked is None:
+                self._check(network, output.logits if len(hidden) == 1 else None)
+            if self._is_chunked:
+                tensors = rows(hidden[0]), head.weight, head.bias, targets_N, z_weight
+                output["loss"] = _ChunkedLoss.apply(
+                    *tensors, *_factor_and_cap(network), torch.is_grad_enabled()
+                )
+
+        if self._is_chunked is None and type(head) is not nn.Linear:
+            self._check(network, None)
+        if self._is_chunked is not False:
+            with (
+                head.register_forward_pre_hook(take_hidden),
+                head.register_forward_hook(lambda *_: _ramp(head)),
+                network.register_forward_hook(add_loss, prepend=True),
+            ):
+                output = network(**inputs, use_cache=False)
+            if self._is_chunked:
+                return Prediction(output["loss"], count, output.get("aux_loss"))
+        output = network(**inputs, use_cache=False)
+        logits_NV = rows(output.logits).float()
+        total = F.cross_entropy(logits_NV, targets_N, reduction="sum")
+        if z_loss:
+            total = total + z_weight * logits_NV.logsumexp(-1).square().sum()
+        return Prediction(total, count, output.get("aux_loss"))
+
+    def _check(self, network: Any, logits: Tensor | None) -> None:
+        """Decide on chunks by the `logits` that the network has made of `_ramp`."""
+        self._is_chunked = False
+        if logits is not None:
+            ours = _finish(_ramp(network.get_output_embeddings()), *_factor_and_cap(network))
+            self._is_chunked = ours.shape == logits.shape and torch.allclose(ours, logits.float())
+        if not self._is_chunked:
+            log.warning(
+                "the head of this %s model is more than a linear layer, so its loss needs the "
+                "whole logits; lower task.data.batch_size if memory runs out",
+                network.config.model_type,
+            )
+
+
+def _ramp(head: nn.Linear) -> Tensor:
+    """Known logits of one token, which the model gets in place of its head's."""
+    options: dict[str, Any] = {"device": head.weight.device, "dtype": torch.float32}
+    return torch.linspace(-50, 50, head.out_features, **options)[None, None]
+
+
+def _factor_and_cap(network: Any) -> tuple[float, float | None]:
+    """What Cohere, Granite and Gemma apply to their logits. LLaVA applies nothing."""
+    config = network.config
+    if config.model_type != "llava":
+        config = config.get_text_config()
+    factor = getattr(config, "logit_scale", None) or 1.0
+    divisor = getattr(config, "logits_scaling", None) or 1.0
+    return factor / divisor, getattr(config, "final_logit_softcapping", None)
+
+
+def _finish(logits: Tensor, factor: float, cap: float | None) -> Tensor:
+    """Apply both in place."""
+    if cap:
+        return logits.mul_(factor / cap).tanh_().mul_(cap)
+    return logits if factor == 1 else logits.mul_(factor)
+
+
+class _ChunkedLoss(torch.autograd.Function):
+    """The summed loss. Each chunk's gradients are computed with it, so no product is repeated."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        hidden_ND: Tensor,
+        weight_VD: Tensor,
+        bias_V: Tensor | None,
+        targets_N: Tensor,
+        z_weight: Tensor,
+        factor: float,
+        cap: float | None,
+        trains: bool,
+    ) -> Tensor:
+        wide = torch.promote_types(weight_VD.dtype, torch.float32)
+        d_hidden, d_weight, d_bias = (
+            torch.zeros_like(one, dtype=wide) if trains and needed and one is not None else None
+            for one, needed in zip(
+                (hidden_ND, weight_VD, bias_V), ctx.needs_input_grad[:3], strict=True
+            )
+        )
+        if torch.is_autocast_enabled(device := hidden_ND.device.type):
+            weight_VD = weight_VD.to(torch.get_autocast_dtype(device))
+        total = hidden_ND.new_zeros((), dtype=wide)
+        # With fewer tokens than D, passing over the weight would cost more than the logits do.
+        size = max(weight_VD.shape[1], CHUNK_LOGITS // len(weight_VD))
+        for start in range(0, len(hidden_ND), size):
+            chunk = slice(start, start + size)
+            hidden_CD = hidden_ND[chunk].to(weight_VD.dtype)
+            values_CV = _finish(F.linear(hidden_CD, weight_VD, bias_V).to(wide), factor, cap)
+            slope = (values_CV / cap).square_().neg_().add_(1) if cap else None
+            total += _to_gradient(values_CV, targets_N[chunk, None], z_weight, factor)
+            values_CV = (values_CV if slope is None else values_CV.mul_(slope)).to(weight_VD.dtype)
+            if d_hidden is not None:
+                d_hidden[chunk] = values_CV @ weight_VD
+            if d_weight is not None and values_CV.dtype == wide:
+                d_weight.addmm_(values_CV.T, hidden_CD)
+            elif d_weight is not None:
+                d_weight += values_CV.T @ hidden_CD
+            if d_bias is not None:
+                d_bias += values_CV.sum(0)
+            del values_CV, slope  # before the next chunk's are made
+        ctx.save_for_backward(d_hidden, d_weight, d_bias)
+        return total
+
+    @staticmethod
+    def backward(ctx: Any, *d_total: Tensor) -> tuple[Tensor | None, ...]:
+        scaled = (None if one is None else one * d_total[0] for one in ctx.saved_tensors)
+        return *scaled, None, None, None, None, None
+
+
+def _to_gradient(logits_CV: Tensor, targets_C1: Tensor, z_weight: Tensor, factor: float) -> Tensor:
+    """Return the summed loss, and overwrite the logits with `factor` times its gradient."""
+    counts, targets_C1 = (targets_C1 != IGNORED).to(logits_CV.dtype), targets_C1.clamp(min=0)
+    right, top = logits_CV.gather(1, targets_C1), logits_CV.amax(1, keepdim=True)
+    sums = logits_CV.sub_(top).exp_().sum(1, keepdim=True)
+    log_z = sums.log() + top
+    logits_CV.mul_(factor * (counts + 2 * z_weight * log_z) / sums)
+    logits_CV.scatter_add_(1, targets_C1, -factor * counts)
+    return (counts * (log_z - right) + z_weight * log_z.square()).sum()
