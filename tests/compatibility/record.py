@@ -3,8 +3,9 @@
     RELEASE_VENV/bin/python tests/compatibility/record.py NAME
 
 `releases/NAME.json` gets what the release offers and the commands that were run, and
-`releases/NAME.tar.xz` two interrupted runs: `kit/` of `dd-lightning launch`, with its prepared
-`data/`, and `own/` of a syncer and two copies of `train.py`. Their keys protect nothing.
+`releases/NAME.tar.xz` interrupted runs: `kit/` of `dd-lightning launch`, with its prepared
+`data/`; `own/` of a syncer and two copies of `train.py`, with its `mirror/`; `mixed/` of the loops
+of `loops.py`. Their keys protect nothing. `streams/` has positions in streamed data.
 """
 
 import json
@@ -18,6 +19,8 @@ import tempfile
 import time
 from pathlib import Path
 
+import loops
+import streams
 import surface
 import torch
 
@@ -33,7 +36,9 @@ task.data.source=folder task.data.path=text task.data.num_shards=4 task.data.seq
 task.data.batch_size=2 task.data.validation_samples=8"""
 OWN = """syncer --run-dir own --key keys/syncer.key --allow keys/allowed.yaml learners=2
 max_steps=120 algorithm.fragments=2 algorithm.sync_every=8 algorithm.min_learners=2
-checkpoint_every_s=1"""
+checkpoint_every_s=1 --mirror mirror"""
+MIXED = """syncer --run-dir mixed learners=3 max_steps=80 algorithm.fragments=2
+algorithm.sync_every=8 algorithm.min_learners=3 checkpoint_every_s=1"""
 WAIT_S = 300
 
 
@@ -74,7 +79,26 @@ def record_own():
             processes.append(subprocess.Popen(command, env=os.environ | given))
         wait_for_merges("own", 8)
         call("checkpoint", address, "--key", "keys/operator-me.key")
-        time.sleep(1.5)  # for a checkpoint after the cut
+        time.sleep(3)  # for a checkpoint and its copy after the cut
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
+def record_mixed():
+    syncer = subprocess.Popen([*CLI, *MIXED.split()], stdout=subprocess.PIPE)
+    address, processes = json.loads(syncer.stdout.readline())["listening"], [syncer]
+    try:
+        for name in loops.LOOPS:
+            given = os.environ | {"DD_SYNCER": address, "DD_LEARNER": name}
+            processes.append(subprocess.Popen([sys.executable, HERE / "loops.py", name], env=given))
+        deadline = time.monotonic() + WAIT_S
+        while not all(Path(name, "saved").exists() for name in loops.LOOPS):
+            assert time.monotonic() < deadline and all(one.poll() is None for one in processes)
+            time.sleep(0.05)
+        syncer.terminate()
+        syncer.wait(WAIT_S)
     finally:
         for process in processes:
             process.kill()
@@ -106,15 +130,18 @@ def main(name):
         os.chdir(folder)
         offered = surface.describe()  # first: it imports what `call` needs
         shutil.copy(HERE / "train.py", ".")
-        record_kit()
+        streams.record()
+        record_mixed()
         record_own()
+        record_kit()
         newest = max(Path("kit/syncer").glob("step-*.ckpt"), key=os.path.getmtime)
         call("export", str(newest), "--out", "exported.ckpt")
         torch.save(first_batch(), "validation_batch.pt")
         with tarfile.open(HERE / "releases" / f"{name}.tar.xz", "w:xz") as archive:
             for entry in sorted(os.listdir()):
                 archive.add(entry, filter=keep)
-    recorded = {"commands": {"kit": KIT.split(), "own": OWN.split()}, **offered}
+    commands = {"kit": KIT.split(), "own": OWN.split(), "mixed": MIXED.split()}
+    recorded = {"commands": commands, **offered}
     (HERE / "releases" / f"{name}.json").write_text(json.dumps(recorded, indent=1) + "\n")
 
 

@@ -39,12 +39,8 @@ def names():
     """By package, what its `__all__` lists."""
     import lightning.pytorch  # noqa: F401 - the strategy's classes build on it
 
-    import dd_lightning
-
-    root = Path(dd_lightning.__file__).parent
     found = {}
-    for file in sorted(root.rglob("__init__.py")):
-        package = importlib.import_module(".".join(file.parent.relative_to(root.parent).parts))
+    for package in (*packages("dd_lightning"), *packages("dd_lightning.tasks")):
         if listed := getattr(package, "__all__", None):
             values = {name: getattr(package, name) for name in sorted(listed)}
             found[package.__name__] = {
@@ -53,6 +49,26 @@ def names():
                 if not inspect.ismodule(value)
             }
     return found
+
+
+def packages(top):
+    root = Path(importlib.import_module(top).__file__).parent
+    for file in sorted(root.rglob("__init__.py")):
+        yield importlib.import_module(".".join([top, *file.parent.relative_to(root).parts]))
+
+
+def syncer_settings():
+    """The dotted keys that `dd-lightning syncer` takes, which Hydra's files need not all have."""
+    from dd_lightning import SyncerConfig
+
+    return set(flatten(SyncerConfig().to_dict(), ""))
+
+
+def flatten(values, prefix):
+    for key, value in values.items():
+        yield f"{prefix}{key}"
+        if isinstance(value, dict):
+            yield from flatten(value, f"{prefix}{key}.")
 
 
 def flags(command):
@@ -79,12 +95,6 @@ def keys(choice):
     from hydra import compose, initialize_config_module
     from omegaconf import OmegaConf
 
-    def flatten(values, prefix):
-        for key, value in values.items():
-            yield f"{prefix}{key}"
-            if isinstance(value, dict):
-                yield from flatten(value, f"{prefix}{key}.")
-
     with initialize_config_module("dd_lightning.conf", version_base="1.3"):
         return set(flatten(OmegaConf.to_container(compose("config", choice.split())), ""))
 
@@ -93,12 +103,14 @@ def describe():
     """All of it, as JSON holds it."""
     from dd_lightning.cli import COMMANDS
 
-    commands = [name for name in COMMANDS if name != "launch"]  # its flags are Hydra's
+    commands = [name for name in COMMANDS if name not in ("launch", "prepare")]  # Hydra's
+    commands += ["keys new", "keys add", "keys revoke"]
     with_keys = [choice for choice in choices() if choice.startswith(GROUPS_WITH_KEYS)]
     return {
         "names": names(),
-        "flags": {name: " ".join(flags(name)) for name in [*commands, "keys new", "keys add"]},
+        "flags": {name: " ".join(flags(name)) for name in commands},
         "choices": choices(),
+        "syncer": sorted(syncer_settings()),
         "keys": {"": sorted(keys(""))}
         | {choice: sorted(keys(choice) - keys("")) for choice in with_keys},
     }

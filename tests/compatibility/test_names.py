@@ -5,6 +5,8 @@ import dataclasses
 import importlib
 import json
 import pickle
+import re
+from fnmatch import fnmatchcase
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,6 +14,7 @@ import pytest
 import torch
 
 from tests.compatibility import surface
+from tests.pages import DOCS
 
 pytestmark = [pytest.mark.unit, pytest.mark.filterwarnings("ignore:.*is deprecated; ")]
 FOLDER = Path(__file__).parent / "releases"
@@ -82,6 +85,23 @@ def test_hydras_choices_and_keys_exist(release):
     assert set(RELEASES[release]["choices"]) - set(surface.choices()) == set()
     keys = RELEASES[release]["keys"].items()
     assert {(one, key) for one, old in keys for key in set(old) - surface.keys(one)} == set()
+
+
+@pytest.mark.parametrize("release", [name for name in RELEASES if "syncer" in RELEASES[name]])
+def test_the_syncers_settings_exist(release):
+    assert set(RELEASES[release]["syncer"]) - surface.syncer_settings() == set()
+
+
+def test_a_new_name_is_exported_only_with_an_entry_in_the_api_reference():
+    entries = re.findall(r"^::: (\S+)", (DOCS / "api.md").read_text(), re.MULTILINE)
+    unlisted = [
+        f"{package.__name__}.{name}"
+        for package in (*surface.packages("dd_lightning"), *surface.packages("dd_lightning.tasks"))
+        for name in getattr(package, "__all__", ())
+        if not any(name in one["names"].get(package.__name__, ()) for one in RELEASES.values())
+        if not any(fnmatchcase(entry, f"{package.__name__}*.{name}") for entry in entries)
+    ]
+    assert not unlisted, "import these from their modules, or promise them to users in docs/api.md"
 
 
 def test_taking_away_is_noticed(monkeypatch):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import tarfile
 from multiprocessing import forkserver
@@ -16,12 +17,16 @@ from dd_lightning.cli import main
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import read_checkpoint
+from tests.compatibility import loops, streams
 from tests.compatibility.test_names import FOLDER, RELEASES
 from tests.compatibility.train import STEPS, Model
 from tests.forked import Forked
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(400)]
 WAIT_S = 300
+since_0_2 = pytest.mark.parametrize(
+    "release", [name for name in RELEASES if "mixed" in RELEASES[name]["commands"]], indirect=True
+)
 
 
 @pytest.fixture(params=RELEASES)
@@ -103,7 +108,7 @@ def test_prepared_data_are_read_as_then(release):
 def test_a_tape_is_equal_or_of_an_earlier_version(release, capsys):
     code = main(["replay", "kit"])
     said = capsys.readouterr()
-    is_earlier = code == 2 and "of an earlier version, dd-lightning 0.1.0" in said.err
+    is_earlier = code == 2 and "of an earlier version, dd-lightning 0." in said.err
     assert is_earlier or (code == 0 and said.out.startswith("equal")), said
 
 
@@ -121,8 +126,19 @@ def assert_went_on(run, learners):
 
 @pytest.mark.parametrize("from_cut", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_syncer_and_scripts_resume_with_their_commands_and_keys(release, start, from_cut):
+    resume_own(release, start, settings_of_own(), from_cut)
+
+
+@since_0_2
+def test_a_syncer_without_its_disk_resumes_from_the_mirror(release, start):
+    then, cut = settings_of_own(), cut_of("own")
+    shutil.rmtree("own")
+    resume_own(release, start, then, from_cut=False)
+    assert cut_of("own") == cut
+
+
+def resume_own(release, start, then, from_cut):
     cut = ["--cut", cut_of("own")] if from_cut else []
-    then = settings_of_own()
     syncer = start("dd_lightning.cli", *release["commands"]["own"], "--resume", *cut)
     listening = syncer.stdout.readline()
     assert listening, Path("errors").read_text()
@@ -146,3 +162,27 @@ def test_an_experiment_resumes_with_its_command(release, start, from_cut):
     launcher = start("dd_lightning.cli", *release["commands"]["kit"], resume)
     assert launcher.wait(WAIT_S) == 0, Path("errors").read_text()
     assert_went_on("kit", {"0", "1"})
+
+
+@since_0_2
+@pytest.mark.slow
+def test_the_other_loops_resume_from_their_own_files(release, start):
+    syncer = start("dd_lightning.cli", *release["commands"]["mixed"], "--resume")
+    address = json.loads(syncer.stdout.readline())["listening"]
+    learners = [
+        start(loops.__name__, name, "resume", DD_LEARNER=name, DD_SYNCER=address)
+        for name in loops.LOOPS
+    ]
+    assert [one.wait(WAIT_S) for one in (*learners, syncer)] == [0] * 4, Path("errors").read_text()
+    assert_went_on("mixed", set(loops.LOOPS))
+    made = [int(one.stdout.read().splitlines()[-1]) for one in learners]
+    assert max(made) == loops.STEPS - loops.SAVED_AT
+
+
+@since_0_2
+@pytest.mark.filterwarnings("ignore")  # Lightning's, about a resume within an epoch
+@pytest.mark.parametrize("name", streams.STREAMS)
+def test_a_stream_goes_on_with_the_batches_that_followed_then(release, name):
+    now = streams.read(name, streams.STEPS, f"streams/{name}.ckpt").lightning_module.batches
+    then = json.loads(Path(f"streams/{name}.json").read_text())
+    assert [{key: batch[key] for key in then[0]} for batch in now] == then
