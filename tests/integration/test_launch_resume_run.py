@@ -19,7 +19,6 @@ from tests.tapes import SCHEMA
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 WAIT_S = 180.0  # a busy machine: alone it takes a fifth of it
-ENDS_WITHIN_S = 5.0
 COMMAND = [sys.executable, "-m", "dd_lightning.cli", "launch"]
 SETTINGS = [
     "experiment=smoke",
@@ -104,11 +103,9 @@ def test_a_run_that_was_interrupted_while_its_syncer_was_away_goes_on(launch, te
     )
     family = launcher.children(recursive=True)
     launcher.send_signal(signal.SIGINT)
-    began = time.monotonic()
     assert launcher.wait(timeout=30) == 130
-    took = time.monotonic() - began
     assert psutil.wait_procs(family, timeout=0)[1] == []  # no orphan
-    assert took < ENDS_WITHIN_S + 5.0  # on a busy machine; 5 s of its own
+    assert "did not end within" not in said.read_text()
     assert json.loads((folder / "summary.json").read_text())["status"] == "interrupted"
     merged = len(events(folder, "merge"))
 

@@ -253,9 +253,19 @@ def test_an_interrupted_run_ends_everything(execute, interrupt, number):
     assert outcome.problems == []  # nobody had to be killed
 
 
-def test_who_does_not_end_is_killed_within_five_seconds(execute, interrupt):
+def test_a_syncer_that_saves_for_longer_than_learners_may_take_is_not_killed(execute, interrupt):
+    saves = "import signal, sys, time; signal.signal(15, lambda *_: sys.exit(time.sleep(1))); "
+    interrupt(signal.SIGINT)
+    scripts = dict.fromkeys(ROLES, UNTIL_ENDED) | {"syncer": saves + UNTIL_ENDED}
+    outcome, _, _ = execute(scripts, "timeouts.shutdown=0.1")
+    assert (outcome.status, outcome.problems) == ("interrupted", [])
+
+
+def test_who_does_not_end_is_killed(execute, interrupt):
     stubborn = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
     interrupt(signal.SIGINT)
-    outcome, _, _ = execute(dict.fromkeys(ROLES, stubborn + UNTIL_ENDED))
+    bounds = ["timeouts.shutdown=0.5", "timeouts.heartbeat=0.5"]
+    bounds += [f"timeouts.{name}=2" for name in ("lease", "reanchor", "round", "flush")]
+    outcome, _, _ = execute(dict.fromkeys(ROLES, stubborn + UNTIL_ENDED), *bounds)
     assert outcome.status == "interrupted"
-    assert "the syncer did not end within 3.5 s and was killed" in outcome.problems[-1]
+    assert "the syncer did not end within 3 s and was killed" in outcome.problems[-1]

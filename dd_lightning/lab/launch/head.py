@@ -19,8 +19,8 @@ import yaml
 
 from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.lab.launch.engine import ended_jobs
-from dd_lightning.lab.launch.processes import end_all, leave_at_once
-from dd_lightning.lab.launch.run import KILL_MARGIN_S, LocalHost, Run
+from dd_lightning.lab.launch.processes import leave_at_once
+from dd_lightning.lab.launch.run import LocalHost, Run
 from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.supervision import (
@@ -74,8 +74,8 @@ class HeadHost(LocalHost):
         children = self.processes.children
         if SYNCER in children:
             children[SYNCER].ends_by = signal.SIGTERM
-        timeout_s = self._settings.syncer.timeouts.shutdown + KILL_MARGIN_S
-        end_all([list(children.values())], timeout_s, timeout_s)
+        for problem in self._end_in_stages([list(children.values())]):
+            self._say(problem)
         self._say("told to go: the run goes on with the next start of this job")
         leave_at_once(MOVED_CODE)
 

@@ -200,11 +200,17 @@ class Child:
         return f"{self.name} ended with exit code {code}"
 
 
-def end_all(stages: Iterable[Sequence[Child]], stage_s: float, timeout_s: float) -> list[str]:
+def end_all(
+    stages: Iterable[Sequence[Child]],
+    stage_s: float,
+    timeout_s: float,
+    saving: Child | None = None,
+    save_s: float = 0.0,
+) -> list[str]:
     """End children stage by stage; return the names of those that had to be killed.
 
     Each stage gets SIGTERM. The next one follows when it has ended, or after `stage_s`. Whoever is
-    left `timeout_s` after the call is killed.
+    left `timeout_s` after the call is killed, but `saving` is waited for `save_s` longer.
     """
     deadline = time.monotonic() + timeout_s
     stages = [list(stage) for stage in stages]
@@ -215,6 +221,8 @@ def end_all(stages: Iterable[Sequence[Child]], stage_s: float, timeout_s: float)
                 child.terminate()
             _wait_all(stage, min(deadline, time.monotonic() + stage_s))
         _wait_all(children, deadline)
+        if saving is not None:
+            _wait_all([saving], deadline + save_s)
     finally:  # also where a second Ctrl-C cuts the waiting short
         killed = [child.name for child in children if child.exit_code() is None]
         for child in children:

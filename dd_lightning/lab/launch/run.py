@@ -261,7 +261,7 @@ class Run:
 
 
 END_STAGE_S = 0.5  # learners get so long to say goodbye before the syncer is told to end
-KILL_MARGIN_S = 0.5  # beyond timeouts.shutdown; with it an interrupted run ends within 5 s
+KILL_MARGIN_S = 0.5  # beyond timeouts.shutdown
 
 
 def run_locally(
@@ -343,13 +343,17 @@ class LocalHost:
         """End learners and evaluator, then the syncer with the proxy."""
         first = dict(self.processes.children)
         last = [first.pop(role) for role in (SYNCER, PROXY) if role in first]
-        timeout_s = self._settings.syncer.timeouts.shutdown + KILL_MARGIN_S
-        killed = end_all([[*first.values()], last], END_STAGE_S, timeout_s)
-        if SYNCER not in killed:
+        return self._end_in_stages([[*first.values()], last])
+
+    def _end_in_stages(self, stages: list[list[Child]]) -> list[str]:
+        """End these processes. The syncer gets the time to write and mirror its last checkpoint."""
+        timeouts, syncer = self._settings.syncer.timeouts, self.processes.children.get(SYNCER)
+        timeout_s = timeouts.shutdown + KILL_MARGIN_S
+        if SYNCER not in end_all(stages, END_STAGE_S, timeout_s, syncer, timeouts.flush):
             return []
         return [
-            f"the syncer did not end within {timeout_s:g} s and was killed: what was merged after "
-            "its last checkpoint is lost"
+            f"the syncer did not end within {timeout_s + timeouts.flush:g} s and was killed: what "
+            "was merged after its last checkpoint is lost. A larger timeouts.flush gives it longer"
         ]
 
 
