@@ -436,9 +436,25 @@ def go_on(state: Mapping[str, Any], trainer: Any, datamodule_restored: bool) -> 
         if canonical_name(name) in state.get("unfrozen", ()):
             parameter.requires_grad_(True)
     warn_of_position(trainer, int(state["data_position"]), datamodule_restored)
+    if "cut" in state:
+        _begin_next_epoch(trainer)
     # in the middle of an epoch an undisturbed run draws no new order, as this process just did
     if trainer.fit_loop.restarted_mid_epoch and "rng" in state:
         restore_rng(state["rng"])
+
+
+def _begin_next_epoch(trainer: Any) -> None:
+    """Go on with the next epoch if the checkpoint was taken at the last batch of one.
+
+    Lightning would skip `on_train_epoch_start`, or repeat an epoch of `limit_train_batches`.
+    """
+    loop = trainer.fit_loop
+    batches = loop.epoch_loop.batch_progress
+    if loop.restarted_mid_epoch and batches.current.processed >= trainer.num_training_batches:
+        if loop.epoch_progress.total.processed < loop.epoch_progress.total.started:
+            loop.epoch_progress.increment_processed()
+            loop.epoch_progress.increment_completed()
+        loop.reset_restart_stage()
 
 
 def warn_of_position(trainer: Any, position: int, datamodule_restored: bool) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from itertools import pairwise
 
 import lightning.pytorch as pl
 import pytest
@@ -98,7 +99,11 @@ def test_what_is_unfrozen_in_the_middle_is_merged_from_then_on(tmp_path, apply, 
     assert not torch.equal(theta["net.0.weight"], started)
     together = [torch.equal(a, b) for a, b in zip(*seen, strict=True)]
     assert all(together[:10]) and not all(together[10:])
-    assert any(together[16:]) or apply == "mix"  # after a merge both have one backbone
+    if apply == "mix":  # a merge halves their distance
+        apart = [(a - b).norm() for a, b in zip(*seen, strict=True)]
+        assert any(after < 0.6 * before for before, after in pairwise(apart[16:]))
+    else:  # after a merge both have one backbone
+        assert any(together[16:])
 
 
 @pytest.mark.parametrize(
@@ -151,43 +156,48 @@ def config(learners=2, rejoin=10.0, **settings):
 
 
 @pytest.mark.parametrize(
-    ("at_step", "codec"), [pytest.param(12, "none", marks=pytest.mark.slow), (24, "int8")]
+    ("at_step", "codec", "epoch"),
+    [pytest.param(12, "none", EPOCH, marks=pytest.mark.slow), (24, "int8", 1)],
 )
-def test_a_cut_is_restored_with_the_learners_that_train_it(tmp_path, monkeypatch, at_step, codec):
-    """Learner 0 from its second epoch on, learner 1 from its fourth; the rest is as if there had
-    been no cut."""
+def test_a_cut_is_restored_with_the_learners_that_train_it(
+    tmp_path, monkeypatch, at_step, codec, epoch
+):
+    """Learner 0 from step 6 on, learner 1 from step 18; the rest is as if there had been no cut.
+    With epochs of one step the cut always falls between two of them."""
     monkeypatch.setattr("dd_lightning.protocol.syncer_core.PAUSE_SECONDS", WAIT_S)
     settings = config(wait="overlap", overlap=1, codec=codec)
     barrier = threading.Barrier(2)
 
+    def note(trainer, module):
+        module.epochs[trainer.global_step] = trainer.current_epoch
+
     def unfreezes(index):
-        return [UnfreezeByEpoch(1 + 2 * index)]
+        noting = pl.callbacks.LambdaCallback(on_train_epoch_start=note)
+        return [UnfreezeByEpoch((6 + 12 * index) // epoch), noting]
 
     def made(seed):
         modules = [Finetuned(seed), Finetuned(seed)]
         for module in modules:
-            module.seen = []
+            module.seen, module.epochs = [], {}
         return modules
 
     undisturbed, restored = made(7), made(90)
     whole = Run(
-        tmp_path / "whole", settings, 41, undisturbed, limit_train_batches=EPOCH,
+        tmp_path / "whole", settings, 41, undisturbed, limit_train_batches=epoch,
         callbacks=lambda run, index: [StartTogether(barrier), *unfreezes(index)],
     )  # fmt: skip
     assert whole.execute() == "finished"
-    options = {"more": unfreezes, "limit_train_batches": EPOCH}
-    for attempt in range(8):
-        folder = tmp_path / f"cut{attempt}"
-        cut = cut_and_throw_away(folder, settings, 41, made(7), at_step, **options)
-        if cut["learners"]["0"]["step"] % EPOCH:
-            break  # else it fell between two epochs, where Lightning leaves out a callback
+    folder, options = tmp_path / "cut", {"more": unfreezes, "limit_train_batches": epoch}
+    cut = cut_and_throw_away(folder, settings, 41, made(7), at_step, **options)
     again = Run(
-        folder, settings, 41, restored, cut="c1", limit_train_batches=EPOCH,
+        folder, settings, 41, restored, cut="c1", limit_train_batches=epoch,
         callbacks=lambda run, index: unfreezes(index),
     )  # fmt: skip
     assert again.execute() == "finished"
     for mine, theirs in zip(restored, undisturbed, strict=True):
         assert_equal(values(mine), values(theirs))
+    later = range(cut["learners"]["0"]["step"], 41)
+    assert restored[0].epochs == {step: step // epoch for step in later if step % epoch == 0}
 
 
 def test_a_resumed_syncer_and_learners_that_start_anew_have_the_trained_backbone(tmp_path):
