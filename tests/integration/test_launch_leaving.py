@@ -148,7 +148,7 @@ def test_an_unplanned_learner_joins_takes_a_free_slot_and_goes_on_alone(syncer, 
 
 
 def test_ids_have_numbers_and_wants():
-    assert (number_of("3"), number_of("berlin")) == (3, number_of("berlin"))
+    assert (number_of("3"), number_of("berlin")) == (3, 1004679469)  # in every process
     assert number_of("berlin") != number_of("oslo")
 
 

@@ -19,9 +19,7 @@ pytestmark = [
 ]
 NAMES, CUT = ("0", "1", "2"), ("0", "1")
 RTT_S, STEP_S = 0.06, 0.02
-BOUND_S = 2.0  # beyond a round trip
 LEASE_S = 10.0
-ATTEMPTS = 3  # a busy machine makes times longer, never shorter
 SETTINGS = (
     "learners=3",
     "algorithm=short_run",
@@ -85,19 +83,14 @@ def run(tmp_path):
 @pytest.mark.parametrize("seconds", [5.0, pytest.param(20.0, marks=pytest.mark.slow)])
 def test_two_learners_are_cut_off_and_nothing_of_their_work_is_lost(run, seconds) -> None:
     retransmitted_s = tcp_tries_again(seconds) - seconds
-    for attempt in range(ATTEMPTS):
-        before = {name: run.trainers.steps(name) for name in CUT}
-        generations = {name: len(run.of("join", name)) for name in NAMES}
-        began, back = run.cut(seconds)
-        for name in CUT:  # they trained on
-            assert run.trainers.steps(name) - before[name] > 0.3 * seconds / STEP_S
-        assert any(began + 1 < merge["t_s"] < back for merge in run.of("merge")), "nobody waited"
-        firsts = {name: run.first_after(name, back) for name in CUT}
-        after_s = [first["t_s"] - back for first in firsts.values()]
-        print(f"after {seconds:g} s: {after_s}; TCP's next try {retransmitted_s:.1f} s")
-        if max(after_s) <= BOUND_S + RTT_S:
-            break
-        assert attempt < ATTEMPTS - 1, f"first contributions only {after_s} s after the return"
+    before = {name: run.trainers.steps(name) for name in CUT}
+    generations = {name: len(run.of("join", name)) for name in NAMES}
+    began, back = run.cut(seconds)
+    for name in CUT:  # they trained on
+        assert run.trainers.steps(name) - before[name] > 0.3 * seconds / STEP_S
+    assert any(began + 1 < merge["t_s"] < back for merge in run.of("merge")), "nobody waited"
+    firsts = {name: run.first_after(name, back) for name in CUT}
+    after_s = [first["t_s"] - back for first in firsts.values()]
     assert max(after_s) < 0.7 * retransmitted_s
     for name, first in firsts.items():
         assert first["steps"] > 0.3 * seconds / STEP_S

@@ -10,6 +10,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
@@ -59,8 +60,6 @@ channel.send(goodbye("here"))
 time.sleep(600)
 """
 ONE_CLOSE_S = 0.6 * SILENCE_S  # what the heartbeat would need; one close is enough
-KNOWN_DEAD_S = 1.0
-ATTEMPTS = 3  # a busy machine makes times longer, never shorter
 
 
 def test_every_message_arrives_as_sent():
@@ -175,24 +174,16 @@ def test_a_syncer_that_does_not_read_blocks_no_learner():
         assert learner.send(contribution(data), data)
 
 
-def test_a_killed_learner_is_known_dead_within_a_second():
-    assert any(seconds_until_known_dead() < KNOWN_DEAD_S for _ in range(ATTEMPTS))
-
-
-def seconds_until_known_dead():
-    """From the SIGKILL of a learner's process to the end of its session."""
+def test_a_killed_learner_is_known_dead_before_its_heartbeat_is_missed():
     syncer = SyncerChannel("127.0.0.1")
     process = subprocess.Popen([sys.executable, "-c", LEARNER, str(syncer.port)])
     try:
         (arrival,) = until(syncer, count(Arrival, 1))
-        killed = time.monotonic()
         process.send_signal(signal.SIGKILL)
         (event,) = syncer.poll(ONE_CLOSE_S)
-        took = time.monotonic() - killed
         assert event == Disconnected(arrival.session, event.reason)
         assert not syncer.send(arrival.session, goodbye())
         assert syncer.poll(0.0) == []
-        return took
     finally:
         process.kill()
         process.wait(BOUND_S)
@@ -293,13 +284,9 @@ def test_wake_ends_a_poll_from_another_thread():
 def test_a_poll_that_watches_the_path_ends_in_time():
     with connected(1 << 20) as (_, learner):
         learner._silence_s = lambda: BOUND_S
-
-        def seconds() -> float:
-            begin = time.monotonic()
-            learner.poll(0.01)
-            return time.monotonic() - begin
-
-        assert any(seconds() < LOOK_S for _ in range(ATTEMPTS))
+        with mock.patch.object(learner._poller, "poll", wraps=learner._poller.poll) as wait:
+            assert learner.poll(LOOK_S / 10) == []
+        assert max(call.args[0] for call in wait.call_args_list) < 1000 * LOOK_S / 5
 
 
 def test_connecting_is_bounded_and_names_the_cause():

@@ -79,9 +79,13 @@ def test_the_last_learners_of_a_large_model_get_the_time_to_read_their_checkpoin
 
 def test_a_disk_may_refuse_checkpoints_for_days():
     checkpoints = ScriptedCore(1).started("0").core.checkpoints
+    pauses = []
     for _ in range(5000):
-        checkpoints.not_written("It is full.", checkpoints.write.retry_s)
-    assert checkpoints.write.retry_s <= 5000 * 60
+        now = checkpoints.write.retry_s
+        checkpoints.not_written("It is full.", now)
+        pauses.append(checkpoints.write.retry_s - now)
+    assert pauses[1] == 2 * pauses[0] > 0 and pauses == sorted(pauses)
+    assert pauses[100] == pauses[-1] <= 60
 
 
 def test_a_donor_of_a_large_model_may_be_further_ahead(billions):
