@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+from dd_lightning import algorithm
 from dd_lightning.algorithm.checks import (
     DEFAULT_AVERAGE_PATTERN,
     FRAGMENTERS,
@@ -153,3 +154,10 @@ def algorithm_name(name: str) -> Any:
             warn(f"dd_lightning.algorithm.{name}", advice)
             return value
     raise AttributeError(f"module 'dd_lightning.algorithm' has no attribute {name!r}")
+
+
+def add_old_names() -> None:
+    """Make `dd_lightning.algorithm` find its old names, some of which lead to packages above it."""
+    package = vars(algorithm)
+    find, names = package["__getattr__"], package["__all__"]
+    package["__getattr__"] = lambda name: find(name) if name in names else algorithm_name(name)

@@ -6,12 +6,16 @@ once in a process, by what the project has imported. This module imports neither
 
 from __future__ import annotations
 
+import copyreg
+import functools
+import inspect
+import pkgutil
 import sys
 import sysconfig
-from collections.abc import Callable
+from abc import ABCMeta
 from pathlib import Path
-from types import ModuleType
-from typing import Any
+from types import ModuleType, new_class
+from typing import Any, cast
 
 from dd_lightning.errors import SettingError
 
@@ -58,24 +62,61 @@ def package_of(kind: type) -> str:
     return next((name for name in PACKAGES if kind.__module__.startswith(f"{name}.")), "")
 
 
-class UntilKnown:
-    """Stands for a class that was imported before Lightning: it is found at its first use."""
+class UntilKnown(ABCMeta):
+    """The type of a class that stands in for one of ours which was imported before Lightning.
 
-    def __init__(self, find: Callable[[], type]) -> None:
-        self._find = find
+    The real class derives from Lightning's, so it is imported at the first use of the stand-in.
+    Calls, attributes, `isinstance`, `issubclass`, pickling and inheritance all lead to it.
+    """
 
-    def __call__(self, *arguments: Any, **options: Any) -> Any:
-        return self._find()(*arguments, **options)
+    _home: str  # the real class's module
+    _base: str  # its base within Lightning, as "strategies:Strategy"
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._find(), name)
+    def __new__(cls, name: str, bases: tuple[type, ...], body: dict[str, Any]) -> Any:
+        real = tuple(_real(base) if isinstance(base, cls) else base for base in bases)
+        return new_class(name, real, exec_body=lambda namespace: namespace.update(body))
 
-    def __instancecheck__(self, instance: Any) -> bool:
-        return isinstance(instance, self._find())
+    def __call__(cls, *arguments: Any, **options: Any) -> Any:
+        return _real(cls)(*arguments, **options)
 
-    def __mro_entries__(self, bases: tuple[Any, ...]) -> tuple[type, ...]:
-        """As a base of a user's own class."""
-        return (self._find(),)
+    def __getattribute__(cls, name: str) -> Any:
+        if name == "__signature__":
+            return inspect.signature(_real(cls))
+        is_special = name.startswith("__") and name not in ("__doc__", "__init__", "__new__")
+        if is_special or name in ("_home", "_base"):
+            return super().__getattribute__(name)
+        return getattr(_real(cls), name)
+
+    def __instancecheck__(cls, instance: Any) -> bool:
+        return issubclass(type(instance), cls)
+
+    def __subclasscheck__(cls, other: type) -> bool:
+        real = getattr(sys.modules.get(cls._home), cls.__name__, None)  # asking imports nothing
+        return other is cls or (real is not None and issubclass(other, real))
+
+
+class _StandIn:
+    """Their first base: Python adds no bases later to a class that has only `object`."""
+
+
+@functools.cache
+def stand_in(name: str, home: str, base: str) -> type:
+    """The class that `dd_lightning.NAME` is until Lightning is imported."""
+    body = {"__module__": "dd_lightning", "_home": home, "_base": base}
+    return type.__new__(UntilKnown, name, (_StandIn,), body)
+
+
+def derive_stand_ins(package: str) -> None:
+    """Make the stand-ins subclasses of their bases in this package, which is being imported."""
+    for one in cast(list[UntilKnown], _StandIn.__subclasses__()):
+        one.__bases__ += (pkgutil.resolve_name(f"{package}.{one._base}"),)
+
+
+def _real(kind: UntilKnown) -> Any:
+    return pkgutil.resolve_name(f"{kind._home}:{kind.__name__}")
+
+
+copyreg.pickle(UntilKnown, lambda kind: (pkgutil.resolve_name, (f"dd_lightning:{kind.__name__}",)))
 
 
 def _of_the_project() -> str:

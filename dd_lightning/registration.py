@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from dd_lightning.lightnings import FABRICS, PACKAGES, use
+from dd_lightning.lightnings import FABRICS, PACKAGES, derive_stand_ins, use
 
 NAME = "decoupled_diloco"
 
@@ -38,6 +38,8 @@ def _register(package: str, strategies: ModuleType) -> None:
     make = functools.partial(_make, package)
     registry = strategies.STRATEGY_REGISTRY if package in FABRICS else strategies.StrategyRegistry
     registry.register(NAME, make, description=about, override=True)
+    if package in PACKAGES:
+        derive_stand_ins(package)
 
 
 def _make(package: str, **options: Any) -> Any:

@@ -6,6 +6,7 @@ import os
 import subprocess
 
 RETURNS = "DD_RETURNS"  # a shell command; it succeeds where the process will be started again
+RUN_CONFIG = "DD_RUN"  # in a script that `dd-lightning run` has started: the run's config.yaml
 ASK_S = 2.0
 
 

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-RUN_CONFIG = "DD_RUN"  # variable in the environment of a script: the run's config.yaml
+from dd_lightning.scheduler import RUN_CONFIG
 
 
 def callbacks_of_script() -> list[Any]:

@@ -2,36 +2,40 @@
 
 from __future__ import annotations
 
-from torch import nn
+from typing import TYPE_CHECKING, Any
 
-from .settings import ResNetConfig, ViTConfig
+if TYPE_CHECKING:
+    from torch import nn
 
 
-def build_network(config: ViTConfig | ResNetConfig, size: int, classes: int) -> nn.Module:
-    """`[B, 3, size, size]` to `[B, classes]`; a ResNet takes any size of 4 or more."""
-    if isinstance(config, ResNetConfig):
-        return _resnet(config, classes)
+def build_network(config: Any, size: int, classes: int) -> nn.Module:
+    """The network of a `ViTConfig` or a `ResNetConfig`."""
+    return config.build(size, classes)
+
+
+def vit(
+    size: int, classes: int, patch: int, width: int, depth: int, heads: int, expansion: int
+) -> nn.Module:
     from torchvision.models import VisionTransformer
 
-    config.check_size(size)
     return VisionTransformer(
         image_size=size,
-        patch_size=config.patch,
-        num_layers=config.depth,
-        num_heads=config.heads,
-        hidden_dim=config.width,
-        mlp_dim=config.expansion * config.width,
+        patch_size=patch,
+        num_layers=depth,
+        num_heads=heads,
+        hidden_dim=width,
+        mlp_dim=expansion * width,
         num_classes=classes,
     )
 
 
-def _resnet(config: ResNetConfig, classes: int) -> nn.Module:
+def resnet(classes: int, width: int, depth: int) -> nn.Module:
+    from torch import nn
     from torchvision.models.resnet import BasicBlock, ResNet
 
     net = ResNet(BasicBlock, [1, 1, 1, 1], num_classes=classes)
     # ImageNet's stem would leave a picture of 8 pixels 2, and its four stages start at 64 features:
     # 4.9 million parameters.
-    width, depth = config.width, config.depth
     net.inplanes = width
     net.conv1 = nn.Conv2d(3, width, 3, padding=1, bias=False)
     net.bn1 = nn.BatchNorm2d(width)

@@ -3,29 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
-from dd_lightning.deprecated import old_member
 from dd_lightning.errors import SettingError
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config
 
+from . import networks
 from .extra import require
 
 
-class _Builds:
-    __slots__ = ()
-
-    @old_member("use `tasks.vision.networks.build_network`")
-    def build(self: Any, size: int, classes: int) -> Any:
-        """The network: `[B, 3, size, size]` to `[B, classes]`."""
-        from .networks import build_network  # imports torch
-
-        return build_network(self, size, classes)
-
-
 @dataclass(frozen=True, slots=True)
-class ViTConfig(_Builds):
+class ViTConfig:
     """Sizes of a VisionTransformer (Dosovitskiy et al. 2021).
 
     Args:
@@ -47,6 +36,11 @@ class ViTConfig(_Builds):
                 f"takes width/heads features; try width={self.heads * -(-self.width // self.heads)}"
             )
 
+    def build(self, size: int, classes: int) -> Any:
+        """The network: `[B, 3, size, size]` to `[B, classes]`."""
+        self.check_size(size)
+        return networks.vit(size, classes, **asdict(self))
+
     def check_size(self, size: int) -> None:
         """Raise ValueError for pictures that patches do not divide."""
         if size % self.patch:
@@ -57,7 +51,7 @@ class ViTConfig(_Builds):
 
 
 @dataclass(frozen=True, slots=True)
-class ResNetConfig(_Builds):
+class ResNetConfig:
     """Sizes of a ResNet (He et al. 2016) with BatchNorm, in its shape for small pictures: three
     stages after a 3x3 stem that keeps the resolution.
 
@@ -71,6 +65,10 @@ class ResNetConfig(_Builds):
 
     def __post_init__(self) -> None:
         _positive(self, "resnet")
+
+    def build(self, size: int, classes: int) -> Any:
+        """The network, which takes any size of 4 or more."""
+        return networks.resnet(classes, **asdict(self))
 
 
 def _positive(config: ViTConfig | ResNetConfig, name: str) -> None:

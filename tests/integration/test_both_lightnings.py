@@ -46,6 +46,39 @@ except ValueError as error:
 else:
     raise AssertionError("the other Lightning's Trainer got a strategy")
 """
+SORTED_IMPORTS = """
+import inspect, pickle, sys
+from dd_lightning import DecoupledDiLoCoMonitor, DecoupledDiLoCoStrategy as Ours
+optional = Ours | None
+assert inspect.isclass(Ours) and not isinstance(1, Ours) and "torch" not in sys.modules
+import PACKAGE as pl
+from jsonargparse import ArgumentParser
+
+Strategy = pl.strategies.Strategy
+assert issubclass(Ours, Strategy) and issubclass(DecoupledDiLoCoMonitor, pl.Callback)
+assert "one learner" in Ours.__doc__ and "syncer" in inspect.signature(Ours).parameters
+
+class Own(Ours):
+    def __init__(self):
+        super().__init__("tcp://127.0.0.1:1", "a")
+
+assert issubclass(Own, Ours) and Ours.teardown is Own.teardown is not Strategy.teardown
+assert pickle.loads(pickle.dumps(Ours)) is Own.__base__
+assert not isinstance(pl.strategies.DDPStrategy(), Ours)
+for made in (Own(), Ours("tcp://127.0.0.1:1", "a")):
+    assert isinstance(pl.Trainer(strategy=made, logger=False).strategy, optional)
+parser = ArgumentParser()  # as LightningCLI finds a class by its bare name
+parser.add_argument("--strategy", type=Strategy)
+assert parser.parse_args(["--strategy=DecoupledDiLoCoStrategy"]).strategy.init_args.inner == "auto"
+"""
+
+
+@pytest.mark.parametrize(
+    "package", ["pytorch_lightning", pytest.param("lightning.pytorch", marks=pytest.mark.slow)]
+)
+def test_the_strategy_is_a_class_when_it_is_imported_before_lightning(package):
+    script = SORTED_IMPORTS.replace("PACKAGE", package)
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=RUN_S)
 
 
 def installed(folder: Path) -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
@@ -17,28 +18,38 @@ LEVELS = (  # a package may import packages of the levels above its own line
     {"records", "transport"},
     {"learner", "syncer"},
     {"commands"},
+    {"tasks"},
     {"lab"},
+)
+TASK_LEVELS = (  # the same within `tasks/`
+    {"data"},
+    {"streaming"},
+    {"text", "vision"},
+    {"models", "vision_language", "evaluation"},
 )
 
 
-def parse_modules() -> dict[str, ast.Module]:
-    modules = {}
-    for path in (ROOT / "dd_lightning").rglob("*.py"):
-        name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        modules[name.removesuffix(".__init__")] = ast.parse(path.read_text())
-    return modules
+def find_files(pattern: str) -> dict[str, Path]:
+    """By the name of the module; `tasks/` is installed as `dd_lightning.tasks`."""
+    files = {}
+    for folder, package in (("dd_lightning", "dd_lightning"), ("tasks", "dd_lightning.tasks")):
+        for path in (ROOT / folder).rglob(pattern):
+            name = ".".join([package, *path.relative_to(ROOT / folder).with_suffix("").parts])
+            files[name.removesuffix(".__init__")] = path
+    return files
 
 
-MODULES = parse_modules()
+MODULES = {name: ast.parse(path.read_text()) for name, path in find_files("*.py").items()}
+PACKAGES = find_files("__init__.py").keys()
 
 
 def find_homes() -> dict[str, str]:
     """`package.name` to the module that defines `name`, as the packages' `__init__.pyi` say."""
     homes = {}
-    for stub in (ROOT / "dd_lightning").rglob("__init__.pyi"):
-        package = ".".join(stub.parent.relative_to(ROOT).parts)
+    for package, stub in find_files("__init__.pyi").items():
         for node in ast.parse(stub.read_text()).body:
-            homes |= {f"{package}.{one.name}": f"{package}.{node.module}" for one in node.names}
+            if isinstance(node, ast.ImportFrom):
+                homes |= {f"{package}.{one.name}": f"{package}.{node.module}" for one in node.names}
     return homes
 
 
@@ -51,10 +62,11 @@ def imported_by(module: str) -> Iterator[str]:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in MODULES)
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{module} has a relative import, which this test cannot follow"
+            package = module if module in PACKAGES else module.rpartition(".")[0]
+            source = resolve_name("." * node.level + (node.module or ""), package)
             for alias in node.names:
-                name = f"{node.module}.{alias.name}"
-                home = name if name in MODULES else HOMES.get(name, node.module)
+                name = f"{source}.{alias.name}"
+                home = name if name in MODULES else HOMES.get(name, source)
                 if home in MODULES:
                     yield home
 
@@ -62,15 +74,23 @@ def imported_by(module: str) -> Iterator[str]:
 IMPORTS = {module: set(imported_by(module)) - {module} for module in MODULES}
 
 
-def level_of(module: str) -> int | None:
+LAYERS = {"dd_lightning.": LEVELS, "dd_lightning.tasks.": TASK_LEVELS}
+
+
+def package_of(module: str, top: str) -> str:
+    return module.removeprefix(top).partition(".")[0]
+
+
+def level_of(module: str, top: str = "dd_lightning.") -> int | None:
     """None: a module beside the packages, as `cli`."""
-    package = module.split(".")[1] if "." in module else ""
-    return next((level for level, names in enumerate(LEVELS) if package in names), None)
+    levels = enumerate(LAYERS[top])
+    return next((level for level, names in levels if package_of(module, top) in names), None)
 
 
-def test_every_package_has_a_level() -> None:
-    packages = {path.parent.name for path in (ROOT / "dd_lightning").glob("*/__init__.py")}
-    assert packages == set.union(*LEVELS)
+@pytest.mark.parametrize("top", LAYERS)
+def test_every_package_has_a_level(top) -> None:
+    packages = {package_of(name, top) for name in PACKAGES if name.startswith(top)}
+    assert packages == set.union(*LAYERS[top])
 
 
 def test_nothing_outside_the_lab_imports_it() -> None:
@@ -79,14 +99,15 @@ def test_nothing_outside_the_lab_imports_it() -> None:
     assert wrong == {}
 
 
-def test_imports_lead_only_to_lower_packages() -> None:
+@pytest.mark.parametrize("top", LAYERS)
+def test_imports_lead_only_to_lower_packages(top) -> None:
     wrong = [
         f"{module} imports {other}"
         for module, others in IMPORTS.items()
         for other in others
-        if module.split(".")[:2] != other.split(".")[:2]
-        and (own := level_of(module)) is not None
-        and (its := level_of(other)) is not None
+        if package_of(module, top) != package_of(other, top)
+        and (own := level_of(module, top)) is not None
+        and (its := level_of(other, top)) is not None
         and its >= own
     ]
     assert wrong == []
@@ -106,9 +127,19 @@ def test_learners_take_lightning_from_the_package_in_use() -> None:
     assert wrong == [], f"import it from {source}, which knows both packages"
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
+def folder_of(module: str) -> str:
+    """Its package with all below it, as `dd_lightning.learner` or `dd_lightning.lab.launch`."""
+    parts = module.split(".")
+    return ".".join(parts[: 3 if parts[1:2] in (["lab"], ["tasks"]) else 2])
+
+
+@pytest.mark.parametrize("unit_of", [str, folder_of], ids=["modules", "packages"])
+def test_no_imports_lead_in_a_circle(unit_of) -> None:
+    sorter = TopologicalSorter()
+    for module, others in IMPORTS.items():
+        sorter.add(unit_of(module), *set(map(unit_of, others)) - {unit_of(module)})
     try:
-        TopologicalSorter(IMPORTS).prepare()
+        sorter.prepare()
     except CycleError as error:
         pytest.fail(" imports ".join(reversed(error.args[1])))
 
@@ -124,7 +155,7 @@ def test_the_simulator_decides_nothing_of_the_protocol() -> None:
 def test_new_tensors_beside_training_have_a_dtype_of_their_own() -> None:
     """Under `bf16-true` Lightning changes the default for the whole process during each step."""
     makes = {f"torch.{name}" for name in ("empty", "zeros", "ones", "full", "rand", "randn")}
-    for module, tree in parse_modules().items():
+    for module, tree in MODULES.items():
         if module.split(".")[1:2] not in (["algorithm"], ["transport"]) or module.endswith("outer"):
             continue  # an outer optimizer is made in the syncer's process
         for node in ast.walk(tree):

@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from dd_lightning import lightnings
-from dd_lightning.lightnings import PACKAGES, UntilKnown, is_known, package_in_use, use
+from dd_lightning.lightnings import PACKAGES, is_known, package_in_use, use
 
 pytestmark = pytest.mark.unit
 FIRST, SECOND = PACKAGES
@@ -56,16 +56,3 @@ def test_the_other_one_is_refused_once_one_is_in_use():
     assert use(SECOND) == package_in_use() == SECOND
     with pytest.raises(ValueError, match=r"change `import lightning.pytorch` to `import pytorch_"):
         use(FIRST)
-
-
-def test_a_class_imported_before_lightning_is_found_at_its_first_use():
-    found = []
-    later = UntilKnown(lambda: found.append(1) or dict)
-    assert found == []
-    assert later(a=1) == {"a": 1} and later.fromkeys("b") == {"b": None}
-    assert isinstance({}, later) and not isinstance([], later)  # type: ignore[arg-type]
-
-    class Own(later):  # type: ignore[misc, valid-type]
-        pass
-
-    assert Own.__bases__ == (dict,)

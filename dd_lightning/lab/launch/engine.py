@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from dd_lightning.lab import RUN_CONFIG
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE
+from dd_lightning.scheduler import RUN_CONFIG
 from dd_lightning.transport import LEARNER
 
 DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each

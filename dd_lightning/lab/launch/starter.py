@@ -20,7 +20,6 @@ from typing import Any
 import yaml
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab import RUN_CONFIG
 from dd_lightning.lab.launch.devices import COUNT, GPUS, deal_gpus, visible_gpus
 from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
@@ -34,6 +33,7 @@ from dd_lightning.lab.launch.supervision import (
     SYNCER,
     learner_role,
 )
+from dd_lightning.scheduler import RUN_CONFIG
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.transport import (
     ALLOWED_FILE,

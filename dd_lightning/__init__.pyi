@@ -1,0 +1,12 @@
+from .algorithm.inner import MuonWithAdamW as MuonWithAdamW
+from .algorithm.inner import muon as muon
+from .errors import SettingError as SettingError
+from .learner.fabric import FabricStrategy as FabricStrategy
+from .learner.huggingface import DecoupledDiLoCoCallback as DecoupledDiLoCoCallback
+from .learner.learner import Learner as Learner
+from .learner.monitor import DecoupledDiLoCoMonitor as DecoupledDiLoCoMonitor
+from .learner.strategy import DecoupledDiLoCoStrategy as DecoupledDiLoCoStrategy
+from .protocol.config import SyncerConfig as SyncerConfig
+from .syncer.module import SyncerModule as SyncerModule
+
+__version__: str
