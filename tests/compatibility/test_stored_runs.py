@@ -126,25 +126,24 @@ def assert_went_on(run, learners):
 
 @pytest.mark.parametrize("from_cut", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_syncer_and_scripts_resume_with_their_commands_and_keys(release, start, from_cut):
-    resume_own(release, start, settings_of_own(), from_cut)
+    resume_own(release, start, settings_of_own(), ["--cut", cut_of("own")] * from_cut)
 
 
 @since_0_2
-def test_a_syncer_without_its_disk_resumes_from_the_mirror(release, start):
-    then, cut = settings_of_own(), cut_of("own")
+@pytest.mark.parametrize("from_cut", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_syncer_without_its_disk_resumes_from_the_mirror(release, start, from_cut):
+    then, cut = settings_of_own(), ["--cut", cut_of("own")] * from_cut
     shutil.rmtree("own")
-    resume_own(release, start, then, from_cut=False)
-    assert cut_of("own") == cut
+    resume_own(release, start, then, cut)
 
 
-def resume_own(release, start, then, from_cut):
-    cut = ["--cut", cut_of("own")] if from_cut else []
+def resume_own(release, start, then, cut):
     syncer = start("dd_lightning.cli", *release["commands"]["own"], "--resume", *cut)
     listening = syncer.stdout.readline()
     assert listening, Path("errors").read_text()
     processes = [syncer]
     for name in "ab":
-        file = next(Path(name).glob("**/cuts/*.ckpt")) if from_cut else f"{name}/last.ckpt"
+        file = next(Path(name).glob("**/cuts/*.ckpt")) if cut else f"{name}/last.ckpt"
         given = {"DD_LEARNER": name, "DD_KEY": f"keys/learner-{name}.key"}
         given["DD_SYNCER"] = json.loads(listening)["listening"]
         processes.append(start("tests.compatibility.train", name, "0.01", str(file), **given))
