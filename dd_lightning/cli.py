@@ -19,6 +19,8 @@ COMMANDS = {
         "dd_lightning.lab.commands.run",
         "train with any Lightning program, once for each learner, on this machine",
     ),
+    "join": ("dd_lightning.lab.commands.join", "run one site's learner, from that site's file"),
+    "add-site": ("dd_lightning.lab.commands.add_site", "one more site for a run at several sites"),
     "syncer": ("dd_lightning.syncer.command", "run the syncer alone; learners dial in"),
     "learner": ("dd_lightning.lab.launch.learner", "one more learner of an experiment"),
     "prepare": ("dd_lightning.lab.commands.prepare", "prepare a task's data before a run"),

@@ -1,5 +1,5 @@
 # Syncer, proxy, learners and evaluator as processes of this machine.
-name: local  # local | slurm | ray: choose it as launcher=NAME
+name: local  # local | slurm | ray | sites: choose it as launcher=NAME
 listen: tcp://127.0.0.1:0  # the syncer's address; port 0: any free one
 keys: false  # true: all connections are encrypted, with keys made in the run folder
 threads_per_process: 1  # OMP_NUM_THREADS and torch.set_num_threads of each process

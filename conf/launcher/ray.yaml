@@ -4,10 +4,10 @@ defaults:
   - local
   - _self_
 
-name: ray  # local | slurm | ray: choose it as launcher=NAME
-listen: tcp://0.0.0.0:0  # with a port, as 29400, the syncer takes that one and the next
+name: ray  # local | slurm | ray | sites: choose it as launcher=NAME
+listen: tcp://0.0.0.0:0  # the syncer's address; port 0: any free one
 keys: true  # all connections are encrypted, with keys made in the run folder
 queue_s: 3600.0  # the run waits so long for a learner that Ray has yet to place again
 setup: ""  # lines of shell before each process: modules, environment
 syncer: {num_cpus: 2}  # options of a Ray task, as resources={cpu_node:1}
-learner: {num_cpus: 1}  # options of a Ray task, as num_gpus=8; nodes=2: over so many nodes
+learner: {num_cpus: null}  # options of a Ray task, as num_gpus=8, and nodes=2; null: 4 CPUs a GPU

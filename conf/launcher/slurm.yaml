@@ -4,8 +4,8 @@ defaults:
   - local
   - _self_
 
-name: slurm  # local | slurm | ray: choose it as launcher=NAME
-listen: tcp://0.0.0.0:0  # with a port, as 29400, the syncer takes that one and the next
+name: slurm  # local | slurm | ray | sites: choose it as launcher=NAME
+listen: tcp://0.0.0.0:0  # the syncer's address; port 0: any free one
 keys: true  # all connections are encrypted, with keys made in the run folder
 queue_s: 3600.0  # the run waits so long for a learner that is in the queue again
 wait: true  # false: submit and leave; the same command with wait=true watches it

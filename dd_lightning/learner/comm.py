@@ -26,6 +26,7 @@ from torch import Tensor
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.options import check_codec
 from dd_lightning.learner.transfers import Staging
 from dd_lightning.protocol import (
     CHUNK_BYTES,
@@ -275,6 +276,7 @@ class Comm(ABC):
             frozen = set(message.frozen)
             tensors = [one.of_run(frozen) for one in as_cut(self._tensors, names)]
             tensors += message.buffers  # the last of a name counts
+            check_codec(config.algorithm.codec)
             self._codec = PayloadCodec(tensors, message.fragments, config.algorithm.codec)
             self._backoff_s = BACKOFF_S[0]
         elif isinstance(message, Fragment):

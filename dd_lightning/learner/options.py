@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import socket
@@ -81,6 +82,17 @@ class Options:
                 "Divide the data set by the learner's data_slot and num_data_slots."
             )
         return cls(identity, data, connect_timeout_s=float(seconds), **others)
+
+
+def check_codec(codec: object) -> None:
+    """Under `dd-lightning join` a codec's class must be that of the site's file (DD_CODEC), so the
+    syncer cannot name a class to import."""
+    expected = os.environ.get("DD_CODEC")
+    if expected and not isinstance(codec, str) and codec != json.loads(expected):
+        raise SettingError(
+            f"the syncer's algorithm.codec is {codec!r}; allowed: {expected}, as in this site's "
+            "file. Copy that file again."
+        )
 
 
 def identify(syncer: str | None, learner: str | int | None, key: str | None) -> Identity:

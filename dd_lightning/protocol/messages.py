@@ -622,6 +622,7 @@ class Query(Message):
     what: Annotated[str, msgspec.Meta(max_length=40)]
     cut: Count = 0  # of "checkpoint": the number that several syncers are to give it; 0: the next
     padding: bytes = b""  # ignored: `dd-lightning doctor --learner` measures the upload rate by it
+    body: dict[str, Any] = {}  # of "report", which a site sends: `records/site_reports.py`
 
 
 class Answer(Message):

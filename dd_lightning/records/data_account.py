@@ -66,6 +66,12 @@ class Account:
                 ours["count"] = max(counts) if kind == "left_out" else sum(counts)
                 _add_examples(ours, theirs["examples"])
 
+    def label(self, dataset: str) -> None:
+        """Name whose files these are, so that `add` does not take them for another site's."""
+        self.sources = [one | {"path": f"{one['path']} of {dataset}"} for one in self.sources]
+        reasons = self.notes.get("left_out", {})
+        self.notes["left_out"] = {f"{why}, {dataset}": entry for why, entry in reasons.items()}
+
     def lines(self) -> list[str]:
         """The account in sentences, for a terminal."""
         lines = [_describe(source) for source in self.sources]

@@ -47,6 +47,7 @@ from dd_lightning.protocol import (
     Welcome,
     WriteCheckpoint,
 )
+from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.syncer.checkpoints import Saved, cut_file, cut_of, note_last_cut, write_manifest
 from dd_lightning.syncer.mirror import Mirrored, MirrorError
 from dd_lightning.syncer.module import Merged, RoundStream
@@ -166,7 +167,12 @@ class SyncerServer:
             clock(),
         )
         self._operators = Operators(
-            channel, self._board.status, self._request_cut, self.request_stop, lambda: cuts.number
+            channel,
+            self._board.status,
+            self._request_cut,
+            self.request_stop,
+            lambda: cuts.number,
+            SiteReports(folder.parent, lambda text: core.run.warn_once(text, text)),
         )
         self._cuts = cuts
         self._results: SimpleQueue[Merged | Saved | Mirrored | Warn] = SimpleQueue()

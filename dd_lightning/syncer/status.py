@@ -17,6 +17,7 @@ from typing import Any
 from dd_lightning.files import write_atomically
 from dd_lightning.protocol import Answer, Query
 from dd_lightning.records import MOST_WAITING_BYTES, TapeError, TapeWriter
+from dd_lightning.records.site_reports import REPORT, SiteReports
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.transport import SyncerChannel
 from dd_lightning.version import __version__
@@ -62,10 +63,12 @@ class Operators:
         request_cut: Callable[[float, int], str],
         request_stop: Callable[[str], None],
         last_cut: Callable[[], int],
+        sites: SiteReports | None = None,
     ) -> None:
         self.refused = 0  # queries that got no proper answer
         self._channel, self._make_status, self._last_cut = channel, status, last_cut
         self._request_cut, self._request_stop = request_cut, request_stop
+        self._sites = sites
         self._status: dict[str, Any] = {}
         self._status_s = float("-inf")
         self._sessions: dict[str, _Operator] = {}
@@ -83,6 +86,13 @@ class Operators:
             if now - self._status_s >= FRESH_S:
                 self._status, self._status_s = self._make_status(now), now
             self._answer(session, query.number, self._status)
+        elif query.what == REPORT and self._sites is not None:
+            kind, _, name = self._channel.key_name(session).partition(" ")
+            try:
+                self._sites.take(name if kind == "learner" else "", query.body)
+                self._answer(session, query.number)
+            except (ValueError, OSError) as error:
+                self._answer(session, query.number, error=f"the report is not stored: {error}")
         elif query.what == "last_cut":
             self._answer(session, query.number, {"number": self._last_cut()})
         elif query.what in ("stop", "checkpoint") and not self._channel.is_operator(session):

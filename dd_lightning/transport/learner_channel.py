@@ -385,8 +385,10 @@ class OperatorChannel(LearnerChannel):
         super().__init__(rendezvous, most_bytes=0, connect_timeout_s=connect_timeout_s, keys=keys)
         self._asked = 0
 
-    def ask(self, what: str, timeout_s: float, cut: int = 0) -> dict[str, Any]:
-        """The answer's body, within `timeout_s`; `what` and `cut` are those of `Query`.
+    def ask(
+        self, what: str, timeout_s: float, cut: int = 0, body: dict[str, Any] | None = None
+    ) -> dict[str, Any]:
+        """The answer's body, within `timeout_s`; the other arguments are those of `Query`.
 
         Raises:
             Declined: the syncer says why not.
@@ -394,7 +396,7 @@ class OperatorChannel(LearnerChannel):
         """
         deadline = time.monotonic() + timeout_s
         self._asked += 1
-        if not self.send(Query(number=self._asked, what=what, cut=cut)):
+        if not self.send(Query(number=self._asked, what=what, cut=cut, body=body or {})):
             raise ChannelError(f"{self.address}: the connection is gone")
         while (left_s := deadline - time.monotonic()) > 0:
             for event in self.poll(left_s):

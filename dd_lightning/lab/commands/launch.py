@@ -58,12 +58,13 @@ from dd_lightning.lab.launch import (
     watch_run,
     without_effect,
 )
+from dd_lightning.lab.launch.site_settings import SITES, with_sites
 from dd_lightning.lab.report import objective_of
 from dd_lightning.protocol import did_you_mean
 from dd_lightning.records import TAPE
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
-ENGINE_OPTIONS = ("launcher.syncer", "launcher.learner")
+ENGINE_OPTIONS = ("launcher.syncer", "launcher.learner", "launcher.sites.")
 WRONG_SETTINGS = (SettingError, HydraException, OmegaConfBaseException, yaml.YAMLError)
 
 
@@ -148,6 +149,12 @@ def run_experiment(config: DictConfig) -> Any:
     folder = Path(hydra_config.runtime.output_dir)
     values: Any = OmegaConf.to_container(config, resolve=True, throw_on_missing=True)
     values = name_aim_experiment(values, hydra_config.runtime.choices.get("experiment"))
+    learners, values = values["learners"], with_sites(values)
+    if learners != values["learners"] and f"learners={learners}" in hydra_config.overrides.task:
+        raise SettingError(
+            f"learners is {learners}; allowed: {values['learners']}, one for each of "
+            "launcher.sites. Leave it out."
+        )
     if hydra_config.mode != RunMode.MULTIRUN:
         check_run_folder("hydra.run.dir", hydra_config.run.dir)
         return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
@@ -181,6 +188,10 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
         own = HydraConfig.get()
         sweep.empty_folder(folder, keep=(str(own.output_subdir), f"{own.job.name}.log"))
         values = values | {"launcher": values["launcher"] | {"resume": None}}
+    if isinstance(mirror := values["launcher"].get("mirror"), str):
+        before = _of_folder(folder, values)["launcher"].get("mirror") if goes_on else None
+        mirror = sweep.job_mirror(mirror, folder, before)
+        values = values | {"launcher": values["launcher"] | {"mirror": mirror}}
     return _play(folder, values)
 
 
@@ -220,7 +231,7 @@ def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
 def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
     """Whether a cluster's engine has the run. Raises RunFailed where it does not say."""
     values = _of_folder(folder, values)  # a run is where it was started, whatever is asked now
-    if is_data_parallel(values) or values["launcher"].get("name") == "local":
+    if is_data_parallel(values) or values["launcher"].get("name") in ("local", SITES):
         return False
     try:
         return bool(engine_of(values, folder).states())
@@ -263,7 +274,11 @@ def _execute(settings: Settings, folder: Path) -> Outcome:
     """In processes, which have torch and Lightning imported for them, or simulated in this one."""
     view = open_view(folder)
     view.told.update(settings.syncer.cautions())  # the syncer says them again
-    if not settings.launcher.is_local:
+    if settings.launcher.sites:
+        from dd_lightning.lab.sites.home import run_at_sites
+
+        return run_at_sites(settings, folder, view)
+    if settings.launcher.is_cluster:
         engine = engine_of(settings.values, folder)
         submit_run(engine, settings, folder)
         return watch_run(engine, folder, view, settings.launcher.wait)

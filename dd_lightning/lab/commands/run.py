@@ -32,12 +32,13 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
     """What `dd-lightning launch` is given for this command line."""
     parser = OneLineParser(prog="dd-lightning run", description=__doc__, usage=(
         "dd-lightning run [--learners N] [--network NAME] [--chaos NAME] [--launcher NAME] "
-        "[--folder DIR] [KEY=VALUE ...] SCRIPT|-m MODULE [ARGUMENTS ...]"
+        "[--sites FILE|NAMES] [--folder DIR] [KEY=VALUE ...] SCRIPT|-m MODULE [ARGUMENTS ...]"
     ))  # fmt: skip
-    parser.add_argument("--learners", type=int, default=2, help="how many; default: 2")
+    parser.add_argument("--learners", type=int, help="how many; default: 2")
     parser.add_argument("--network", metavar="NAME", help="between them, such as three_continents")
     parser.add_argument("--chaos", metavar="NAME", help="what is to fail, such as kill_learner")
     parser.add_argument("--launcher", metavar="NAME", help="slurm | ray; default: this machine")
+    parser.add_argument("--sites", metavar="FILE|NAMES", help="sites.yaml, or as tokyo,paris")
     parser.add_argument("--folder", metavar="DIR", help="of the run; default: outputs/DATE/TIME")
     about = "settings of `dd-lightning launch`, then the program with its own arguments"
     parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help=about)
@@ -53,9 +54,16 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
         "task=script",
         f"task.script={_quoted(script)}",
         f"task.arguments=[{','.join(map(_quoted, arguments))}]",
-        f"learners={given.learners}",
     ]
-    if given.launcher is None:
+    if given.sites is not None:
+        given.launcher = given.launcher or "sites"
+        is_file = re.search(r"/|\.(ya?ml|json)$", given.sites) or os.path.isfile(given.sites)
+        names = ",".join(_quoted(name.strip()) for name in given.sites.split(","))
+        overrides += [f"launcher.sites={_quoted(given.sites) if is_file else f'[{names}]'}"]
+    if given.learners is None and given.launcher != "sites" and "launcher=sites" not in settings:
+        given.learners = 2
+    overrides += [] if given.learners is None else [f"learners={given.learners}"]
+    if given.launcher is None and given.learners is not None:
         threads = max(1, (cores or 1) // max(1, given.learners))
         overrides += [f"launcher.threads_per_process={threads}"]
     if any(one.startswith("launcher.resume=") for one in settings):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
@@ -56,6 +56,34 @@ class AddCallbacks(Callback):
         trainer.callbacks += callbacks_of_run(
             values, learner, self._config.parent / "learners" / learner
         )
+
+
+class IgnoredSettings(Callback):
+    """Warns of settings in a learner's file that are the syncer's to decide, and differ there."""
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._own = {name: values[name] for name in ("algorithm", "budget", "learners")}
+
+    def on_joined(self, trainer: Any) -> None:
+        """Called by our strategy."""
+        if not trainer.is_global_zero:
+            return
+        learner = trainer.strategy._joined
+        config = learner.session.config.to_dict()
+        of_run = config | {"budget": {"tokens": config["budget_tokens"]}}
+        if ignored := ", ".join(_differences(self._own, of_run)):
+            learner._warn(
+                f"the syncer's settings hold, and these of its own are ignored: {ignored}"
+            )
+
+
+def _differences(own: Mapping[str, Any], run: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    for key, value in own.items():
+        theirs = run.get(key, value)
+        if isinstance(value, Mapping) and isinstance(theirs, Mapping):
+            yield from _differences(value, theirs, f"{prefix}{key}.")
+        elif value not in (None, "auto", theirs):
+            yield f"{prefix}{key}={value} (the run has {theirs})"
 
 
 def own_rank() -> int:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import is_url
-from dd_lightning.lab.launch.settings import DATA_FILES
+from dd_lightning.lab.launch.site_settings import DATA_FILES
 
 FOLDERS = ("hydra.run.dir", "hydra.sweep.dir")
 NAMES_FILES = {f"task.data.{key}" for key in (*DATA_FILES, "validation")}

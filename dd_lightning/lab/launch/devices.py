@@ -54,7 +54,7 @@ def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
     """The GPUs of each process of this machine that computes, by role; empty without any GPU."""
     if not gpus:
         return {}
-    if not settings.launcher.is_local and GPUS not in os.environ:
+    if settings.launcher.is_cluster and GPUS not in os.environ:
         return {EVALUATOR: []}  # the syncer's job has booked none: they are other jobs'
     learners = settings.learner_ids if settings.launcher.is_local else []
     if settings.experiment.is_script:

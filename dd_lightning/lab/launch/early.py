@@ -21,7 +21,7 @@ from typing import Any
 import yaml
 
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
-from dd_lightning.lab.launch.settings import learner_values
+from dd_lightning.lab.launch.settings import at_home, learner_values
 
 OWN_TASKS = "dd_lightning.tasks."
 
@@ -42,7 +42,7 @@ def main(config: Path) -> int:
         for learner in (values.get("learner") or {}).get("overrides") or ():
             if is_local:  # on a cluster its files may be where only that learner sees them
                 check(learner_values(values, str(learner))["task"], makes_data=False)
-        check(values["task"], makes_data=True)
+        check(at_home(values)["task"], makes_data=True)
     except Exception as error:
         if (said := wrong_setting(error)) is None:
             return report_error(error)

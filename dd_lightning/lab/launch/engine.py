@@ -15,6 +15,7 @@ from dd_lightning.scheduler import RUN_CONFIG
 from dd_lightning.transport import LEARNER
 
 DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each
+CPUS_PER_GPU = 4  # for data loaders, where a learner books GPUs and names no CPUs
 JOBS = "jobs"  # folder of the run: each learner's job has a file, with its exit code at the end
 
 
@@ -44,7 +45,7 @@ class RunProcesses:
     """What an engine starts.
 
     Args:
-        head: command of the one head process.
+        head: command of the one head process; empty at a site, whose syncer is elsewhere.
         learner: command of every rank of every learner; which one it is, its environment says.
         environment: more for the learners.
     """
@@ -71,6 +72,8 @@ class RunProcesses:
         Args:
             learner: its id, a number, or how a script of the engine writes it, as "$ID".
         """
+        if not self.head:
+            return dict(self.environment)
         return {
             "DD_SYNCER": str(self.folder),
             "DD_LEARNER": learner,

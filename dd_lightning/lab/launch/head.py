@@ -60,6 +60,8 @@ def main(folder: Path) -> int:
 class HeadHost(LocalHost):
     """Syncer and evaluator here, the learners where the cluster's scheduler starts them."""
 
+    RETURNS = True  # after SIGTERM, unless DD_RETURNS says otherwise
+
     def expects_learners(self) -> bool:
         """Until all of their jobs have ended for good. Raises OSError where all have failed."""
         codes = ended_jobs(self._folder, self._settings.learner_ids)
@@ -69,7 +71,7 @@ class HeadHost(LocalHost):
 
     def end(self) -> list[str]:
         """At SIGTERM the scheduler takes this machine away: the run goes on, unless cancelled."""
-        if self.interrupt.signal != signal.SIGTERM or not is_started_again(default=True):
+        if self.interrupt.signal != signal.SIGTERM or not is_started_again(default=self.RETURNS):
             return super().end()
         children = self.processes.children
         if SYNCER in children:

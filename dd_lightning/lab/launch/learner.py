@@ -38,10 +38,11 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.callbacks import callbacks_of_run, own_rank
+from dd_lightning.lab.launch.callbacks import IgnoredSettings, callbacks_of_run, own_rank
 from dd_lightning.lab.launch.engine import DEVICES
 from dd_lightning.lab.launch.processes import leave_at_once
 from dd_lightning.lab.launch.settings import GROUPS, Experiment, Learner, data_share, learner_values
+from dd_lightning.lab.launch.site_settings import RUN_DATASET, Share
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, MOVED_CODE
 from dd_lightning.lab.launch.task import (
     accelerator_here,
@@ -52,6 +53,7 @@ from dd_lightning.lab.launch.task import (
 )
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.protocol import read_struct
+from dd_lightning.records import ACCOUNT
 from dd_lightning.scheduler import is_started_again
 
 log = logging.getLogger(__name__)
@@ -121,7 +123,8 @@ def train(
     of_run, values = values, learner_values(values, learner)
     experiment = read_struct(Experiment, values)
     num_slots = experiment.num_data_slots
-    slot = wanted_slot(learner, folder, num_slots)
+    site = experiment.learner.share
+    slot = wanted_slot(learner, folder, num_slots) if site is None else site.slot
     # The same initial weights whichever learner joins first. After the common start the strategy
     # gives each learner random streams of its own.
     pl.seed_everything(experiment.seed, workers=True)
@@ -133,14 +136,15 @@ def train(
     data = build_data(values, *share(slot or 0))  # `DataSlot` corrects it after the join
     ranks = ranks_of(experiment.learner)
     accelerator = accelerator_here(experiment.trainer.get("accelerator", "auto"))
-    _check_gpus(accelerator, ranks["devices"])
+    check_gpus(accelerator, ranks["devices"])
     precision = precision_here(values, accelerator)
     num_ranks = ranks["devices"] * ranks.get("num_nodes", 1)
+    reads_all = site is not None and site.count == 1
     strategy = DecoupledDiLoCoStrategy(
         syncer,
         learner=learner,
         inner=inner_of(experiment.learner.name, module, num_ranks),
-        data="none" if takes_slots(values) else "shard",
+        data="none" if takes_slots(values) else "seed" if reads_all else "shard",
         connect_timeout=max(values["timeouts"]["connect"], experiment.launcher.queue_s),
         data_slot=slot,
         validate_global=experiment.learner.validate_global,
@@ -154,14 +158,18 @@ def train(
             save_top_k=1,
             train_time_interval=timedelta(seconds=experiment.checkpoint.every_s),
         )
-        callbacks = [checkpoints, *callbacks_of_run(values, learner, folder)]
+        callbacks = [
+            checkpoints,
+            IgnoredSettings(values),
+            *callbacks_of_run(values, learner, folder),
+        ]
     trainer = pl.Trainer(
         **experiment.trainer | {"accelerator": accelerator, "precision": precision},
         **ranks,
         strategy=strategy,
         default_root_dir=str(folder),
         logger=False if csv is None else CSVLogger(str(folder), name="csv", **csv),
-        callbacks=[DataSlot(folder, takes_slots(values), share), *callbacks],
+        callbacks=[DataSlot(folder, takes_slots(values), share, site), *callbacks],
     )
     last = newest_whole(folder / CHECKPOINTS) or checkpoint
     trainer.fit(module, datamodule=data, ckpt_path=None if last is None else str(last))
@@ -182,7 +190,7 @@ def ranks_of(learner: Learner) -> dict[str, Any]:
     return {"devices": devices, "num_nodes": nodes, "plugins": [environment]}
 
 
-def _check_gpus(accelerator: str, ranks: int) -> None:
+def check_gpus(accelerator: str, ranks: int) -> None:
     """Raise ValueError where this machine has GPUs, but not one for each of its ranks."""
     found = CUDAAccelerator.auto_device_count() if accelerator in ("cuda", "gpu") else 0
     if 0 < found < ranks:
@@ -232,12 +240,18 @@ class DataSlot(pl.Callback):
     Args:
         in_data: whether the datamodule divides the data itself, by its `data_slot`.
         share: a slot's part of this learner's files, and of how many; None: the slot itself.
+        site: the share of a site. No launcher has seen its own files, so it writes their account.
     """
 
     def __init__(
-        self, folder: Path, in_data: bool, share: Callable[[int], tuple[int, int]] | None = None
+        self,
+        folder: Path,
+        in_data: bool,
+        share: Callable[[int], tuple[int, int]] | None = None,
+        site: Share | None = None,
     ) -> None:
         self._folder, self._in_data, self._share = folder, in_data, share
+        self._has_own_files = site is not None and site.dataset != RUN_DATASET and not site.index
 
     def on_joined(self, trainer: pl.Trainer) -> None:
         """Called by our strategy; the training data is still to be made."""
@@ -246,11 +260,14 @@ class DataSlot(pl.Callback):
             self._folder.mkdir(parents=True, exist_ok=True)
             (self._folder / SLOT_FILE).write_text(f"{slot}\n")
         data = trainer.datamodule
+        if self._has_own_files and trainer.is_global_zero and hasattr(data, "account"):
+            data.account().write(self._folder / f"{ACCOUNT}.json")
         if not self._in_data:
             return
         part = slot
         if self._share is not None:
             part, data.num_data_slots = self._share(slot)
+            log.info("data: it reads part %d of %d of its files", part + 1, data.num_data_slots)
         if data.data_slot != part:
             log.info("data slot %d, given by the syncer", slot)
             data.data_slot = part

@@ -49,24 +49,33 @@ class DataProgress:
         self, log: Path, say: Callable[[str], None], clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._log, self._say, self._clock = log, say, clock
-        self._offset = log.stat().st_size if log.exists() else 0
+        self._lines = NewLines(log)
         self._began_s = self._said_s = clock()
 
     def show(self) -> None:
         """Say what is new."""
         now = self._clock()
-        lines = PROGRESS.findall(self._read())
+        lines = PROGRESS.findall(self._lines.read())
         if not lines and now - self._said_s >= SILENCE_S:
             lines = [f"data: still being prepared after {now - self._began_s:.0f} s ({self._log})"]
         for line in lines:
             self._say(line)
             self._said_s = now
 
-    def _read(self) -> str:
+
+class NewLines:
+    """Follows a log from its present end."""
+
+    def __init__(self, log: Path) -> None:
+        self._log = log
+        self._offset = log.stat().st_size if log.exists() else 0
+
+    def read(self) -> str:
+        """The whole lines that were added since the last call."""
         if not self._log.exists():
             return ""
         with open(self._log, "rb") as file:
             file.seek(self._offset)
             whole, newline, _ = file.read().rpartition(b"\n")
         self._offset += len(whole + newline)
-        return whole.decode(errors="replace")
+        return (whole + newline).decode(errors="replace")

@@ -14,7 +14,7 @@ from typing import Any
 import ray
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job
+from dd_lightning.lab.launch.engine import CPUS_PER_GPU, DEVICES, JOBS, RunProcesses, learner_job
 from dd_lightning.lab.launch.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
@@ -63,9 +63,12 @@ class RayTasks:
             if job.nodes is not None:
                 self._nodes.append(job.nodes)
 
-        start(SYNCER, processes.head, launcher.syncer or {})
+        if processes.head:
+            start(SYNCER, processes.head, launcher.syncer or {})
         given = dict(launcher.learner or {})
         count = int(given.pop("nodes", 1))
+        if given.get("num_cpus") is None:
+            given["num_cpus"] = math.ceil(CPUS_PER_GPU * (given.get("num_gpus") or 0)) or 1
         ranks = ranks_per_node(given, settings.experiment.learner.devices)
         booked = {DEVICES: str(ranks)} if given.get("num_gpus") else {}
         for learner in settings.learner_ids:

@@ -39,6 +39,15 @@ from dd_lightning.lab.launch.simulated import (
     Simulate,
     StepTimes,
 )
+from dd_lightning.lab.launch.site_settings import (
+    DATA_FILES,
+    OVERRIDABLE,
+    SITES,
+    Share,
+    Site,
+    merged,
+    sites_of,
+)
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report import DEFAULT, StudyPlan, check_objective
 from dd_lightning.protocol import (
@@ -51,6 +60,7 @@ from dd_lightning.protocol import (
     read_struct,
 )
 from dd_lightning.records import LOGGER_KINDS, check_loggers
+from dd_lightning.transport import parse_address
 
 # -------------------------------------------------------------------------------------------------
 # The tree. Defaults are in `conf/`, which also says more about each setting. Only settings that
@@ -82,7 +92,7 @@ def parse_listen(listen: str, is_local: bool = True) -> tuple[str, int]:
             "launcher.listen",
             listen,
             "an address 127.x.x.x, since the launcher runs everything on this machine",
-            "For other hosts start `dd-lightning syncer` there.",
+            "For other hosts use launcher=sites, or start `dd-lightning syncer` there.",
         )
     return host, int(port)
 
@@ -90,7 +100,7 @@ def parse_listen(listen: str, is_local: bool = True) -> tuple[str, int]:
 class Launcher(Struct, frozen=True, kw_only=True):
     """`launcher.*`: where the processes of a run live, and how they are started."""
 
-    name: Literal["local", "slurm", "ray"]
+    name: Literal["local", "slurm", "ray", "sites"]
     listen: str  # of the syncer; port 0: any free one
     keys: bool  # encrypt every channel, with keys made in the run folder
     threads_per_process: AtLeast1
@@ -106,15 +116,29 @@ class Launcher(Struct, frozen=True, kw_only=True):
     setup: str = ""  # lines of shell before each process
     syncer: dict[str, Any] | None = None  # options of the engine, for the syncer's job
     learner: dict[str, Any] | None = None  # the same for each learner's
+    sites: dict[str, Any] | None = None  # by name, as `with_sites` has made them
+    address: str | None = None  # that sites dial
+    ssh_command: str = "ssh"  # with its options
 
     @property
     def is_local(self) -> bool:
         """Whether this launcher's machine runs everything."""
         return self.name == "local"
 
+    @property
+    def is_cluster(self) -> bool:
+        """Whether an engine runs the syncer too, in a folder that all machines share."""
+        return self.name in ("slurm", "ray")
+
     def __post_init__(self) -> None:
         parse_listen(self.listen, self.is_local)
-        if self.is_local and (self.syncer is not None or self.learner is not None):
+        if (self.name == SITES) != bool(self.sites):
+            raise refuse("launcher.sites", self.sites, "names under launcher=sites, else none")
+        if self.sites and not self.keys:
+            raise refuse("launcher.keys", False, "true under launcher=sites: a key names its site")
+        if self.address is not None:
+            parse_address(self.address)
+        if not self.is_cluster and (self.syncer is not None or self.learner is not None):
             raise SettingError(
                 "launcher.syncer and launcher.learner are options of a cluster's engine; allowed: "
                 "with launcher=slurm or launcher=ray."
@@ -135,6 +159,7 @@ class Learner(Struct, frozen=True, kw_only=True):
     overrides: dict[int | str, Any] | None = None  # settings that differ, by learner
     step_floor_s: Seconds | None = None  # None: launcher.step_floor_s
     validate_global: bool = False  # a learner's validation also evaluates the newest global model
+    share: Share | None = None  # of a site; None: by its data slot
 
 
 class Budget(Struct, frozen=True, kw_only=True):
@@ -249,7 +274,8 @@ class Experiment(Struct, frozen=True, kw_only=True):
 
     def _check_script(self) -> None:
         script = self.task["script"]
-        if script != "-m" and not (isinstance(script, str) and Path(script).is_file()):
+        is_there = isinstance(script, str) and (self.launcher.sites or Path(script).is_file())
+        if script != "-m" and not is_there:
             raise SettingError(
                 f"there is no program {script!r} in {Path.cwd()}; give its path, or -m MODULE."
             )
@@ -289,15 +315,11 @@ class Experiment(Struct, frozen=True, kw_only=True):
 # Settings that differ between learners (`learner.overrides`).
 
 
-OVERRIDABLE = ("trainer", "task", "learner")
-DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that say what is trained on
-
-
 def learner_values(values: Mapping[str, Any], learner: str) -> dict[str, Any]:
     """The configuration of one learner: the run's, with its `learner.overrides` merged in."""
     overrides = values["learner"].get("overrides") or {}
     own = {str(key): value for key, value in overrides.items()}.get(learner) or {}
-    return _merge(values, own)
+    return merged(values, own)
 
 
 def data_files(values: Mapping[str, Any]) -> list[Any]:
@@ -314,25 +336,57 @@ def data_share(values: Mapping[str, Any], learner: str, slot: int, slots: int) -
         values: of the whole run.
         slot: the learner's data slot, one of `slots`.
     """
-    if not values["learner"].get("overrides"):
+    if share := values["learner"].get("share"):
+        return share["index"], share["count"]
+    if not (overrides := values["learner"].get("overrides")):
         return slot, slots
     own = data_files(learner_values(values, learner))
     same = [one for one in range(slots) if data_files(learner_values(values, str(one))) == own]
+    names = [one for one in map(str, overrides) if data_files(learner_values(values, one)) == own]
+    if not same and learner in names:  # only learners with names have these files
+        return names.index(learner), len(names)
     if slot not in same:  # a newcomer in the slot of a learner with other files
         same = sorted([*same, slot])
     return same.index(slot), len(same)
 
 
-def _merge(base: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    merged = dict(base)
-    for key, value in own.items():
-        nested = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)
-        merged[key] = _merge(base[key], value) if nested else value
-    return merged
+def is_streamed(values: Mapping[str, Any]) -> bool:
+    """Whether the task's data is one of ours that takes `train=False` and `validation=False`."""
+    target = values["task"].get("data", {}).get("_target_", "")
+    return target.startswith("dd_lightning.tasks.streaming.")
+
+
+def at_home(values: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The configuration as the syncer's machine builds the task: where only sites train, it needs
+    no other files than those of `task.data.validation`."""
+    is_home = (values.get("launcher") or {}).get("name") == SITES
+    if is_home and is_streamed(values) and values["task"]["data"].get("validation"):
+        return merged(values, {"task": {"data": {"train": False}}})
+    return values
+
+
+def check_site(values: Mapping[str, Any], name: str, site: Site) -> None:
+    """Raise SettingError where a site's settings do not fit the experiment's."""
+    try:
+        check_keys(site.task, values["task"], "task.")
+        for part in site.task.keys() & {"data", "module"}:
+            if isinstance(site.task[part], Mapping):
+                check_keys(site.task[part], values["task"][part], f"task.{part}.")
+        if read_struct(Experiment, site.applied_to(values)).is_script and site.trainer:
+            fix = "Give the site task.arguments instead."
+            raise refuse("trainer", site.trainer, "none for a script, which has its own", fix)
+    except SettingError as error:
+        raise SettingError(f"site {name}: {error}") from error
 
 
 def _check_overrides(values: Mapping[str, Any], overrides: Mapping[int | str, Any]) -> None:
-    check_keys(overrides, map(str, range(values["learners"])), "learner.overrides.")
+    names = [one for one in map(str, overrides) if one[:1].isalpha()]
+    check_keys(overrides, [*map(str, range(values["learners"])), *names], "learner.overrides.")
+    if names:
+        _warn(
+            f"learner.overrides of {', '.join(names)}: no effect unless `dd-lightning learner` "
+            "starts one of that name. This launcher's learners have numbers."
+        )
     for learner, own in overrides.items():
         name = f"learner.overrides.{learner}"
         if not isinstance(own, Mapping):
@@ -439,6 +493,7 @@ def _check_data_parallel_faults(kinds: frozenset[str]) -> None:
 NO_NETWORK = {"name": "none", "regions": ["local"], "syncer_region": "local"}
 CSV = "csv"  # written by the learners; all other loggers by the syncer's process
 ENOUGH_RESTARTS = 20  # launcher.max_restarts=auto, where chaos kills
+LAST_REPORTS_S = 60.0  # a site sends its last data account after its learner has left
 
 
 @dataclass(frozen=True, slots=True)
@@ -469,7 +524,9 @@ class Settings:
 
     @property
     def learner_ids(self) -> list[str]:
-        """ "0" to "M-1"."""
+        """ "0" to "M-1", or the names of the planned sites."""
+        if self.launcher.sites:
+            return list(self.launcher.sites)[: self.experiment.learners]
         return [str(index) for index in range(self.experiment.learners)]
 
     @property
@@ -516,6 +573,8 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         values["trainer"] = {**values["trainer"], "accelerator": "cpu"}
     experiment = read_struct(Experiment, values)
     _check_overrides(values, experiment.learner.overrides or {})
+    for name, site in sites_of(values).items():
+        check_site(values, name, site)
     if experiment.launcher.is_local:
         _check_port_is_free(*parse_listen(experiment.launcher.listen))
     values["logger"] = _check_loggers(experiment.logger or {})
@@ -634,7 +693,7 @@ def _without_aim_on_a_network_disk(
     folder, which on a cluster all nodes share."""
     if loggers.get("aim", {}).get("repo") != ".":
         return loggers
-    if launcher.is_local and not is_on_network_disk(Path.cwd()):
+    if not launcher.is_cluster and not is_on_network_disk(Path.cwd()):
         return loggers
     _warn(
         f"Aim is left out: its repository would be in {Path.cwd()}, which other machines share. "
@@ -691,6 +750,9 @@ def _own_timeouts(settings: Settings) -> dict[str, float]:
     """Those that follow from how processes are started: the run must not end before they are back,
     nor between two `fit` of a script."""
     own = {"stay": STAY_UNTIL_STOPPED_S} if settings.experiment.is_script else {}
+    if settings.launcher.sites:  # one may vanish without a word, so the syncer must end by itself
+        between_fits_s = settings.launcher.queue_s if settings.experiment.is_script else 0.0
+        own = {"stay": max(LAST_REPORTS_S, between_fits_s, settings.syncer.timeouts.stay)}
     if queue_s := settings.launcher.queue_s:  # waiting in a queue is not being late
         return own | dict.fromkeys(("rejoin", "finish", "resume"), queue_s)
     given = settings.syncer.timeouts.rejoin

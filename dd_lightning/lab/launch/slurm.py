@@ -70,17 +70,20 @@ class Slurm:
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
         """Learners start after the syncer, so that none holds a GPU while that one is queued."""
         scripts = BatchScripts(settings, processes, self._folder, self.names)
-        texts = {f"{HEAD}.sh": scripts.head(), f"{LEARNER}.sh": scripts.learner(), FATE_FILE: FATE}
+        texts = {f"{LEARNER}.sh": scripts.learner(), FATE_FILE: FATE}
+        if processes.head:
+            texts[f"{HEAD}.sh"] = scripts.head()
         shutil.rmtree(self._ids, ignore_errors=True)  # of a start that is over
         self._ids.mkdir(parents=True, exist_ok=True)
         for name, text in texts.items():
             (self._folder / name).write_text(text)
         threads = settings.launcher.threads_per_process
         try:
-            head = self._sbatch(HEAD, scripts.options(HEAD), threads)
             options = scripts.options(LEARNER)
-            after = ",".join(filter(None, (f"after:{head}", options.get("dependency"))))
-            self._sbatch(LEARNER, options | {"dependency": after}, threads)
+            if processes.head:
+                after = f"after:{self._sbatch(HEAD, scripts.options(HEAD), threads)}"
+                options["dependency"] = ",".join(filter(None, (after, options.get("dependency"))))
+            self._sbatch(LEARNER, options, threads)
         except (ValueError, NoAnswer):
             with contextlib.suppress(NoAnswer):
                 self.cancel()

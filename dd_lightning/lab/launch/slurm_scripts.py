@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.algorithm import refuse
-from dd_lightning.lab.launch.engine import RunProcesses, learner_job
+from dd_lightning.lab.launch.engine import CPUS_PER_GPU, RunProcesses, learner_job
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import CRASH_LOOP, QUICK_CRASH_S
 
@@ -106,6 +106,9 @@ class BatchScripts:
         own["array"] = f"0-{experiment.learners - 1}"
         if not given.keys() & {"ntasks", "ntasks_per_gpu"}:
             own["ntasks_per_node"] = gpus_per_node(given) or experiment.learner.devices
+            names_cpus = given.keys() & {"cpus_per_gpu", "exclusive", "ntasks_per_node"}
+            if gpus_per_node(given) and not names_cpus:
+                own["cpus_per_task"] = CPUS_PER_GPU
         return own | given
 
     def head(self) -> str:

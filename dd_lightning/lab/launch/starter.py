@@ -83,7 +83,7 @@ def write_configs(settings: Settings, folder: Path) -> None:
         (folder / name).write_text(yaml.safe_dump(values, sort_keys=False, allow_unicode=True))
     if settings.launcher.keys and not (folder / KEYS / SYNCER_FILE).exists():
         may_join = [str(index) for index in range(settings.syncer.num_data_slots)]
-        new_keys(folder / KEYS, may_join, OPERATOR)
+        new_keys(folder / KEYS, list(settings.launcher.sites or may_join), OPERATOR)
 
 
 class ProcessStarter:
@@ -321,7 +321,7 @@ def _python(*arguments: str) -> list[str]:
 
 def _imports_of(script: str) -> tuple[str, ...]:
     """What to import before a script starts: Lightning by the name that it uses."""
-    text = "" if script == "-m" else Path(script).read_text()
+    text = Path(script).read_text() if Path(script).is_file() else ""
     return PRELOADED_FOR_OTHER if OTHER_LIGHTNING.search(text) else PRELOADED_FOR_SCRIPT
 
 

@@ -17,6 +17,7 @@ import hashlib
 import itertools
 import json
 import os
+import secrets
 import shutil
 import signal
 import sys
@@ -36,6 +37,7 @@ from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.extension import CHANGEABLE, is_extended, with_changes
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
 from dd_lightning.lab.launch.settings import LAST
+from dd_lightning.lab.launch.site_settings import with_sites
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.report import JOB
 from dd_lightning.records import SUMMARY, TAPE
@@ -138,8 +140,8 @@ def job_folder(number: int, *, _root_: DictConfig) -> str:
     """
     config = OmegaConf.masked_copy(_root_, [key for key in _root_ if key != "hydra"])
     try:
-        values: Any = OmegaConf.to_container(config, resolve=True)
-    except OmegaConfBaseException:  # the job itself will say so, in a folder of its own
+        values: Any = with_sites(OmegaConf.to_container(config, resolve=True))
+    except (OmegaConfBaseException, SettingError):  # the job will say so, in a folder of its own
         values = OmegaConf.to_container(config, resolve=False)
     overrides = list(_root_.hydra.overrides.task)
     return find_or_take(Path(str(_root_.hydra.sweep.dir)), number, fingerprint(values), overrides)
@@ -257,6 +259,18 @@ def own_folder(
         if _can_adopt(folder / JOB, overrides):
             _adopt(folder, values)
         yield
+
+
+def job_mirror(mirror: str, folder: Path, before: str | None) -> str:
+    """A job's own folder in the sweep's mirror. A job that begins anew is another run.
+
+    Args:
+        before: the mirror of the run that the job goes on with.
+    """
+    mirror = mirror.rstrip("/")
+    if before is not None and f"{before}/".startswith(f"{mirror}/"):
+        return before
+    return f"{mirror}/{folder.name}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(4)}"
 
 
 LEFTOVERS_S = 20.0  # above timeouts.shutdown, within which a process that was told to ends

@@ -23,7 +23,13 @@ from hydra.utils import get_class, get_object, instantiate
 from lightning.pytorch.accelerators import CUDAAccelerator
 
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
-from dd_lightning.lab.launch.settings import Experiment, data_files, data_share, learner_values
+from dd_lightning.lab.launch.settings import (
+    Experiment,
+    at_home,
+    data_files,
+    data_share,
+    learner_values,
+)
 from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, REFUSED
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
@@ -44,7 +50,7 @@ def build_data(
     """The data of `task.data`, for one learner's share of it (see `takes_slots`). Raises ValueError
     for a setting that it refuses."""
     share = {"data_slot": data_slot, "num_data_slots": num_data_slots}
-    return _build(values, "data", **(share if takes_slots(values) else {}))
+    return _build(at_home(values), "data", **(share if takes_slots(values) else {}))
 
 
 def takes_slots(values: Mapping[str, Any]) -> bool:
@@ -90,10 +96,14 @@ def check_task(values: Mapping[str, Any], num_data_slots: int) -> pl.LightningDa
             build_module(own)
         _check_trainer(own["trainer"], is_local)
         if is_local or data_files(own) == data_files(values):  # else only that learner sees them
-            build_data(own, *data_share(values, learner, int(learner), num_data_slots))
+            build_data(own, *data_share(values, learner, _slot(learner), num_data_slots))
     build_module(values)
     _check_trainer(values["trainer"], is_local)
     return build_data(values, 0, num_data_slots)
+
+
+def _slot(learner: str) -> int:
+    return int(learner) if learner.isdecimal() else 0
 
 
 def _check_trainer(arguments: Mapping[str, Any], trains_here: bool) -> None:
@@ -143,7 +153,7 @@ def prepare_task(values: Mapping[str, Any], data: pl.LightningDataModule, folder
     for learner in map(str, experiment.learner.overrides or {}):
         own = learner_values(values, learner)
         if experiment.launcher.is_local and data_files(own) not in files:
-            share = data_share(values, learner, int(learner), experiment.num_data_slots)
+            share = data_share(values, learner, _slot(learner), experiment.num_data_slots)
             prepared.append(build_data(own, *share))
             files.append(data_files(own))
     for number, one in enumerate(prepared):

@@ -1,0 +1,24 @@
+"""Add a site to a run of `launcher=sites`, at any time.
+
+Example:
+  dd-lightning add-site run lima task.data.train=/data/es ssh=gpu.lima.example
+"""
+
+from __future__ import annotations
+
+from dd_lightning.commands import OneLineParser
+from dd_lightning.files import local_path
+from dd_lightning.lab.launch.site_settings import parse_entry
+from dd_lightning.lab.sites.home import add_site
+
+
+def main(argv: list[str]) -> None:
+    """Write the site's file, and say what to do with it."""
+    parser = OneLineParser(prog="dd-lightning add-site", description=__doc__)
+    add = parser.add_argument
+    add("run", metavar="RUN", help="the run's folder")
+    add("name", metavar="NAME", help="of the new site")
+    add("settings", nargs="*", default=[], metavar="KEY=VALUE", help="as in launcher.sites")
+    given = parser.parse_args(argv)
+    run = local_path("RUN", given.run)
+    print(*add_site(run, given.name, parse_entry(given.settings)), sep="\n")

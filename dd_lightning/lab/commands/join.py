@@ -1,0 +1,102 @@
+"""Run one site's learner, and restart it when it crashes.
+
+FILE is the site's own, which `dd-lightning launch launcher=sites` or `run --sites` has written. It
+names the code to run, so take it only from somebody you trust.
+
+Example:
+  dd-lightning join tokyo.site
+  dd-lightning join tokyo.site task.data.train=/data/ja slurm.gpus_per_node=8
+  torchrun --nproc-per-node 8 --no-python dd-lightning join tokyo.site
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Callable
+
+import msgspec
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.commands import OneLineParser
+from dd_lightning.errors import report_error
+from dd_lightning.files import local_path
+from dd_lightning.lab.launch.processes import Interrupt
+from dd_lightning.lab.launch.site_settings import parse_entry
+from dd_lightning.lab.sites import background
+from dd_lightning.lab.sites.runner import SiteRunner, rank_in_job
+from dd_lightning.lab.sites.site_file import SiteFile
+from dd_lightning.transport import Ports
+from dd_lightning.transport.keys import make_private_folder
+
+
+def main(argv: list[str]) -> int:
+    """Run the site; the exit code is its learner's last."""
+    given = _parser().parse_intermixed_args(argv)
+    if given.wait is not None and not given.wait >= 0:
+        raise refuse("--wait", given.wait, "seconds >= 0")
+    file = SiteFile.read(local_path("FILE", given.file))
+    if os.environ.get("DD_PROXY") and file.proxy != "":  # jobs of Slurm and Ray get it by the file
+        file = msgspec.structs.replace(file, proxy=os.environ["DD_PROXY"])
+    file = file.overridden(parse_entry(given.settings))
+    parent = local_path("--folder", given.folder).expanduser().absolute()
+    folder = parent / file.stem
+    try:
+        make_private_folder(folder)
+    except OSError as error:
+        fix = f"{error.strerror}."
+        raise refuse(f"site {file.name}: --folder", str(parent), "a writable one", fix) from error
+    if given.tunnel is not None:  # a learner that is given a folder reads the port at every dial
+        (folder / "syncer").mkdir(exist_ok=True)
+        Ports(f"tcp://127.0.0.1:{given.tunnel}").write(folder / "syncer")
+        file = msgspec.structs.replace(file, address=str(folder), proxy="")
+    wait_s = file.settings["timeouts"]["connect"] if given.wait is None else given.wait
+    with Interrupt() as interrupt:
+        runner = SiteRunner(file, parent, wait_s, interrupt)
+        return _exit_code(runner, lambda: _carry_out(given, runner, interrupt))
+
+
+def _carry_out(given: argparse.Namespace, runner: SiteRunner, interrupt: Interrupt) -> int:
+    if given.stop:
+        return background.stop(runner)
+    if given.background:
+        return background.attach(runner, interrupt)
+    if given.once or rank_in_job() is not None:
+        runner.unpack()
+        return runner.check() if given.check else runner.run(once=True)
+    with background.only_join(runner.folder):
+        runner.unpack()
+        code = _exit_code(runner, runner.check if given.check else lambda: runner.run(once=False))
+        (runner.folder / background.LOCK).write_text(f"{code:d}")
+        return code
+
+
+def _exit_code(runner: SiteRunner, work: Callable[[], int]) -> int:
+    """That of `work`; a failure is one line with the site's name."""
+    try:
+        return work()
+    except KeyboardInterrupt:
+        return runner.code_of_leaving()
+    except Exception as error:
+        code = report_error(error, f"site {runner.file.name}: ")
+        return runner.code_of_leaving() if runner.is_told_to_end() else code
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = OneLineParser(prog="dd-lightning join", description=__doc__)
+    add = parser.add_argument
+    add("file", metavar="FILE", help="NAME.site")
+    add("settings", nargs="*", default=[], metavar="KEY=VALUE", help="as in launcher.sites")
+    about = "gets a folder with the site's checkpoints and logs; default: outputs"
+    add("--folder", default="outputs", metavar="DIR", help=about)
+    add("--wait", type=float, metavar="SECONDS", help="for the syncer; default: timeouts.connect")
+    add("--tunnel", type=int, help=argparse.SUPPRESS)  # its port, given by the launcher
+    actions = parser.add_mutually_exclusive_group()
+    for flag, about in (
+        ("--check", "try version, link, device and data, and do not train"),
+        ("--once", "start the learner here and leave restarts to a scheduler, as under torchrun"),
+        ("--background", "run on when this command or its terminal ends; again: wait for it"),
+        ("--stop", "make the site leave the run"),
+    ):
+        actions.add_argument(flag, action="store_true", help=about)
+    return parser

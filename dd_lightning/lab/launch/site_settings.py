@@ -1,0 +1,199 @@
+"""`launcher.sites`: how each site is reached and started, and which part of the data it reads."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.errors import SettingError
+from dd_lightning.files import is_url
+from dd_lightning.protocol import read_struct
+from dd_lightning.transport import parse_address
+from dd_lightning.yaml_files import parse_yaml, read_yaml
+
+SITES = "sites"  # launcher.name
+OVERRIDABLE = ("trainer", "task", "learner")  # the groups in which learners may differ
+DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that say what is trained on
+RUN_DATASET = "run"  # the files that the experiment itself names
+NAME = re.compile(r"\w[\w.-]{0,63}")
+OPEN_PORT, LOOPBACK = "tcp://0.0.0.0:29400", "tcp://127.0.0.1:0"
+
+
+class Site(Struct, frozen=True, kw_only=True):
+    """One entry of `launcher.sites`."""
+
+    ssh: str | None = None  # the destination, as `ssh` takes it; None: somebody runs `join` there
+    tunnel: bool = False  # the learner reaches the syncer through the SSH connection
+    workdir: str | None = None  # where SSH starts it; None: the home directory
+    setup: str | None = None  # None: launcher.setup
+    address: str | None = None  # None: launcher.address
+    proxy: str | None = None  # as DD_PROXY
+    slurm: dict[str, Any] | None = None  # options of sbatch
+    ray: dict[str, Any] | None = None  # options of a Ray task
+    dataset: str | None = None  # sites with the same label hold the same files, and divide them
+    task: dict[str, Any] = {}
+    trainer: dict[str, Any] = {}
+    learner: dict[str, Any] = {}
+
+    def __post_init__(self) -> None:
+        if self.ssh is not None and not re.fullmatch(r"\w[\w.@:/%\[\]-]*", self.ssh):
+            fix = "Options belong in ~/.ssh/config or launcher.ssh_command."
+            raise refuse("ssh", self.ssh, "HOST, USER@HOST or ssh://USER@HOST:PORT", fix)
+        for name in ("tunnel", "workdir"):
+            if self.ssh is None and getattr(self, name):
+                raise refuse(name, getattr(self, name), "only beside `ssh: HOST`")
+        for name in ("address", "proxy", "slurm", "ray"):
+            if self.tunnel and getattr(self, name) is not None:
+                fix = "A tunnel is the whole way to the syncer, for the machine that SSH reaches."
+                raise refuse("tunnel", True, f"false beside `{name}`", fix)
+        if self.slurm is not None and self.ray is not None:
+            raise SettingError("slurm and ray are both given; allowed: one of them.")
+        if "@" in (self.proxy or ""):
+            raise SettingError(
+                "proxy has a user or password, which reports would show; allowed: "
+                "http://HOST:PORT or socks5://HOST:PORT. Set DD_PROXY at the site instead."
+            )
+        if not isinstance(self.task.get("data", {}), Mapping):
+            raise refuse("task.data", self.task["data"], "a mapping, as {train: PATH}")
+        if self.address is not None:
+            parse_address(self.address)
+
+    @property
+    def overrides(self) -> dict[str, Any]:
+        """Its settings that replace the experiment's."""
+        return {group: getattr(self, group) for group in OVERRIDABLE}
+
+    def applied_to(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """A configuration with its overrides. Its mixture of files replaces the experiment's."""
+        result = merged(values, self.overrides)
+        for key in self.task.get("data", {}).keys() & {*DATA_FILES, "validation"}:
+            result["task"]["data"][key] = self.task["data"][key]
+        return result
+
+    def dataset_of(self, name: str, default: str = RUN_DATASET) -> str:
+        """The label of its files. Equal paths at two sites are other files; equal URLs are not."""
+        data = self.task.get("data", {})
+        files = [data[key] for key in DATA_FILES if data.get(key)]
+        if self.dataset is not None or not files:
+            return self.dataset or default
+        are_urls = all(isinstance(one, str) and is_url(one) for one in files)
+        return " ".join(one.partition("?")[0] for one in files) if are_urls else f"site {name}"
+
+
+class Share(Struct, frozen=True, kw_only=True):
+    """`learner.share`: a site reads part `index` of `count` of its files."""
+
+    dataset: str
+    index: Annotated[int, Meta(ge=0)] = 0
+    count: Annotated[int, Meta(ge=1)] = 1
+    slot: int | None = None  # the data slot that it asks the syncer for
+
+    def __str__(self) -> str:
+        part = "all" if self.count == 1 else f"part {self.index + 1} of {self.count}"
+        owner = "the run" if self.dataset == RUN_DATASET else self.dataset
+        return f"{part} of the files of {owner}"
+
+
+def read_site(name: object, entry: object) -> Site:
+    """Check one site's name and settings. Raises SettingError, which names the site."""
+    if not isinstance(name, str) or not NAME.fullmatch(name):
+        fix = "Quote a name that YAML reads as true or false."
+        raise refuse("a site's name", name, "up to 64 letters, digits and _ . -", fix)
+    try:
+        return read_struct(Site, entry)
+    except ValueError as error:
+        raise SettingError(f"site {name}: {error}") from error
+
+
+def sites_of(values: Mapping[str, Any]) -> dict[str, Site]:
+    """The sites of a run's configuration: the planned ones, then those that were added."""
+    entries = values["launcher"].get("sites") or {}
+    return {name: read_site(name, entry) for name, entry in entries.items()}
+
+
+def shares_of(values: Mapping[str, Any]) -> dict[str, Share]:
+    """Each site's share. An added site changes no other's: it gets a part of the run's files that
+    `algorithm.max_learners` has kept, or else reads its files whole."""
+    planned = values["learners"]
+    slots = values["algorithm"].get("max_learners") or planned
+    datasets = {name: site.dataset_of(name) for name, site in sites_of(values).items()}
+    of_slots = [*datasets.values()][:planned] + [RUN_DATASET] * (slots - planned)
+    shares = {}
+    for slot, (name, dataset) in enumerate(datasets.items()):
+        same = [number for number, other in enumerate(of_slots) if other == dataset]
+        index, count = (same.index(slot), len(same)) if slot in same else (0, 1)
+        wanted = slot if slot < slots else None
+        shares[name] = Share(dataset=dataset, index=index, count=count, slot=wanted)
+    return shares
+
+
+def with_sites(values: dict[str, Any]) -> dict[str, Any]:
+    """A composed configuration with `launcher.sites` as a mapping, and what follows from it."""
+    launcher = values["launcher"]
+    if launcher.get("name") != SITES or (launcher.get("resume") and not launcher.get("sites")):
+        return values
+    entries = _entries(launcher.get("sites"))
+    for name, own in (values["learner"].get("overrides") or {}).items():
+        if str(name) not in entries or not isinstance(own, Mapping):
+            raise refuse(f"learner.overrides.{name}", own, f"settings of {' | '.join(entries)}")
+        entries[str(name)] = merged(own, entries[str(name)])
+    tunnels = [read_site(name, entry).tunnel for name, entry in entries.items()]
+    listen = launcher["listen"] or (LOOPBACK if all(tunnels) else OPEN_PORT)
+    return values | {
+        "learners": len(entries),
+        "launcher": launcher | {"sites": entries, "listen": listen},
+        "learner": values["learner"] | {"overrides": None},
+    }
+
+
+def _entries(given: object) -> dict[str, dict[str, Any]]:
+    found = read_yaml(given) if isinstance(given, str) else given
+    if isinstance(found, list) and len({*map(str, found)}) == len(found):
+        found = dict.fromkeys(map(str, found))
+    if not isinstance(found, Mapping) or not found:
+        allowed = "different names, as [tokyo,paris], or a YAML file of names and their settings"
+        raise refuse("launcher.sites", given, allowed, "See docs/sites.md.")
+    entries = {}
+    for name, entry in found.items():
+        if not isinstance(entry, Mapping | None):
+            raise refuse(f"site {name}", entry, "a mapping of settings, as {ssh: HOST}")
+        entries[str(name) if type(name) is int else name] = _nested((entry or {}).items())
+    return entries
+
+
+def parse_entry(words: Iterable[str]) -> dict[str, Any]:
+    """A site's settings from a command line's `KEY=VALUE`."""
+    pairs = []
+    for word in words:
+        key, equals, value = word.lstrip("+").partition("=")
+        if not equals or not key:
+            raise refuse("a setting", word, "KEY=VALUE, as task.data.train=/data")
+        is_text = not value.startswith(tuple("[{'\"")) and re.search(r"[\s*]", value)
+        pairs.append((key, parse_yaml(json.dumps(value) if is_text else value, key)))
+    return _nested(pairs)
+
+
+def _nested(pairs: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
+    """Dotted keys as nested mappings."""
+    nested: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in ("slurm", "ray") and value is None:  # `slurm:` alone: with its defaults
+            value = {}
+        for part in reversed(str(key).split(".")):
+            value = {part: value}
+        nested = merged(nested, value)
+    return nested
+
+
+def merged(base: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """`base` with `own` over it, at any depth."""
+    result = dict(base)
+    for key, value in own.items():
+        nested = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)
+        result[key] = merged(base[key], value) if nested else value
+    return result

@@ -1,0 +1,103 @@
+"""One `join` at a time for a site's folder, which may run on without the terminal that began it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import select
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from dd_lightning.errors import ExitCode, OutageError
+from dd_lightning.lab.launch.logs import failure_reason
+from dd_lightning.lab.launch.processes import Interrupt
+from dd_lightning.lab.sites.runner import LEAVE_S, POLL_S, STOP, SiteRunner
+from dd_lightning.scheduler import RETURNS
+
+LOCK = "join.lock"  # held while the site runs; afterwards it has the exit code
+LOG = "join.log"
+ATTACHED = "runs in the background"
+LOCK_S = 1.0  # `is_running` holds the lock for a moment
+
+
+@contextlib.contextmanager
+def only_join(folder: Path) -> Iterator[None]:
+    """Hold the folder's lock. Raises OutageError where another `join` does."""
+    deadline = time.monotonic() + LOCK_S
+    with open(folder / LOCK, "a") as lock:
+        while not _takes(lock.fileno(), fcntl.LOCK_EX):
+            if time.monotonic() > deadline:
+                raise OutageError(f"it runs already, in {folder}; `join FILE --stop` ends that.")
+            time.sleep(POLL_S)
+        lock.truncate(0)
+        (folder / STOP).unlink(missing_ok=True)
+        try:
+            yield
+        finally:
+            (folder / STOP).unlink(missing_ok=True)
+
+
+def is_running(folder: Path) -> bool:
+    """Whether a `join` holds the folder."""
+    if not (folder / LOCK).exists():
+        return False
+    with open(folder / LOCK) as lock:
+        return not _takes(lock.fileno(), fcntl.LOCK_SH)
+
+
+def _takes(descriptor: int, kind: int) -> bool:
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
+    """Start the site in the background unless it runs, and wait for its exit code.
+
+    Returns `ExitCode.MOVED` where it was killed, or this process ends first: attach again then.
+    """
+    folder, started = runner.folder, None
+    if not is_running(folder):
+        runner.unpack()
+        (folder / LOCK).write_text("")
+        with open(folder / LOG, "ab") as log:
+            started = subprocess.Popen(
+                runner.join_command(runner.file.experiment.launcher.queue_s),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=os.environ | {RETURNS: f"test ! -e {shlex.quote(str(folder / STOP))}"},
+                start_new_session=True,
+            )
+    runner.say(f"{ATTACHED}, with its log in {folder / LOG}")
+    hangup = select.poll()
+    hangup.register(sys.stdout, select.POLLHUP)
+    while (started is not None and started.poll() is None) or is_running(folder):
+        if hangup.poll(5000 * POLL_S) or interrupt.requested:
+            return ExitCode.MOVED
+    code = int((folder / LOCK).read_text() or ExitCode.MOVED)
+    if code in (ExitCode.FAILED, ExitCode.WRONG_SETTING):
+        print(failure_reason(folder / LOG), file=sys.stderr)
+    return code
+
+
+def stop(runner: SiteRunner) -> int:
+    """Make the `join` that runs the site leave, from any machine that sees its folder."""
+    if not is_running(runner.folder):
+        runner.say(f"no `join` runs in {runner.folder}")
+        return ExitCode.FINISHED
+    (runner.folder / STOP).touch()
+    deadline = time.monotonic() + 2 * LEAVE_S
+    while is_running(runner.folder):
+        if time.monotonic() > deadline:
+            raise OutageError(f"it has not ended within {2 * LEAVE_S:g} s; see {runner.folder}.")
+        time.sleep(POLL_S)
+    runner.say("has left")
+    return ExitCode.FINISHED

@@ -1,0 +1,195 @@
+"""The syncer's machine in a run at several sites: it writes their files and waits for their end."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import time
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.errors import ExitCode, SettingError
+from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.head import HeadHost
+from dd_lightning.lab.launch.run import WATCH_S, Outcome, Run
+from dd_lightning.lab.launch.settings import Settings, check_site
+from dd_lightning.lab.launch.site_settings import SITES, read_site, shares_of, sites_of
+from dd_lightning.lab.launch.starter import CONFIG, KEYS
+from dd_lightning.lab.launch.view import View
+from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
+from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
+from dd_lightning.records.site_reports import STATES, final_report
+from dd_lightning.transport import add_keys
+
+STOP_S = 30.0  # for the sites that SSH has started to leave, once the run is over
+IN_ORDER = (ExitCode.FINISHED, ExitCode.INTERRUPTED)
+
+
+def run_at_sites(settings: Settings, folder: Path, view: View) -> Outcome:
+    """Play one run whose learners are sites."""
+    command = settings.launcher.ssh_command
+    uses_ssh = any(site.ssh for site in sites_of(settings.values).values())
+    if uses_ssh and not shutil.which("".join(shlex.split(command)[:1])):
+        raise refuse("launcher.ssh_command", command, "OpenSSH's client", "Install it.")
+    host = HomeHost(settings, folder, view.say)
+    return Run(settings, folder, host.starter.prepare, view, host).execute()
+
+
+class HomeHost(HeadHost):
+    """Syncer and evaluator here, and a connection to each site that has `ssh`; as a `Host`."""
+
+    RETURNS = False
+
+    def __init__(self, settings: Settings, folder: Path, say: Callable[[str], None]) -> None:
+        super().__init__(settings, folder, say)
+        self.sleep = self._attend
+        self._names: list[str] = []
+        self._remote: dict[str, SshSite] = {}
+        self._config_ns = 0
+
+    def start(self) -> None:
+        """Start the syncer, then the sites; in a new run, once all of them are found ready."""
+        for state in self._folder.glob(f"learners/*/{STATES}"):
+            state.unlink()  # of an earlier launch
+        super().start()
+        if self._settings.resume is not None:  # they may be training, and one may be gone for good
+            self._invite(ATTACH)
+            return
+        self._invite(CHECK)
+        sites, timeout_s = self._remote.values(), self._settings.launcher.queue_s
+        _wait(sites, timeout_s, lambda: self.interrupt.requested)
+        if self.interrupt.requested:
+            return
+        late = f"its check has not ended within launcher.queue_s = {timeout_s:g} s"
+        if failed := [site for site in sites if site.exit_code != ExitCode.FINISHED]:
+            said = (
+                f"site {one.name}: {one.last_line if one.exit_code else late}" for one in failed
+            )
+            raise OSError("\n".join(said))
+
+    def expects_learners(self) -> bool:
+        """Until every site has ended for good. Raises OSError where none has trained."""
+        ends = self._ends()
+        if len(ends) < len(self._names):
+            return True
+        codes = {code for code, _ in ends.values()}
+        if codes.isdisjoint(IN_ORDER):
+            raise OSError("every site has failed")
+        if codes == {ExitCode.FINISHED} and not any(self._folder.glob("syncer/*.ckpt")):
+            raise OSError(
+                "every site ended without joining the run. Give the program's Trainer "
+                'strategy="decoupled_diloco".'
+            )
+        return False
+
+    def end(self) -> list[str]:
+        """End the syncer, then what SSH has started; a sentence for each site that has failed."""
+        started = [site for site in self._remote.values() if site.action == ATTACH]
+        try:
+            problems = super().end()
+            for site in started:
+                site.poll()
+            for name, (code, reason) in self._ends().items():
+                is_said = name in self._remote and not started  # by `start`
+                if code not in IN_ORDER and not is_said:
+                    problems.append(f"site {name} has failed: {reason}")
+            running = [site for site in started if site.exit_code is None]
+            for site in running:
+                site.begin(STOP)
+            _wait(running, STOP_S)
+            for site in running:
+                if site.exit_code != ExitCode.FINISHED:
+                    self._say(f"warning: site {site.name} may still run: {site.last_line}")
+        finally:
+            for site in self._remote.values():
+                site.close()
+        return problems
+
+    def _attend(self, seconds: float) -> None:
+        """Look after the connections, and after sites that were added; then sleep."""
+        self._invite(CHECK)
+        for site in self._remote.values():
+            if site.exit_code is None:
+                site.poll()
+                if site.exit_code not in (None, *IN_ORDER):
+                    self._say(f"site {site.name}: {site.last_line}")
+            if site.action == CHECK and site.exit_code == ExitCode.FINISHED:
+                self._say(f"site {site.name}: {site.last_line}")
+                site.begin(ATTACH)
+        time.sleep(seconds)
+
+    def _invite(self, action: str) -> None:
+        """Write the files of the sites that are new in `config.yaml`, and connect to them."""
+        config = self._folder / CONFIG
+        if (changed_ns := config.stat().st_mtime_ns) == self._config_ns:
+            return
+        self._config_ns, values = changed_ns, yaml.safe_load(config.read_text())
+        for name, site in sites_of(values).items():
+            if name in self._names:
+                continue
+            self._names.append(name)
+            file = write_site_file(self._folder, values, name)
+            self._say(_next_step(self._folder, file, site.ssh))
+            if site.ssh is not None:
+                launcher = self._settings.launcher
+                self._remote[name] = SshSite(name, site, launcher, self._folder, self._say)
+                self._remote[name].begin(action)
+
+    def _ends(self) -> dict[str, tuple[int, str]]:
+        """Exit code and reason of each site that has ended for good."""
+        ends = {}
+        for name in self._names:
+            report, site = final_report(self._folder, name), self._remote.get(name)
+            if report is not None and report.exit_code is not None:
+                ends[name] = (report.exit_code, report.reason)
+            elif site is not None and (site.exit_code or site.is_given_up):
+                ends[name] = (site.exit_code or ExitCode.FAILED, site.last_line)
+        return ends
+
+
+def _wait(
+    sites: Collection[SshSite], timeout_s: float, gives_up: Callable[[], bool] = lambda: False
+) -> None:
+    deadline = time.monotonic() + timeout_s
+    while any(site.exit_code is None for site in sites):
+        if time.monotonic() > deadline or gives_up():
+            return
+        time.sleep(WATCH_S)
+        for site in sites:
+            site.poll()
+
+
+def _next_step(run: Path, file: SiteFile, ssh: str | None) -> str:
+    path = site_path(run, file.name)
+    step = f"copy {path} there and run `dd-lightning join {path.name}`, which dials {file.address}"
+    reads = "" if "script" in file.settings["task"] else f"; it reads {file.share}"
+    return f"site {file.name}: {f'the launcher starts it on {ssh}' if ssh else step}{reads}"
+
+
+def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
+    """Give a run one more site, which a running launcher takes up; what to tell the user."""
+    if not (run / FOLDER).is_dir() or not (run / CONFIG).is_file():
+        raise refuse("RUN", str(run), f"the folder of a run that launcher={SITES} has started")
+    values = yaml.safe_load((run / CONFIG).read_text())
+    site, entries = read_site(name, entry), values["launcher"]["sites"]
+    if name in entries:
+        raise SettingError(f"the run has a site {name} already, with {site_path(run, name)}.")
+    check_site(values, name, site)
+    others = shares_of(values).values()
+    entries[name] = dict(entry)
+    add_keys(run / KEYS, [name])
+    file = write_site_file(run, values, name)
+    write_atomically(run / CONFIG, yaml.safe_dump(values, sort_keys=False, allow_unicode=True))
+    said, share = [_next_step(run, file, site.ssh)], file.share
+    if share.slot is None and values["algorithm"].get("max_learners"):
+        said += ["warning: algorithm.max_learners is reached, so it is let in once a site is gone"]
+    if share.count == 1 and any(other.dataset == share.dataset for other in others):
+        said += [
+            "warning: other sites read the same data. Give it files of its own, or begin a run "
+            "with algorithm.max_learners, which keeps a part for sites that come later"
+        ]
+    return said

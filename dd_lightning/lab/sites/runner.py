@@ -1,0 +1,281 @@
+"""Runs a site's learner: as a child that is restarted, or as a job of the site's Slurm or Ray.
+
+The site's folder is laid out as a run's: `config.yaml`, and `learners/NAME` with checkpoints, data
+accounts and log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+
+import msgspec
+
+from dd_lightning.commands import THREAD_VARIABLES
+from dd_lightning.errors import ExitCode, OutageError, SettingError
+from dd_lightning.lab import RUN_CONFIG
+from dd_lightning.lab.chaos import FaultPlan
+from dd_lightning.lab.launch.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, engine_of
+from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
+from dd_lightning.lab.launch.logs import NewLines, failure_reason
+from dd_lightning.lab.launch.processes import Child, Interrupt
+from dd_lightning.lab.launch.settings import NO_NETWORK, Settings, run_shape
+from dd_lightning.lab.launch.starter import CONFIG
+from dd_lightning.lab.launch.supervision import CRASH_LOOP, QUICK_CRASH_S, learner_role
+from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.sites.site_file import SUFFIX, SiteFile, write_private
+from dd_lightning.lab.sites.uplink import Uplink
+from dd_lightning.protocol import SyncerConfig
+from dd_lightning.records.site_reports import SiteReport
+from dd_lightning.scheduler import is_started_again
+from dd_lightning.transport import load_dial_keys
+
+COMMAND = (sys.executable, "-m", "dd_lightning.cli")
+STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave
+FINAL = (ExitCode.FINISHED, ExitCode.WRONG_SETTING, ExitCode.INTERRUPTED)  # never restarted
+WARNING = re.compile(r"^[\d :,-]+ WARNING (.*)", re.MULTILINE)
+POLL_S = 0.1
+REPORT_EVERY_S, OTHER_RANKS_EVERY_S = 15.0, 300.0
+LAST_REPORT_S = 20.0
+LEAVE_S = 600.0  # for a learner's last checkpoint
+
+
+def rank_in_job() -> tuple[int, int] | None:
+    """This process's rank and the number of ranks, where torchrun or srun has started each."""
+    env = os.environ
+    if "TORCHELASTIC_RUN_ID" in env:
+        return int(env["RANK"]), int(env["WORLD_SIZE"])
+    if env.get("DD_RANKS") == "srun" or int(env.get("SLURM_STEP_NUM_TASKS", "1")) > 1:
+        return int(env["SLURM_PROCID"]), int(env["SLURM_NTASKS"])
+    return None
+
+
+class SiteRunner:
+    """One site on this machine. Its methods raise SettingError and OutageError.
+
+    Args:
+        parent: the site's folder is made in it.
+        wait_s: how long a syncer that does not answer is dialled before the first start.
+    """
+
+    def __init__(self, file: SiteFile, parent: Path, wait_s: float, interrupt: Interrupt) -> None:
+        self.file, self.folder = file, parent.absolute() / file.stem
+        self._wait_s, self._interrupt = wait_s, interrupt
+        self._experiment = file.experiment
+        self._copy = self.folder / f"{file.name}{SUFFIX}"
+        self._own = self.folder / "learners" / file.name
+        self._rank, self._ranks = rank_in_job() or (0, 1)
+
+    def unpack(self) -> None:
+        """Write what the site's processes read, and take its proxy."""
+        self.file.write(self._copy)
+        write_private(self.folder / CONFIG, self.file.settings)
+        if self.file.proxy is not None:
+            os.environ["DD_PROXY"] = self.file.proxy
+
+    def join_command(self, wait_s: float, *flags: str) -> list[str]:
+        """`dd-lightning join` for what was unpacked."""
+        folder = f"--folder={self.folder.parent}"
+        return [*COMMAND, "join", str(self._copy), folder, f"--wait={wait_s}", *flags]
+
+    def say(self, text: str) -> None:
+        """Print a line with the site's name."""
+        print(f"site {self.file.name}: {text}", flush=True)
+
+    def check(self) -> int:
+        """Try link, device and data, and print what was found."""
+        self._uplink.report(self._wait_s, gives_up=self.is_told_to_end)
+        command = [sys.executable, "-m", "dd_lightning.lab.sites.check", str(self.folder / CONFIG)]
+        child = Child("the check", command, self.folder / "check.log", self._environment())
+        try:
+            while (code := child.wait(POLL_S)) is None:
+                if self.is_told_to_end():
+                    return ExitCode.INTERRUPTED
+        finally:
+            child.kill()
+        if code:
+            kind = SettingError if code == ExitCode.WRONG_SETTING else OutageError
+            raise kind(f"{child.reason() or child.description()} ({child.log})")
+        self.say(f"ready: it reaches the syncer, and trains on {child.said('device')}")
+        return ExitCode.FINISHED
+
+    def run(self, once: bool) -> int:
+        """Train to the end and return the exit code. `once`: a scheduler does the restarts."""
+        if self._rank == 0:
+            reads = "" if self._experiment.is_script else f"; it reads {self.file.share}"
+            self.say(f"joins {self.file.address} from {self.folder}{reads}")
+            self._uplink.report(self._wait_s, gives_up=self.is_told_to_end)
+        if once:
+            code, reason = self._start()
+        elif self._experiment.launcher.is_local:
+            code, reason = self._start_until_over()
+        else:
+            code, reason = self._submit()
+            if code in (ExitCode.FINISHED, ExitCode.MOVED):
+                return code  # the job has the last word
+        goes_on = code == ExitCode.MOVED or (once and code not in FINAL)
+        if reason:
+            self._uplink.warn(reason)
+        try:
+            within_s = 0.0 if goes_on else LAST_REPORT_S
+            self._uplink.report(within_s, None if goes_on else code, reason, self.is_told_to_end)
+        except (OutageError, SettingError) as error:
+            self.say(f"its last report stays in {self._own}: {error}")
+        if reason:
+            raise (SettingError if code == ExitCode.WRONG_SETTING else OutageError)(reason)
+        return code
+
+    @cached_property
+    def _uplink(self) -> Uplink:
+        about = SiteReport(rank=self._rank, ranks=self._ranks, dataset=self.file.share.dataset)
+        return Uplink(self.file.address, load_dial_keys(self._copy), self._own, about)
+
+    def is_told_to_end(self) -> bool:
+        """Whether a signal or `join --stop` has come."""
+        return self._interrupt.requested or (self.folder / STOP).exists()
+
+    def code_of_leaving(self) -> int:
+        """The exit code after that."""
+        is_evicted = self._interrupt.signal == signal.SIGTERM and is_started_again(default=False)
+        return ExitCode.MOVED if is_evicted else ExitCode.INTERRUPTED
+
+    def _start_until_over(self) -> tuple[int, str]:
+        """Restart the learner after a crash, but not in a crash loop."""
+        launcher, crashes, restarts = self._experiment.launcher, 0, 0
+        while True:
+            began_s = time.monotonic()
+            code, reason = self._start()
+            crashes = crashes + 1 if time.monotonic() - began_s < QUICK_CRASH_S else 0
+            if code in FINAL or self.is_told_to_end():
+                return code, reason
+            if crashes >= CRASH_LOOP or restarts == launcher.max_restarts:
+                return ExitCode.FAILED, f"given up after {restarts} restarts: {reason}"
+            restarts += 1
+            said = f"{reason or 'its learner was evicted'}; it is started again"
+            self.say(said)
+            self._uplink.warn(said)
+            time.sleep(launcher.restart_after_s)
+            self._uplink.report(launcher.queue_s, gives_up=self.is_told_to_end)
+
+    def _start(self) -> tuple[int, str]:
+        """Run the learner once; its exit code and, of a failure, the reason."""
+        task, command = self._experiment.task, [*COMMAND, "learner", str(self.folder / CONFIG)]
+        if self._experiment.is_script:
+            command = [sys.executable, task["script"], *map(str, task["arguments"])]
+        log = self._own / (f"learner-{self._rank}.log" if self._rank else "learner.log")
+        lines = NewLines(log)
+        child = Child("its learner", command, log, self._environment())
+        try:
+            with self._reporting():
+                while child.wait(POLL_S) is None and not self.is_told_to_end():
+                    self._show(lines.read())
+                was_told = self.is_told_to_end()
+                if not (self._interrupt.signal == signal.SIGTERM and self._is_under_srun):
+                    child.terminate()  # Slurm signals every process of a job itself
+                code = child.wait(LEAVE_S)
+        finally:
+            child.kill()
+            self._show(lines.read())
+        if was_told:
+            return self.code_of_leaving(), ""
+        if code is not None and code in (ExitCode.FINISHED, ExitCode.MOVED, ExitCode.INTERRUPTED):
+            return code, ""
+        reason = ": ".join(filter(None, (child.description(), child.reason())))
+        return ExitCode.WRONG_SETTING if code == ExitCode.WRONG_SETTING else ExitCode.FAILED, reason
+
+    @property
+    def _is_under_srun(self) -> bool:
+        return rank_in_job() is not None and "TORCHELASTIC_RUN_ID" not in os.environ
+
+    def _show(self, output: str) -> None:
+        print(output, end="", flush=True)
+        for warning in WARNING.findall(output):
+            self._uplink.warn(warning)
+
+    @contextlib.contextmanager
+    def _reporting(self) -> Iterator[None]:
+        """Report from a thread, so that a dead link delays no signal."""
+        done = threading.Event()
+
+        def report() -> None:
+            while not done.wait(OTHER_RANKS_EVERY_S if self._rank else REPORT_EVERY_S):
+                with contextlib.suppress(OutageError, SettingError):  # the learner logs outages
+                    self._uplink.report()
+
+        thread = threading.Thread(target=report, name="reports", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join(LAST_REPORT_S)
+
+    def _environment(self) -> dict[str, str]:
+        experiment = self._experiment
+        threads = os.environ.get("OMP_NUM_THREADS", str(experiment.launcher.threads_per_process))
+        return {
+            **dict.fromkeys(THREAD_VARIABLES, threads),
+            **os.environ,
+            **({RUN_CONFIG: str(self.folder / CONFIG)} if experiment.is_script else {}),
+            **({"DD_RANKS": "srun"} if self._is_under_srun else {}),
+            "PYTHONUNBUFFERED": "1",
+            "DD_SYNCER": self.file.address,
+            "DD_LEARNER": self.file.name,
+            "DD_KEY": str(self._copy),
+            "DD_CODEC": json.dumps(experiment.algorithm.get("codec")),
+        }
+
+    def _submit(self) -> tuple[int, str]:
+        """Hand the learner to the site's scheduler, unless that has it, and watch it.
+
+        The job runs `join --once`, so it reports home itself, and on Slurm outlives this process.
+        """
+        engine, role = engine_of(self.file.settings, self.folder), learner_role("0")
+        try:
+            if not engine.states():
+                learner_job(self.folder, "0").unlink(missing_ok=True)
+                # without a syncer each start fails as a quick crash, so the job ends
+                wait_s = min(self._experiment.launcher.queue_s / CRASH_LOOP, QUICK_CRASH_S / 2)
+                command = self.join_command(wait_s, "--once")
+                engine.submit(self._engine_settings(), RunProcesses(self.folder, (), command))
+            state: str | None = "submitted"
+            pause_s, due_s = ASK_ENGINE_S, 0.0
+            while state is not None and ended_jobs(self.folder, ["0"]) is None:
+                if self.is_told_to_end():
+                    if self._interrupt.signal == signal.SIGTERM:
+                        return ExitCode.MOVED, ""
+                    engine.cancel()
+                    return ExitCode.INTERRUPTED, ""
+                if time.monotonic() >= due_s:
+                    with contextlib.suppress(NoAnswer):
+                        before, state = state, engine.states().get(role)
+                        if state not in (before, None):
+                            self.say(f"its job: {state} ({engine.log(role)})")
+                    due_s, pause_s = time.monotonic() + pause_s, min(2 * pause_s, ASK_ENGINE_MOST_S)
+                time.sleep(POLL_S)
+        except NoAnswer as error:
+            raise OutageError(str(error)) from error
+        (code,) = ended_jobs(self.folder, ["0"]) or [ExitCode.INTERRUPTED]  # cancelled in the queue
+        if code in (ExitCode.FINISHED, ExitCode.INTERRUPTED):
+            return code, ""
+        return code, f"its job has failed: {failure_reason(engine.log(role))}"
+
+    def _engine_settings(self) -> Settings:
+        """A run of one learner; an engine reads nothing of syncer, network and faults."""
+        values, experiment = self.file.settings, self._experiment
+        return Settings(
+            values,
+            msgspec.structs.replace(experiment, learners=1),
+            SyncerConfig(),
+            WanProfile.from_config(NO_NETWORK),
+            FaultPlan.load(experiment.chaos, run_shape(values)),
+        )

@@ -1,0 +1,175 @@
+"""A site's file: its key, the syncer's address and its resolved settings. It is also a key file."""
+
+from __future__ import annotations
+
+import os
+import socket
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import yaml
+
+from dd_lightning.errors import SettingError
+from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
+from dd_lightning.lab.launch.site_settings import (
+    LOOPBACK,
+    RUN_DATASET,
+    Share,
+    Site,
+    read_site,
+    shares_of,
+    sites_of,
+)
+from dd_lightning.lab.launch.starter import KEYS
+from dd_lightning.protocol import read_struct
+from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address
+from dd_lightning.transport.addresses import EVERYWHERE
+from dd_lightning.transport.keys import fingerprint, make_private_folder
+from dd_lightning.version import __version__
+from dd_lightning.yaml_files import read_yaml
+
+FORMAT = 1
+FOLDER, SUFFIX = "sites", ".site"
+HEAD = """\
+# SECRET: the key and settings of one site of a dd_lightning run. Copy it to that site alone, by a
+# way you trust, and keep it readable by its user only (chmod 600). There: dd-lightning join FILE
+"""
+
+
+class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The file's contents; the fields from `kind` to `syncer` are a learner's key file."""
+
+    format: int = FORMAT
+    version: str = __version__
+    kind: str
+    name: str
+    public: str
+    secret: str
+    syncer: str
+    address: str
+    proxy: str | None = None  # DD_PROXY comes first, unless this is ""
+    settings: dict[str, Any]
+
+    @classmethod
+    def read(cls, path: Path) -> SiteFile:
+        """Raises SettingError for another file, another version, or a key that others can read."""
+        values = read_yaml(path)
+        if not isinstance(values, dict) or not {"format", "name", "settings"} <= values.keys():
+            raise SettingError(
+                f"{path} is no site's file; allowed: RUN/{FOLDER}/NAME{SUFFIX}, which "
+                "`dd-lightning launch launcher=sites` writes."
+            )
+        read_site(values["name"], {})
+        try:
+            if (values["format"], values.get("version")) != (FORMAT, __version__):
+                raise SettingError(
+                    f"the run has dd-lightning {values.get('version')}, this site {__version__}; "
+                    "install the same version at both."
+                )
+            load_dial_keys(path)
+            return read_struct(cls, values)
+        except ValueError as error:
+            raise SettingError(f"site {values['name']}: {error}") from error
+
+    def write(self, path: Path) -> None:
+        """Replace the file at `path`."""
+        write_private(path, msgspec.to_builtins(self), HEAD)
+
+    @property
+    def stem(self) -> str:
+        """A name for its folder at the site that no other run has."""
+        return f"{self.name}-{fingerprint(self.syncer.encode())[:8]}"
+
+    @property
+    def experiment(self) -> Experiment:
+        """Its settings, checked on this machine."""
+        return read_struct(Experiment, self.settings)
+
+    @property
+    def share(self) -> Share:
+        """The part of its files that it reads."""
+        return read_struct(Share, self.settings["learner"].get("share"), "learner.share.")
+
+    def changed(self, site: Site) -> SiteFile:
+        """With a site's settings over those that it has."""
+        values, share = site.applied_to(self.settings), self.share
+        if (dataset := site.dataset_of(self.name, share.dataset)) != share.dataset:
+            share = Share(dataset=dataset, slot=share.slot)
+        values["learner"]["share"] = msgspec.to_builtins(share)
+        launcher = values["launcher"] = dict(values["launcher"])
+        for engine, options in (("slurm", site.slurm), ("ray", site.ray)):
+            if options is not None:
+                before = launcher["learner"] if launcher["name"] == engine else {}
+                launcher |= {"name": engine, "learner": before | options}
+        if site.setup is not None:
+            launcher["setup"] = site.setup
+        validates = values["trainer"].get("limit_val_batches") != 0
+        if is_streamed(values) and dataset != RUN_DATASET and not validates:
+            held_out = site.task.get("data", {}).get("validation", False)
+            if site.dataset_of(self.name, ""):  # these files are new: nothing of them is held out
+                values["task"]["data"] = values["task"]["data"] | {"validation": held_out}
+        proxy = self.proxy if site.proxy is None else site.proxy
+        address = site.address or self.address
+        return msgspec.structs.replace(self, settings=values, address=address, proxy=proxy)
+
+    def overridden(self, entry: Mapping[str, Any]) -> SiteFile:
+        """With the settings of a command line, which are checked."""
+        site = read_site(self.name, entry)
+        if site.ssh is not None:
+            raise SettingError(f"site {self.name}: ssh is a setting of `launch` and `add-site`.")
+        check_site(self.settings, self.name, site)
+        return self.changed(site)
+
+
+def site_path(run: Path, name: str) -> Path:
+    """Where the run's folder has a site's file."""
+    return run / FOLDER / f"{name}{SUFFIX}"
+
+
+def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile:
+    """Write the file of one site of a run whose syncer has listened.
+
+    It tells nothing of the other sites, nor of the mirror and the loggers at home.
+    """
+    launcher, loggers = values["launcher"], values["logger"] or {}
+    at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics")
+    own = {key: value for key, value in launcher.items() if key not in at_home}
+    settings = {
+        **values,
+        "launcher": own | {"name": "local", "listen": LOOPBACK},
+        "logger": {"csv": loggers["csv"]} if "csv" in loggers else None,
+        "learner": values["learner"] | {"share": msgspec.to_builtins(shares_of(values)[name])},
+    }
+    key = read_yaml(key_file(run / KEYS, LEARNER, name))
+    address = launcher.get("address") or _own_address(run)
+    file = SiteFile(**key, address=address, settings=settings).changed(sites_of(values)[name])
+    make_private_folder(run / FOLDER)
+    file.write(site_path(run, name))
+    return file
+
+
+def _own_address(run: Path) -> str:
+    bound = parse_address(Ports.read(run / "syncer").address)
+    return str(Address(socket.gethostname(), bound.port) if bound.host in EVERYWHERE else bound)
+
+
+class _Dumper(yaml.SafeDumper):
+    """Quotes text that YAML 1.2 would read as a number, as a script's argument `1e-3`."""
+
+    def represent_text(self, text: str) -> yaml.ScalarNode:
+        style = None if text[:1].isalpha() or text[:1] in ("_", "/") else '"'
+        return self.represent_scalar("tag:yaml.org,2002:str", text, style)
+
+
+_Dumper.add_representer(str, _Dumper.represent_text)
+
+
+def write_private(path: Path, values: Mapping[str, Any], head: str = "") -> None:
+    """Replace a YAML file that only its user can read. Ranks on several nodes may do so at once."""
+    descriptor, partial = tempfile.mkstemp(dir=path.parent)
+    with os.fdopen(descriptor, "w") as file:
+        file.write(head + yaml.dump(dict(values), Dumper=_Dumper, sort_keys=False))
+    os.replace(partial, path)

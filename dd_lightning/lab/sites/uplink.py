@@ -1,0 +1,108 @@
+"""A site's own line to the syncer, beside its learner's: it checks the link and sends reports."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from dd_lightning.errors import OutageError, SettingError
+from dd_lightning.lab.launch.site_settings import RUN_DATASET
+from dd_lightning.records import ACCOUNT, Account
+from dd_lightning.records.site_reports import (
+    MOST_CHARACTERS,
+    MOST_WARNINGS,
+    REPORT,
+    SiteReport,
+    kind_of,
+)
+from dd_lightning.transport import DialKeys, OperatorChannel, locate, lookup
+from dd_lightning.transport.keys import about_keys
+from dd_lightning.transport.learner_channel import KeyRefused
+from dd_lightning.transport.rendezvous import ProtocolMismatch
+
+ATTEMPT_S, PAUSE_S = 5.0, 1.0
+
+
+class Uplink:
+    """Sends one rank's data accounts, warnings and end to the syncer.
+
+    Args:
+        syncer: as DD_SYNCER.
+        accounts: the folder into which the learner writes its data accounts.
+        about: what all its reports have in common.
+    """
+
+    def __init__(self, syncer: str, keys: DialKeys, accounts: Path, about: SiteReport) -> None:
+        self._syncer, self._keys, self._accounts, self._about = syncer, keys, accounts, about
+        self._unsent: dict[str, str] = {}  # warnings, by kind
+
+    def warn(self, text: str) -> None:
+        """Add a warning to the next report."""
+        if len(self._unsent) < MOST_WARNINGS:
+            self._unsent.setdefault(kind_of(text), text[:MOST_CHARACTERS])
+
+    def report(
+        self,
+        within_s: float = 0.0,
+        exit_code: int | None = None,
+        reason: str = "",
+        gives_up: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Send a report; try at least once, and for `within_s` unless `gives_up`.
+
+        Raises:
+            SettingError: the syncer has another key or version, or refuses this site's key.
+            OutageError: it was not reached.
+        """
+        warnings = dict(self._unsent)
+        report = msgspec.structs.replace(
+            self._about,
+            exit_code=exit_code,
+            reason=reason[:MOST_CHARACTERS],
+            accounts=self._own_accounts(),
+            warnings=tuple(warnings.values()),
+        )
+        deadline = time.monotonic() + within_s
+        while True:
+            try:
+                self._send(report)
+                break
+            except (KeyRefused, ProtocolMismatch) as error:
+                raise SettingError(str(error)) from error
+            except OSError as error:
+                if time.monotonic() + PAUSE_S > deadline or gives_up():
+                    raise OutageError(f"the syncer cannot be reached: {error}") from error
+            time.sleep(PAUSE_S)
+        for kind in warnings:
+            self._unsent.pop(kind, None)
+
+    def _send(self, report: SiteReport) -> None:
+        address = str(locate(self._syncer))
+        found = lookup(address, ATTEMPT_S)
+        if about_keys(self._keys, found.key_fingerprint, ""):
+            raise SettingError(
+                f"its key is for the syncer {self._keys.fingerprint}, and the one at {address} is "
+                f"{found.key_fingerprint or 'without keys'}. Every run writes new files: copy "
+                "this site's again."
+            )
+        channel = OperatorChannel(found, connect_timeout_s=ATTEMPT_S, keys=self._keys)
+        with contextlib.closing(channel):
+            channel.ask(REPORT, ATTEMPT_S, body=msgspec.to_builtins(report))
+
+    def _own_accounts(self) -> dict[str, dict[str, Any]]:
+        """Where every rank reports, each sends its own files: nodes may share no disk."""
+        accounts, about = {}, self._about
+        for file in sorted(self._accounts.glob(f"{ACCOUNT}*.json")):
+            rank = re.search(r"-rank(\d+)", file.name)
+            if (int(rank[1]) if rank else 0) % about.ranks == about.rank:
+                account = Account.load(file)
+                if about.dataset != RUN_DATASET:
+                    account.label(about.dataset)
+                accounts[file.name] = account.to_dict()
+        return accounts

@@ -1,0 +1,119 @@
+"""What `dd-lightning join` sends home, and how the run's folder keeps it in `learners/NAME`."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from dd_lightning.files import write_atomically
+from dd_lightning.records.data_account import ACCOUNT, Account
+
+REPORT = "report"  # `Query.what`
+STATES = "site-*.json"  # a rank's newest report, without accounts and warnings
+MOST_CHARACTERS, MOST_WARNINGS, MOST_FILES = 1000, 32, 8192  # the last two: of one site
+Line = Annotated[str, Meta(max_length=MOST_CHARACTERS)]
+AccountFile = Annotated[str, Meta(pattern=rf"^{ACCOUNT}[\w-]{{0,64}}\.json\Z")]
+
+
+class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
+    """One report. Sending it again changes nothing."""
+
+    rank: Annotated[int, Meta(ge=0, lt=MOST_FILES)] = 0
+    ranks: Annotated[int, Meta(ge=1, le=MOST_FILES)] = 1  # that report for this site
+    dataset: Line = ""  # the label of its files
+    exit_code: int | None = None  # None: it runs, or will be started again
+    reason: Line = ""  # of a failure
+    accounts: dict[AccountFile, dict[str, Any]] = {}
+    warnings: tuple[Line, ...] = ()
+
+
+def kind_of(warning: str) -> str:
+    """The same text for warnings that differ only in their numbers."""
+    return re.sub(r"\d+", "0", warning)
+
+
+class SiteReports:
+    """Stores the reports that reach a syncer, and passes their warnings on to `warn`."""
+
+    def __init__(self, run: Path, warn: Callable[[str], None]) -> None:
+        self._run, self._warn = run, warn
+        self._warned: dict[str, set[str]] = defaultdict(set)
+        self._files: dict[str, set[str]] = defaultdict(set)
+        self._listings: dict[str, tuple[str, list[tuple[int, int]]]] = {}
+
+    def take(self, site: str, body: Mapping[str, Any]) -> None:
+        """Store one. Raises ValueError for what is no report, and OSError."""
+        if site in ("", "..") or Path(site).name != site:
+            raise ValueError("a report needs the key of a site")
+        report = msgspec.convert(body, SiteReport)
+        accounts = {name: _checked(values) for name, values in report.accounts.items()}
+        if len(self._files[site] | accounts.keys()) > MOST_FILES:
+            raise ValueError(f"a site may send {MOST_FILES} data accounts")
+        self._files[site] |= accounts.keys()
+        for text in report.warnings:
+            self._warn_once(site, text)
+        folder = self._run / "learners" / site
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, account in accounts.items():
+            account.write(folder / name)
+            self._compare(site, report.dataset, account)
+        reason = _printable(report.reason)
+        state = msgspec.structs.replace(report, accounts={}, warnings=(), reason=reason)
+        write_atomically(folder / STATES.replace("*", str(report.rank)), msgspec.json.encode(state))
+
+    def _warn_once(self, site: str, text: str) -> None:
+        said = self._warned[site]
+        if kind_of(text) not in said and len(said) < MOST_WARNINGS:
+            said.add(kind_of(text))
+            self._warn(f"site {site}: {_printable(text)}")
+
+    def _compare(self, site: str, dataset: str, account: Account) -> None:
+        """Warn where number and size of two sites' files contradict their `dataset`."""
+        sources = [one for one in account.sources if one["role"] == "train"]
+        listing = [(one["files"], one["bytes"]) for one in sources]
+        if not listing or self._listings.get(site) == (dataset, listing):
+            return
+        self._listings[site] = (dataset, listing)
+        for other, (label, theirs) in self._listings.items():
+            if label == dataset and theirs != listing:
+                self._warn_once(
+                    site,
+                    f"it divides the training files with {other}, whose files differ in number or "
+                    "size, so some are never read. Give each a `dataset` of its own",
+                )
+            elif label != dataset and theirs == listing and all(size for _, size in listing):
+                self._warn_once(
+                    site,
+                    f"its training files equal those of {other} in number and size. If they are "
+                    "copies, give both the same `dataset`, so that they divide them",
+                )
+
+
+def final_report(run: Path, site: str) -> SiteReport | None:
+    """The last word of a site that has ended: a failure, or rank 0's once all ranks are done."""
+    files = (run / "learners" / site).glob(STATES)
+    reports = (msgspec.json.decode(file.read_bytes(), type=SiteReport) for file in files)
+    ended = {one.rank: one for one in reports if one.exit_code is not None}
+    first = ended.get(0)
+    return first if first and (first.exit_code or ended.keys() >= {*range(first.ranks)}) else None
+
+
+def _checked(values: Mapping[str, Any]) -> Account:
+    """An account that a summary can add up and print."""
+    account = Account()
+    try:
+        account.add(Account.from_dict(values))
+        account.lines()
+    except (LookupError, TypeError, AttributeError) as error:
+        raise ValueError(f"a data account is malformed: {error!r}") from error
+    return account
+
+
+def _printable(text: str) -> str:
+    return "".join(one if one.isprintable() else " " for one in text)
