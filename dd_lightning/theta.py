@@ -23,7 +23,8 @@ from dd_lightning.protocol import Extra, Layout
 from dd_lightning.transport import as_real
 
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
-FORMAT = 2  # of that state; 1 had no number, no output heads and no tensors outside the layout
+# Of that state. 1 had no number, no output heads and no tensors outside the layout; 2 no progress.
+FORMAT = 3
 PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`
 
 

@@ -9,4 +9,5 @@ quorum: all
 grace_rule: none
 merge: average
 wait: overlap
+clock: own
 codec: none

@@ -24,3 +24,4 @@ max_learners: null  # most learners at once, each with its own part of the data;
 on_lost_quorum: degrade  # fewer than K learners are left: degrade (K shrinks to them) | wait
 max_norm_ratio: null  # refuse contributions so many times longer than the median; null: none
 max_stale: 20  # a returning learner that missed more merges loads the global model at once
+clock: run  # what schedules and the end follow: run (its progress) | own (each learner's steps)

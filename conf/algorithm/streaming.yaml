@@ -7,3 +7,4 @@ quorum: all
 grace_rule: none
 merge: average
 wait: overlap
+clock: own

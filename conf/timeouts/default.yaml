@@ -16,3 +16,4 @@ donor: 15.0
 resume: 120.0
 shutdown: 3.0
 store: 5.0
+queue: null         # an unfinished run waits so long for planned learners; null: launcher.queue_s

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -47,8 +48,12 @@ from dd_lightning.protocol import (
     record_cut,
     restore_cut,
 )
+from dd_lightning.protocol.messages import Clock, ClockTaken
+from dd_lightning.protocol.progress import Follower
 
 log = logging.getLogger(__name__)
+
+KEPT_CLOCKS = 16  # said again after each join: the tape may have missed them
 
 
 class Attachment:
@@ -69,7 +74,11 @@ class Attachment:
         self.config = SyncerConfig()  # the run's, once admitted
         self.welcome: Welcome | None = None
         self.is_donated = False  # another learner's optimizer state is to come
-        self.start_step = self.join.start_step  # of a newcomer's schedule
+        self.start_step = self.join.start_step  # its position in its schedule, less its steps
+        self.follower = Follower()
+        self._new_clocks: list[Clock] = []  # since the last step
+        self._taken: deque[ClockTaken] = deque(maxlen=KEPT_CLOCKS)
+        self.has_final_weights = False  # the run has ended together
         self.finish_reason = ""  # told to finish, and why
         self.is_released = False
         self.stay_s = 0.0  # when it was last told that more of its last work will be asked for
@@ -126,8 +135,12 @@ class Attachment:
                 buffers=self.values.buffers,
                 step=self.join.step,
             )
-            if self.join.step == 0:
+            if welcome.position is not None:
+                self.start_step = welcome.position - self.join.step
+            elif self.join.step == 0:
                 self.start_step = welcome.start_step
+        for taken in self._taken:
+            self.say(taken)
         self.is_donated = welcome.donated
         part, self._part = self._part, None
         if part is not None and welcome.cut:
@@ -162,16 +175,41 @@ class Attachment:
             self._refused(message)
         elif isinstance(message, TakeCut | CutOver):
             self.cuts.heard(message)
+        elif isinstance(message, Clock):
+            self._new_clocks += [message] if self.follower.take(message) else []
         elif isinstance(message, FinishNow):
             self.finish_reason = message.reason or "told to finish"
         elif isinstance(message, Stay):
             self.stay_s = delivery.arrived_s
         elif isinstance(message, Released):
-            self.is_released = True
+            self.is_released, self.has_final_weights = True, message.together
             reach("learner.released")
         else:
             return False
         return True
+
+    def shift_after(self, step: int) -> int:
+        """Return `start_step` as it is once that step, the next one, is counted."""
+        before = step - 1 + self.start_step
+        return self.follower.position(step, before, self.join.max_steps) - step
+
+    def follow_clock(self) -> None:
+        """After a step: move the schedule's position to where the run is."""
+        self.start_step, self.follower.may_go_back = self.shift_after(self.core.step), False
+        for clock in self._new_clocks:
+            self._taken.append(ClockTaken(generation=0, step=self.core.step, clock=clock))
+            self.say(self._taken[-1])
+        self._new_clocks.clear()
+
+    @property
+    def followed_clock(self) -> tuple[int, int] | None:
+        """Epoch and number of the clock that the position comes from."""
+        return (self._taken[-1].clock.epoch, self._taken[-1].clock.number) if self._taken else None
+
+    def take_final_weights(self) -> None:
+        """Write what has come since the last step into the module."""
+        for fragment, tensors in self.core.came_last.items():
+            self.values.write(fragment, self.values.near(tensors))
 
     def _refused(self, verdict: Verdict) -> None:
         text = "round %d: the contribution of fragment %d was refused: %s"

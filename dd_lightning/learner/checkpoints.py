@@ -1,13 +1,12 @@
 """A learner's own checkpoints: what ours add to Lightning's, and going on from one.
 
-Random states, the position in the data, learning-rate schedulers, whose folder it is, and the
+Random states, the position in the data, whose folder it is, and the
 directories that sharded learners write instead of files. Importing it imports no Lightning.
 """
 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import io
 import logging
 import os
@@ -36,7 +35,7 @@ OWNER_S = 1.0  # at most, for whoever made the file to have written it
 CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
-STATE_VERSION = 1
+STATE_VERSION = 2  # in 1, `start_step` never changed, and there was no `first_step`
 RUN_CONFIG = "DD_RUN"  # in the environment of a script that `dd-lightning run` has started
 
 # --------------------------------------------------------------------- random states
@@ -292,63 +291,6 @@ def _owner(mark: Path, learner: str) -> str:
 
 
 # --------------------------------------------------------------------- schedulers
-
-
-def can_advance(scheduler: Any, steps: int, watches_metric: bool = False) -> bool:
-    """Whether a scheduler can be stepped for steps that others have made; warns if not."""
-    metrics = inspect.signature(scheduler.step).parameters.get("metrics")
-    watches_metric = watches_metric or (metrics is not None and metrics.default is metrics.empty)
-    if watches_metric or isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-        warnings.warn(
-            f"this learner starts at step {steps} of the run; its {type(scheduler).__name__} "
-            "starts anew, because what it watches was not measured here.",
-            stacklevel=3,
-        )
-        return False
-    # Else torch would warn that no optimizer step came first: those were made elsewhere. Some
-    # are made of others (SequentialLR, ChainedScheduler).
-    for each in (*getattr(scheduler, "_schedulers", []), scheduler):
-        if hasattr(each, "optimizer"):
-            each.optimizer._opt_called = True
-    return True
-
-
-def advance(trainer: Any, steps: int) -> None:
-    """Step every scheduler of `trainer` as often as `steps` inner steps of an undisturbed learner
-    would have, so that the next step has the learning rate that its own next one has.
-
-    Lightning's `interval` and `frequency` are followed, with the batches of this learner's epochs.
-    A scheduler that watches a metric (ReduceLROnPlateau) starts anew: what it would have seen is
-    known to nobody. Under manual optimization the module steps its schedulers itself.
-    """
-    if steps <= 0 or not trainer.lr_scheduler_configs:
-        return
-    if not trainer.lightning_module.automatic_optimization:
-        warnings.warn(
-            f"this learner starts at step {steps} of the run, but under manual optimization its "
-            "schedulers are the module's to step: they begin at 0.",
-            stacklevel=2,
-        )
-        return
-    followed = [
-        config
-        for config in trainer.lr_scheduler_configs
-        if can_advance(config.scheduler, steps, config.reduce_on_plateau)
-    ]
-
-    def tell(interval: str, number: int) -> None:
-        for config in followed:
-            if config.interval == interval and number % config.frequency == 0:
-                config.scheduler.step()
-
-    batches, every = trainer.num_training_batches, trainer.accumulate_grad_batches
-    batch = epoch = 0
-    for _ in range(steps):
-        batch = min(batch + every, batches)
-        tell("step", batch)
-        if batch == batches:
-            batch, epoch = 0, epoch + 1
-            tell("epoch", epoch)
 
 
 # --------------------------------------------------------------------- our part of a checkpoint

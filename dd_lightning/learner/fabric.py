@@ -59,7 +59,7 @@ class FabricStrategy:
 
     Args:
         inner: "auto" (DDP, or a single device), a name of Fabric's registry, or a strategy object.
-        max_steps: optimizer steps of the whole schedule. With it a learner that joins late ends
+        max_steps: optimizer steps of the whole schedule. With it a slow or late learner ends
             with the others, and the syncer's defaults fit the length of the run.
         package: the Fabric of which a name is meant; default: the one that is imported.
         **options: those of `Learner`.
@@ -295,7 +295,7 @@ class FabricStrategy:
                 "training goes on after the learner has left its run, by `fabric.load` or `end()`: "
                 "to go back to a checkpoint, start the script again."
             )
-        if learner.has_finished:
+        if learner.has_finished and not (learner.spare_steps and self._loop_ends_soon):
             log.warning("the run is over for this learner at step %d: it ends", learner.steps)
             learner.leave()
             raise SystemExit(0)
@@ -315,6 +315,17 @@ class FabricStrategy:
             if learner.done:
                 learner.finish()
         return output
+
+    @functools.cached_property
+    def _loop_ends_soon(self) -> bool:
+        """Whether a loop that counts its own steps is at its end within `timeouts.finish` after the
+        run's. It is then left to get there, so that the rest of the script runs."""
+        learner = self.learner
+        assert learner.session is not None  # it has not left
+        made = max(1, learner.own_steps - learner.restored.get("step", 0))
+        left_s = learner.spare_steps * learner.session.clock.seconds_stepping / made
+        is_soon = bool(left_s <= learner.session.config.timeouts.finish)
+        return is_soon if learner.group is None else bool(learner.group.all_gather([is_soon])[0][0])
 
     def _count_open_batch(self) -> None:
         """After `loss.backward()`, without Fabric."""

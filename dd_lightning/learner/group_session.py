@@ -111,7 +111,8 @@ class LeadingSession(LearnerSession):
     @property
     def _something_is_due(self) -> bool:
         gives = self._inner is not None and self._inner.has_work
-        asked = gives or super().cut_is_ordered
+        skips = self._first.shift_after(self.core.step + 1) != self._first.start_step
+        asked = gives or skips or super().cut_is_ordered
         return asked or any(s.comm.has_news or s.core.has_something_due for s in self.syncers)
 
     def _welcomed(self, syncer: Attachment, welcome: Welcome, config: SyncerConfig) -> None:
@@ -154,6 +155,8 @@ class FollowingSession:
         self.reset_inner = False
         self.theta: Mapping[str, Tensor] = {}  # rank 0 has it
         self.steps = 0  # inner steps of the schedule that are done
+        self.bound = ""  # rank 0 reports these two
+        self.rate: float | None = None
         self.now = now
         self.cut_is_ordered = self.cut_is_due = False
         self._cut = ""  # recorded last

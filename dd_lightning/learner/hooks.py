@@ -39,6 +39,7 @@ from dd_lightning.learner.lightning import (
     TrainerFn,
 )
 from dd_lightning.learner.options import Identity, Options
+from dd_lightning.learner.schedules import schedules_of
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
 from dd_lightning.lightnings import PACKAGES
@@ -90,6 +91,7 @@ class LearnerHooks(Strategy):
     _first: LambdaCallback | None = None  # the first callback, from "run-stage" on
     _cuts: CutRecorder | None = None
     _taken_over: Sequence[tuple[Tensor, Tensor]] = ()  # weights, and copies of them
+    _max_steps: int | None = None  # the Trainer's own limit, while it is raised
     _is_counted = False  # this batch; a closure may be called several times
 
     # ------------------------------------------------------------------ what others may ask
@@ -218,6 +220,8 @@ class LearnerHooks(Strategy):
             module, self.optimizers, max_steps=max_steps, scaler=scaler, adapter=adapter
         )
         learner.restored, learner.has_checkpoint = self._restored or {}, self._restored is not None
+        if max_steps is None and trainer.max_epochs != -1:
+            learner.count_own_steps()
         learner.join()
         for callback in trainer.callbacks:
             if hasattr(callback, "on_joined"):  # data slot and position are known, no data is made
@@ -227,6 +231,7 @@ class LearnerHooks(Strategy):
         trainer, learner = self._trainer, self._joined
         learner.adapter.root = self.model
         learner.adapter.stop.listen()
+        self._allow_extra_steps()
         # a loader that was made to count steps, or for a search, is of no use: it is made anew
         trainer.fit_loop._combined_loader = None
         self._first = LambdaCallback(
@@ -291,12 +296,15 @@ class LearnerHooks(Strategy):
         trainer, learner = self._trainer, self._joined
         if learner.restored:
             checkpoints.go_on(learner.restored, trainer, self._data_restored)
-        elif not learner.has_checkpoint:
-            checkpoints.advance(trainer, learner.first_step)
+        learner.schedulers = schedules_of(trainer)
         learner.streams.make_own()
         batches = trainer.num_training_batches
-        if learner.first_step and trainer.max_epochs > 0 and math.isfinite(batches):
-            learner.max_steps = int(trainer.estimated_stepping_batches)  # it ends with the others
+        if trainer.max_epochs > 0 and math.isfinite(batches):
+            steps = trainer.max_epochs * math.ceil(batches / trainer.accumulate_grad_batches)
+            if steps < (learner.max_steps or math.inf):  # its epochs end first
+                learner.count_own_steps()
+                if learner.first_step:  # it ends with the others
+                    learner.max_steps = steps
         self._stop_if_done()
 
     # ------------------------------------------------------------------ training
@@ -374,6 +382,17 @@ class LearnerHooks(Strategy):
     def _stop_if_done(self) -> None:
         if self._session is not None and self._joined.is_done_at(self._session.steps):
             self._trainer.should_stop = True
+        elif self._session is not None:
+            self._allow_extra_steps()
+
+    def _allow_extra_steps(self) -> None:
+        """The Trainer must not end before the run does. Its limit is raised as late as possible,
+        since schedules may be computed from it."""
+        trainer, extra = self._trainer, self._joined.extra_steps
+        each = 1 if self._automatic else len(self.optimizers)  # `global_step` counts them all
+        if extra and 0 < trainer.max_steps <= trainer.global_step + 2 * each:
+            self._max_steps = self._max_steps or trainer.max_steps
+            trainer.fit_loop.epoch_loop.max_steps = self._max_steps + extra * each
 
     def _validate(self, run: Callable[[], Any]) -> Any:
         """Lightning's validation loop, with all its hooks: these may swap other weights in."""
@@ -462,6 +481,8 @@ class LearnerHooks(Strategy):
             trainer.callbacks = [one for one in trainer.callbacks if one not in ours]
             vars(trainer.fit_loop.epoch_loop.val_loop).pop("run", None)
             self._cuts.close()
+        if self._max_steps is not None:
+            self._trainer.fit_loop.epoch_loop.max_steps, self._max_steps = self._max_steps, None
         self._first = self._cuts = self._restored = None
         self._may_join, self._taken_over = False, ()
         if self._learner is not None:
@@ -479,6 +500,7 @@ class LearnerHooks(Strategy):
             counter = self._joined.counter
             if counter is not None and counter.step_is_open:
                 state["step"] += 1  # manual optimization: its boundary comes with the next batch
+            state["first_step"] = self._joined.first_step
             checkpoint[checkpoints.CHECKPOINT_KEY] = state | {"release": __version__}
         reach("learner.checkpoint_begun")
         if self._writes_folder:

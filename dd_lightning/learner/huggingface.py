@@ -67,6 +67,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             scaler=getattr(parts["optimizer"], "scaler", None),
             adapter=Adapter.of(model, self.options, "Hugging Face Trainer"),
         )
+        if args.max_steps <= 0:
+            learner.count_own_steps()
         if state.global_step:
             own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})
             learner.load_state_dict(own)
@@ -101,6 +103,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._stop_watching()
         if not self.learner.has_finished:
             self.learner.boundary()
+            state.max_steps = (self.learner.max_steps or 0) + self.learner.extra_steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """End with the run, and have the learner's state ready for a checkpoint."""
@@ -117,7 +120,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Upload before the last evaluation, and before the best checkpoint is loaded."""
         if control.should_training_stop:
-            self.learner.finish()
+            # the Trainer also counts the steps that its gradient scaler has skipped
+            self.learner.finish(has_stopped=state.global_step < state.max_steps)
         elif control.should_evaluate or control.should_save:
             self.learner.pause()
 

@@ -35,6 +35,7 @@ class Joining:
         restored: the learner's part of the checkpoint that was loaded; empty without one.
         wants_state: whether another learner's optimizer state is welcome.
         optimizers: as far as they are made.
+        bound: what ends its loop, as in `Join`.
     """
 
     module: nn.Module
@@ -45,6 +46,7 @@ class Joining:
     wants_state: bool
     takeover: bool
     optimizers: Sequence[Any] = ()
+    bound: str = ""
 
     def open(self) -> Session:
         """A session that the syncer has admitted.
@@ -163,6 +165,7 @@ class Joining:
             strategy=self.adapter.name,
             ranks=1 if self.group is None else self.group.size,
             max_steps=self.max_steps,
+            bound=self.bound,
             host=socket.gethostname(),
             pid=os.getpid(),
         )

@@ -35,6 +35,8 @@ from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.joining import Joining, Session
 from dd_lightning.learner.options import Options
+from dd_lightning.learner.rates import StepRates
+from dd_lightning.learner.schedules import Schedule, Schedules
 from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.entries import stepped_by
 from dd_lightning.learner.state.global_weights import load_shared
@@ -45,6 +47,7 @@ from dd_lightning.protocol import (
     Message,
     Welcome,
 )
+from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.version import __version__
 
@@ -55,6 +58,10 @@ UNCOUNTED = (
     "the optimizer steps without a call of the model itself (only of its parts or methods?), so "
     "no inputs are seen, and each such step counts as one token. Where learners differ in their "
     "batch sizes, compute the loss through `model(...)`."
+)
+IDLE = (
+    "the run has ended, but this learner's loop goes on, since it counts its own steps. These "
+    "change nothing: end the loop when `learner.done`."
 )
 NEVER_STEPPED = (
     "this learner saw batches but no step of its optimizer, so none of its training is merged. "
@@ -82,9 +89,9 @@ class Learner:
     Args:
         model: bare, compiled, in DDP, or sharded by FSDP2.
         optimizer: one, or several that step together.
-        scheduler: one or several that are stepped with every optimizer step. They are moved on
-            where this learner begins at a later step than 0.
-        max_steps: optimizer steps of the whole schedule; the syncer's defaults follow from it.
+        scheduler: one or several, which the loop steps as always. They are kept at `steps`.
+        max_steps: optimizer steps of the whole schedule. With it the learner follows the run's
+            progress and ends with the others, and the syncer's defaults fit the run's length.
         scaler: the loop's `GradScaler`, to tell which steps of a fused optimizer were skipped.
         adapter: for loops that call the learner from hooks, in place of `options`.
         door: the former name of `adapter`.
@@ -134,6 +141,10 @@ class Learner:
         self.has_checkpoint = False  # one was loaded, with such a part or without
         self.has_finished = False
         self.first_step = 0  # of the schedule; above 0 in a learner that joined late
+        self.own_steps = 0  # that it has made itself, over all restarts
+        self.bound = "" if max_steps is None else BY_STEPS  # what ends the loop
+        self._rates: StepRates | None = None  # from `start` on
+        self._idle_steps = 0  # that the loop has made after the run's end
         self._bare = unwrapped(model)
         self._module = self._named(self._bare)
         self.schedulers, self._scaler = _several(scheduler), scaler
@@ -171,7 +182,8 @@ class Learner:
 
     @property
     def steps(self) -> int:
-        """Optimizer steps of the schedule that are done. Before the loop: the step to begin at."""
+        """The position in the schedule, from which to compute a rate. It follows the run: it skips
+        numbers in a slow or late learner, repeats them in a fast one, and falls at a rollback."""
         if self.session is None and self._last_state:
             return int(self._last_state["step"] + self._last_state["start_step"])
         self.start()
@@ -211,6 +223,8 @@ class Learner:
             loss = torch.tensor(loss, dtype=torch.float64, device="cpu")
         self.saw(batch, loss, tokens=1 if tokens is None and batch is None else tokens)
         self.boundary()
+        if self.spare_steps:  # the others wait for its last work, whenever this loop ends
+            self.finish()
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -316,6 +330,7 @@ class Learner:
             wants_state=not (self.has_checkpoint or trains_on),
             takeover=takeover or options.takeover,
             optimizers=self.optimizers,
+            bound=self.bound,
         )
         try:
             session = self.session = joining.open()
@@ -335,19 +350,29 @@ class Learner:
         welcome = self.welcome
         self._earlier = earlier if earlier is not None and earlier.is_before(welcome) else None
         if self._earlier is not None:
+            self.count_own_steps()
             for syncer in session.syncers:
                 syncer.start_step = 0
             if self.group is not None and not self.group.leads:
                 session.steps = 0  # type: ignore[misc]
         else:
             FINISHED.pop(self.adapter.options.identity, None)
-        self.first_step = session.steps - int(self.restored.get("step", 0))
+        self.own_steps, self.first_step = int(self.restored.get("step", 0)), session.steps
+        if self.own_steps:
+            self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
         is_new = self._earlier is None and not self.has_checkpoint and not session.steps
         if is_new and welcome.generation > 1 and welcome.initialized:
             log.warning(
                 "this learner was in run %s before: its model takes over that run's weights",
                 welcome.run_id,
             )
+
+    def count_own_steps(self) -> None:
+        """The loop ends by a count of its own, as of epochs: it skips nothing, and is not cut off.
+        Call it before the first step."""
+        self.bound = BY_ITSELF
+        if self.session is not None:
+            self.session.bound = BY_ITSELF
 
     def _make_streams(self, session: Session) -> None:
         """The first learner's first training draws what a plain run would."""
@@ -386,7 +411,7 @@ class Learner:
             batches=session.data_position,
         )
         self._hooks = adapter.hook_steps(optimizers, self.before_step)
-        self._advance_schedulers(session.steps)
+        self._begin_schedules(optimizers)
         self._observers = adapter.observers(self)
         self.streams.make_own()
         session.clock.begin(session.now())
@@ -413,16 +438,27 @@ class Learner:
             training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
             self._checks += [check(training) for check in CHECKS]
 
-    def _advance_schedulers(self, steps: int) -> None:
-        for scheduler in self.schedulers if steps and not self.has_checkpoint else ():
-            # accelerate's wrapper steps the scheduler in it once for each rank
-            by_rank = getattr(scheduler, "step_with_optimizer", False)
-            by_rank = by_rank and not scheduler.split_batches
-            target = steps * self.group.size if by_rank and self.group is not None else steps
-            scheduler = getattr(scheduler, "scheduler", scheduler)
-            if checkpoints.can_advance(scheduler, steps):
-                for _ in range(target - getattr(scheduler, "last_epoch", 0)):
-                    scheduler.step()
+    def _begin_schedules(self, optimizers: Sequence[Optimizer]) -> None:
+        session, ranks = self._joined, 1 if self.group is None else self.group.size
+        each = [s if isinstance(s, Schedule) else Schedule(s, ranks=ranks) for s in self.schedulers]
+        schedules = Schedules(each, optimizers, self._warn)
+        saved_at = self.own_steps + int(self.restored.get("start_step", 0))
+        schedules.begin(self.own_steps, saved_at, self.has_checkpoint)
+
+        def counts() -> tuple[int, int]:
+            # after the end a scheduler stays at its last step: some refuse to go beyond it
+            return self.own_steps + self._idle_steps, session.steps - self.has_finished
+
+        schedules.follow(*counts())
+        self._rates = StepRates(optimizers, schedules, counts)
+        self._hooks += self._rates.hooks
+        if session.steps and not self.has_checkpoint and not any(one.state for one in optimizers):
+            self._warm_up()
+
+    def _warm_up(self) -> None:
+        algorithm = self._joined.config.algorithm
+        if self._rates is not None and algorithm.shares_clock:
+            self._rates.warm_up(algorithm.sync_every)
 
     def _watch_forward(self) -> None:
         """The first forward passes: `start` comes before them, and their inputs are the batches."""
@@ -465,9 +501,14 @@ class Learner:
         session, counter, adapter = self._joined, self.counter, self.adapter
         assert counter is not None  # started
         has_stepped = counter.has_stepped()
-        if self.has_finished:
+        assert self._rates is not None  # started
+        if self.has_finished and self.spare_steps > 0:
+            if has_stepped and not self._idle_steps:
+                log.warning(IDLE)
+            self._idle_steps += has_stepped
+        elif self.has_finished:
             raise RuntimeError("training goes on after this learner has made its last upload.")
-        if has_stepped:
+        elif has_stepped:
             self._skipped, self._has_stepped = 0, True
             if not adapter.sees_every_batch and not counter.in_the_middle:
                 self._count_unseen()
@@ -475,6 +516,7 @@ class Learner:
             tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
             for check in self._checks:
                 check.after_step()
+            session.rate, self.own_steps = self._rates.rate, self.own_steps + 1
             session.step(tokens if adapter.counts_tokens else 0, loss)
             self._after_step(session)
         else:
@@ -484,10 +526,27 @@ class Learner:
             for optimizer in self.optimizers:
                 optimizer.state.clear()
             session.reset_inner = False
+            self._warm_up()
         if adapter.must_exit():
             error = Terminated(LEFT_CODE)
             self.leave(error)
             raise error
+
+    @property
+    def spare_steps(self) -> int:
+        """Once the run has ended: how many more steps a loop makes that counts to `max_steps`
+        itself. They are allowed, and change nothing."""
+        session = self._joined
+        if self.bound != BY_STEPS or not session.config.algorithm.shares_clock:
+            return 0
+        length = self.max_steps or 0
+        return max(0, length - self.own_steps - self._idle_steps) * (session.steps >= length)
+
+    @property
+    def extra_steps(self) -> int:
+        """How many steps beyond `max_steps` the loop has to make, since its position has stood
+        still or gone back."""
+        return max(0, self.own_steps - self._joined.steps)
 
     def _count_unseen(self) -> None:
         """A step of which no batch was seen. Work without tokens would never be merged."""
@@ -573,6 +632,8 @@ class Learner:
             self._warn(SWAPPED)
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
         self._global, self.has_finished = session.theta, True
+        if self._rates is not None:
+            self._rates.is_idle = self.spare_steps > 0
         FINISHED[self.adapter.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
         self._remember(self._module)
         for check in self._checks:
@@ -653,7 +714,8 @@ class Learner:
         state |= {key: self.restored[key] for key in state if key in self.restored}
         if session is not None:
             state["run_id"], state["data_position"] = self.welcome.run_id, session.data_position
-            state["step"], state["start_step"] = session.steps - self.first_step, self.first_step
+            state["step"], state["start_step"] = self.own_steps, session.steps - self.own_steps
+            state["first_step"] = self.first_step
         name = self.adapter.options.identity.learner
         return state | {
             "version": checkpoints.STATE_VERSION,

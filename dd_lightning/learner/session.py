@@ -71,6 +71,8 @@ class LearnerSession:
         self.data_position = first.join.data_position  # micro-batches drawn, over all lives
         self.reset_inner = False  # the inner optimizer is to forget its state
         self.theta: dict[str, Tensor] = {}  # the global weights, once finished, if they are known
+        self.bound = first.join.bound  # what ends its loop
+        self.rate: float | None = None  # the learning rate of its last step
         self._first = first
         self._others: Callable[[Attachment], list[Attachment]] | None = others
         self._inner: InnerExchange | None = None
@@ -110,7 +112,7 @@ class LearnerSession:
 
     @property
     def steps(self) -> int:
-        """Inner steps of the schedule that are done: a newcomer starts at the run's clock."""
+        """Inner steps of the schedule that are done, those that it has skipped included."""
         return self.core.step + self._first.start_step
 
     # ------------------------------------------------------------------ beginning
@@ -240,6 +242,7 @@ class LearnerSession:
             one.values.after_step()
         self._other_state.after_step()
         self._take_deliveries()
+        self._first.follow_clock()
         self._boundary()
         now = self.now()
         seconds = self.clock.end(now)
@@ -377,6 +380,10 @@ class LearnerSession:
             self._wait_and_answer(waits_for, deadline)
             said = self._say_finished(reason, said)
 
+        if not withholds and all(one.has_final_weights for one in self.syncers):
+            for one in self.syncers:
+                one.take_final_weights()
+            self._other_state.take_final_averages()
         if not all(one.knows_theta for one in self.syncers):
             return
         names: list[str] = []
@@ -520,6 +527,8 @@ class LearnerSession:
     def _report(
         self, state: str = "training", seconds: float | None = None, loss: float | None = None
     ) -> None:
+        schedule = {"position": self.steps, "bound": self.bound, "rate": self.rate}
+        schedule["clock"] = self._first.followed_clock
         for one in self.syncers:
             one.comm.call(
                 one.link.report,
@@ -530,4 +539,5 @@ class LearnerSession:
                 seconds_stepping=self.clock.seconds_stepping,
                 loss=loss,
                 boundary_s=self.boundary_s,
+                schedule=schedule,
             )

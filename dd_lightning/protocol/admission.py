@@ -15,6 +15,7 @@ from dd_lightning.protocol.layout import Layout, build_layout, first_transfer_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
 from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, SendInitial, Welcome
+from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState
@@ -31,7 +32,8 @@ FIXED = (*OF_LEARNERS, "fragments", "fragmentation", "average_tensors", "buffers
 class Admission:
     """Decides on joins and ends generations."""
 
-    def __init__(self, run: RunState, rounds: Rounds) -> None:
+    def __init__(self, run: RunState, rounds: Rounds, progress: RunProgress | None = None) -> None:
+        self.progress = progress or RunProgress(run)
         self.run, self.rounds = run, rounds
         self.refused = RefusalRows(run, most=1)
         self._layout: Layout | None = None  # of the first join; of many tensors it takes seconds
@@ -303,6 +305,7 @@ class Admission:
             offset=run.book.offset,
             reported_s=now,
             stepped_s=now,
+            bound=message.bound,
             outbox=FragmentOffers(arrived=dict(enumerate(message.received))),
         )
         member.data_position, begins_at = run.positions.admit(
@@ -320,9 +323,13 @@ class Admission:
         run.sessions[session] = (learner, generation)
         run.lost_at.pop(learner, None)
         run.ever_joined = True
-        if run.rests_since_s is not None:
-            run.rests_since_s, run.is_plan_done = None, False
+        had_rested, run.rests_since_s = run.rests_since_s is not None, None
+        is_too_late = self.progress.ends(member) and learner not in run.finished_learners
+        if had_rested and not is_too_late:
+            run.is_plan_done = False
             run.begins_anew, run.finished_learners = run.finished_learners, set()
+            if learner in run.begins_anew:
+                self.progress.begin_anew(message.step + message.start_step)
         if resume is not None:
             resume(member)
         else:
@@ -332,6 +339,9 @@ class Admission:
             for fragment in range(len(run.versions)):
                 account.advance(fragment, message.odometer, "rollback", run.book_loss)
         member.start_step = self._start_step(member)
+        member.pace.begins_at = self.progress.place(member)
+        if member.pace.begins_at is not None:
+            member.start_step = member.pace.position = member.pace.begins_at
         member.join_row = dict(
             t_s=now,
             learner=learner,
@@ -355,6 +365,7 @@ class Admission:
             offset=run.book.offset,
             next_round=run.book.next_round,
             start_step=member.start_step,
+            position=member.pace.begins_at,
         )
         for plugin in run.plugins:
             member.welcome |= plugin.admitted(member)
@@ -435,9 +446,9 @@ class Admission:
             member.account.advance(fragment, odometer - tokens, cause, self.run.book_loss)
 
     def _start_step(self, member: Member) -> int:
-        """The step that a learner without a state of its own counts from. A planned one has its own
-        steps to do, and once more if it comes back to a syncer that has stayed for it; a newcomer,
-        or one that lost everything, starts where the others are."""
+        """The step that a learner without a state of its own counts from, unless it follows the
+        run's progress. A planned one has its own steps to do, and once more if it comes back to a
+        syncer that has stayed for it; any other starts where the others are."""
         if member.learner in self.run.begins_anew:
             self.run.begins_anew.discard(member.learner)
             self.run.clock.furthest = 0  # that was the fit before
@@ -475,6 +486,7 @@ class Admission:
             num_data_slots=run.config.num_data_slots,
             data_position=member.data_position,
             start_step=member.start_step,
+            position=member.pace.begins_at,
             peer_address=member.peer_address,
             reload=member.reload,
             waits_for_room=needs_places_ahead(run),

@@ -24,6 +24,7 @@ AUTO = "auto"  # a preset, and a value of each setting that it leaves open
 PAPER = "paper"
 # everyone contributes before a merge, so there is nobody left to grant a grace window to
 _SYNCHRONOUS = {"quorum": "all", "grace_rule": "none", "merge": "average", "wait": "overlap"}
+_SYNCHRONOUS["clock"] = "own"  # they keep in step by waiting
 PRESETS: dict[str, dict[str, Any]] = {
     # follows the run's length and its learners (`automatic.py`): what commands choose
     AUTO: {
@@ -44,6 +45,7 @@ PRESETS: dict[str, dict[str, Any]] = {
 APPLY_MODES = (AUTO, "overwrite", "rebase", "mix")
 GRACE_RULES = ("lateness", "paper", "none")
 WAIT_MODES = ("never", "overlap")
+CLOCKS = ("run", "own")
 LOST_QUORUM = ("degrade", "wait")
 # what learners keep to once they have joined, so that a resumed run cannot change it
 OF_LEARNERS = ("sync_every", "overlap", "apply", "mix_alpha", "wait", "codec", "local_tensors")
@@ -54,6 +56,7 @@ MOST_FRAGMENTS = 10_000
 MOST_MERGE_THREADS = 1024
 MOST_COUNT = 2**63 - 1  # of steps and tokens: what a message can carry
 STAY_UNTIL_STOPPED_S = 7 * 86400.0  # timeouts.stay where a launcher ends the syncer
+QUEUE_S = 86400.0  # timeouts.queue, where nothing else is said
 LATE_SHARE = 0.2  # of H: a merge that comes back after more steps than that comes late
 MERGES_BELOW_WHICH_MOMENTUM_HURTS = 30
 
@@ -95,6 +98,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     on_lost_quorum: str = "degrade"
     max_norm_ratio: float | None = None  # the guard; None: off
     max_stale: int = 20  # merges behind after which a returning learner takes Θ at once
+    clock: str = "run"  # what schedules and the end follow: the run's progress | own steps
 
     def __post_init__(self) -> None:
         for spec in (self.merge, self.codec, self.fragmentation):
@@ -112,6 +116,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             ("grace_rule", GRACE_RULES),
             ("apply", APPLY_MODES),
             ("wait", WAIT_MODES),
+            ("clock", CLOCKS),
             ("on_lost_quorum", LOST_QUORUM),
             ("weights", WEIGHTS),
         ):
@@ -141,6 +146,12 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
                 re.compile(getattr(self, name))
             except re.error as error:
                 _fail(f"algorithm.{name}", getattr(self, name), "a regular expression", str(error))
+
+    @property
+    def shares_clock(self) -> bool:
+        """Whether schedules follow the run's progress. Learners that wait for each other
+        (`wait: overlap`) keep in step by that, and skip nothing."""
+        return self.clock == "run" and self.wait == "never"
 
     def averages(self, name: str, is_head: bool = False) -> bool:
         """Whether `average_tensors` takes this tensor: `auto` takes output heads, and any other
@@ -191,11 +202,25 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     resume: float = 120.0  # a resumed syncer waits so long for the first learner to come back
     shutdown: float = 3.0  # any role ends within this after SIGINT or SIGTERM, state written
     store: float = 5.0  # one attempt at the rendezvous store
+    queue: float | None = None  # an unfinished run that nobody trains waits for planned learners
+
+    @property
+    def queue_s(self) -> float:
+        """`queue`. Without it a day, unless `rejoin` or `resume` are set to bound that wait."""
+        if self.queue is not None:
+            return self.queue
+        names = ("rejoin", "resume")
+        given = [
+            getattr(self, one) for one in names if getattr(self, one) != getattr(Timeouts(), one)
+        ]
+        return min(given, default=QUEUE_S)
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
             value = getattr(self, name)
-            may_be_0 = name in ("rejoin", "stay")
+            if value is None and name == "queue":
+                continue
+            may_be_0 = name in ("rejoin", "stay", "queue")
             if not (0 < value < math.inf or (value == 0 and may_be_0)):  # NaN neither
                 _fail(f"timeouts.{name}", value, "seconds above 0, not infinite")
         if self.silence < LEAST_SILENCE_S:
@@ -245,6 +270,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     other_shards: tuple[str, ...] = ()  # their addresses, for learners that know only the first
     undecided: tuple[str, ...] = ()  # `auto` in `algorithm`: chosen when the first learner joins
     max_message_mib: int | None = None  # deprecated, without effect: any size travels
+    planned: tuple[str, ...] = ()  # names of the planned learners, to say who is missing
 
     def __post_init__(self) -> None:
         algorithm = self.algorithm
@@ -308,6 +334,10 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                 found.algorithm, average_tensors=before["average_tensors"]
             )
             found = msgspec.structs.replace(found, algorithm=kept)
+        clock = config["algorithm"].get("clock", "own")  # the only one before 0.3.0
+        found = msgspec.structs.replace(
+            found, algorithm=msgspec.structs.replace(found.algorithm, clock=clock)
+        )
         for name in OF_LEARNERS:
             now = getattr(found.algorithm, name)
             if now != before[name]:

@@ -17,8 +17,10 @@ from msgspec.structs import replace
 from dd_lightning.protocol.actions import MOVED, Done
 from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import STAY_UNTIL_STOPPED_S
+from dd_lightning.protocol.last_merge import LastMerge
 from dd_lightning.protocol.members import FINISHING, JOINING, Final, Member, median_step
 from dd_lightning.protocol.messages import (
+    BY_ITSELF,
     HELD,
     Contributed,
     FinishNow,
@@ -26,6 +28,9 @@ from dd_lightning.protocol.messages import (
     Pull,
     Released,
 )
+from dd_lightning.protocol.planned import WAITING, PlannedLearners
+from dd_lightning.protocol.progress import RunProgress
+from dd_lightning.protocol.room import is_small
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
@@ -35,9 +40,16 @@ class RunEnding:
     """Last contributions, release of learners, and the run's end."""
 
     def __init__(
-        self, run: RunState, rounds: Rounds, schedule: Schedule, checkpoints: Checkpoints
+        self,
+        run: RunState,
+        rounds: Rounds,
+        schedule: Schedule,
+        checkpoints: Checkpoints,
+        progress: RunProgress | None = None,
     ) -> None:
         self.run, self.rounds, self.schedule, self.checkpoints = run, rounds, schedule, checkpoints
+        self.progress = progress or RunProgress(run)
+        self.last, self.planned = LastMerge(run, self.progress), PlannedLearners(run)
         self.resumed_s: float | None = None  # since when a resumed run waits for learners
         self.ending_s: float | None = None  # since when the end waits for the last checkpoint
         self.alone_s: float | None = None  # since when all learners but one are done
@@ -47,6 +59,7 @@ class RunEnding:
     def advance(self, now: float) -> None:
         """After every event, while the end is not decided."""
         self._tell_stragglers(now)
+        self.progress.tell_the_end(now)
         for member in self.run.in_state(FINISHING):
             self._offer_withheld(member)
             self._ask(member, now)
@@ -60,6 +73,27 @@ class RunEnding:
         """The learner has done its last step."""
         member.handed_in_s = now
         member.finals = {fragment: Final() for fragment in range(len(self.run.versions))}
+        if self.last.was_missed_by(member):
+            self._leave_out(member)
+
+    def _leave_out(self, member: Member) -> None:
+        """Merged alone, its work would replace the final weights. It gets those instead."""
+        member.withheld.clear()
+        for fragment, final in member.finals.items():
+            final.done = True
+            if member.versions[fragment] != self.run.versions[fragment]:
+                member.outbox.offer(fragment)
+        if any(map(member.account.pending, member.finals)):
+            self.run.warn_once(
+                f"missed {member.learner}",
+                f"learner {member.learner} was paused or disconnected during the run's last merge, "
+                "so its last steps are not in the model",
+            )
+
+    def keeps_waiting(self, member: Member, now: float) -> bool:
+        """Whether the finished learner waits for the others' part in the last merge, which has
+        bounds of its own: `timeouts.flush` stands still meanwhile."""
+        return member.state == FINISHING and not member.released and self.last.waits(now)
 
     @staticmethod
     def came(member: Member, fragment: int, now: float) -> None:
@@ -90,6 +124,8 @@ class RunEnding:
             if any(self._was_asked(member, final, r) for r in book.of(fragment)):
                 continue  # even if it was struck off since: its answer may be on its way
             number = book.next_number_of(fragment)
+            if run.config.algorithm.wait == "overlap" and fragment in book.open and is_small(run):
+                number = book.open[fragment].number  # it has opened as this learner finished
             fresh = (
                 final.pull is not None
                 and final.pull.round == number
@@ -123,6 +159,8 @@ class RunEnding:
     def _count_wait(self, member: Member, now: float) -> None:
         """`timeouts.flush` stands still for a learner that has sent all that it was asked for, and
         waits for room. That wait ends with the rounds, which have bounds of their own."""
+        if self.keeps_waiting(member, now):
+            member.handed_in_s = now
         if member.waits_for_room and now >= member.handed_in_s + self.run.config.timeouts.flush / 2:
             member.has_waited = True
             if not self.rounds.room.awaits(member):
@@ -187,15 +225,25 @@ class RunEnding:
         fragment order go on without a gap."""
         run, book = self.run, self.run.book
         while self._anything_handed_in() and run.initialized:
-            is_quiet, fragment = run.quiet(now), book.fragment_of(book.next_round)
+            is_quiet, fragment = self._is_quiet(now), book.fragment_of(book.next_round)
             if not (is_quiet or self.rounds.room.is_clogged) or book.busy(fragment):
                 return
             if any(self._is_to_come(member, fragment) for member in run.in_state(FINISHING)):
                 return
             if not is_quiet and not book.due(run.clock.value):
                 book.offset -= book.sync_every  # the next round takes over the time of this one
+            if is_quiet:
+                self.last.begin()
             round_ = self.rounds.open(now, [], last=True)
             self.rounds.close_if_ready(round_, now)
+
+    def _is_quiet(self, now: float) -> bool:
+        """Whether no more work is waited for."""
+        if not self.last.is_due:
+            return self.run.quiet(now)
+        return not self.last.waits(now) and not (
+            self._absent_since_resume() and self._awaits_known(now)
+        )
 
     def _is_to_come(self, member: Member, fragment: int) -> bool:
         """Whether the last round of that fragment waits for this learner. Not if later fragments
@@ -215,16 +263,41 @@ class RunEnding:
                 continue
             flushed = now >= member.handed_in_s + run.config.timeouts.flush
             safe = member.has_handed_in and not self.checkpoints.request_for(member.learner)
+            if safe and self.last.is_due:  # it leaves with the final weights
+                safe = member.has_final_weights = self.last.is_complete(
+                    now
+                ) and self._has_all_versions(member)
             if safe or flushed:
                 member.released = True
-                run.say(member.session, Released(generation=member.generation))
+                self.say_released(member)
+
+    def _has_all_versions(self, member: Member) -> bool:
+        return all(
+            version in (member.versions[fragment], member.outbox.arrived.get(fragment))
+            for fragment, version in enumerate(self.run.versions)
+        )
+
+    def say_released(self, member: Member) -> None:
+        """Tell the learner that it may go."""
+        released = Released(generation=member.generation, together=member.has_final_weights)
+        self.run.say(member.session, released)
+
+    def _may_be_cut_off(self, member: Member) -> bool:
+        """Whether `timeouts.finish` applies: not to a loop that ends with the run or by itself.
+        Where no learner has said how long it is, all are taken to end by themselves."""
+        if not self.run.config.algorithm.shares_clock:
+            return True
+        end = self.progress.end
+        if end is None or end.max_steps is None:
+            return False
+        return member.bound != BY_ITSELF and not self.progress.ends(member)
 
     def _tell_stragglers(self, now: float) -> None:
         """The last learner still training gets `timeouts.finish`; a met budget ends everyone."""
         run = self.run
         busy = [m for m in run.live if m.state != FINISHING]
         alone = len(busy) == 1 and run.is_plan_done and not run.expects_rejoin(now)
-        if not alone:
+        if not alone or not self._may_be_cut_off(busy[0]):
             self.alone_s = None
         elif self.alone_s is None:
             self.alone_s = now
@@ -234,6 +307,13 @@ class RunEnding:
             told = [m for m in busy if m.state != JOINING or now >= m.joined_s + patience_s]
             self.tell(told, f"budget.tokens={run.config.budget_tokens} merged")
         elif self.alone_s is not None and now >= self.alone_s + run.config.timeouts.finish:
+            run.warn_once(
+                f"cut off {busy[0].learner}",
+                f"learner {busy[0].learner} is stopped at step {busy[0].own_steps} of "
+                f"{busy[0].join.max_steps or 'an unknown number'}: all others finished "
+                f"timeouts.finish = {run.config.timeouts.finish:g} s ago. Raise that, or give all "
+                "the same max_steps under algorithm.clock=run.",
+            )
             self.tell(busy, "every other learner has finished")
 
     def tell(self, members: list[Member], reason: str) -> None:
@@ -287,7 +367,11 @@ class RunEnding:
         self.rounds.refused.close()
         if not self.is_moving:
             self._close_accounts()
-        run.actions.append(Done(*self.decided))
+        status, reason = self.decided
+        run.end_problem(WAITING)
+        run.actions.append(
+            Done(status, reason + ("" if self.is_moving else self.planned.never_came))
+        )
 
     def _close_accounts(self) -> None:
         run = self.run
@@ -303,7 +387,9 @@ class RunEnding:
         run = self.run
         if not run.ever_joined:
             return self._nobody_came_back(now)
-        if run.live or run.expects_rejoin(now) or self._awaits_known(now):
+        if run.live or self.planned.are_awaited(now):
+            return None
+        if run.expects_rejoin(now) or self._awaits_known(now):
             return None
         if now < run.revoked_s + run.config.timeouts.resume and not run.is_plan_done:
             return None  # an operator may be replacing the key of the last learner
@@ -324,8 +410,11 @@ class RunEnding:
         run = self.run
         if run.restored_training is None:
             return False
-        missing = run.slots.keys() - run.finished_learners - run.members.keys()
+        missing = self._absent_since_resume()
         return bool(missing or not run.started) and now < self.schedule.reanchor_by(now)
+
+    def _absent_since_resume(self) -> set[str]:
+        return self.run.slots.keys() - self.run.finished_learners - self.run.members.keys()
 
     def _outcome(self) -> tuple[str, str]:
         """Of a run that nobody trains."""
@@ -378,6 +467,8 @@ class RunEnding:
             return None
         if all_done:
             return "finished", "every learner had finished before the syncer was resumed"
+        if self.planned.are_awaited(now, self.resumed_s):
+            return None
         return (
             "failed",
             f"no learner has come back within timeouts.resume = {timeouts.resume:g} s; start "
@@ -397,6 +488,7 @@ class RunEnding:
         times += [self.schedule.first_joins_by(), run.revoked_s + timeouts.resume]
         if run.restored_training is not None:
             times.append(self.schedule.reanchor_by(now))
+        times.append(self.planned.until_s)
         if self.alone_s is not None:
             times.append(self.alone_s + timeouts.finish)
         if self.resumed_s is not None and not run.ever_joined:

@@ -256,6 +256,7 @@ class LearnerCore:
     answers_early: bool = False  # wait=overlap: pulls before its own step of their round too
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
+    pace: int = 1  # steps of the fastest learner in one of ours
     fragments: list[FragmentState] = field(init=False)
     schedule: OwnSchedule = field(init=False)
 
@@ -270,6 +271,7 @@ class LearnerCore:
     def attach(self, welcome: Welcome) -> None:
         """Admitted, perhaps again."""
         self._enter(welcome.epoch)
+        self.pace = welcome.pace
         self.schedule.attach(welcome, self.step)
         for state, merged_upto in zip(self.fragments, welcome.merged_upto, strict=True):
             state.reload = False  # whoever promised it is gone; it is promised again if need be
@@ -309,6 +311,7 @@ class LearnerCore:
         if pull.epoch < self.epoch:
             return
         self._enter(pull.epoch)
+        self.pace = pull.pace
         state = self.fragments[pull.fragment]
         if state.last_sent is not None and state.last_sent.header.key == pull.key:
             state.lost = max(state.lost, pull.lost)
@@ -440,15 +443,15 @@ class LearnerCore:
     def boundary(self, now: float, *, unlimited: bool = False) -> list[Outgoing]:
         """Apply what has arrived, then answer the pulls, oldest round first.
 
-        At most 2⌈P/H⌉ of each per boundary. Rounds follow the fastest learner, so with ⌈P/H⌉ a
-        learner 18% slower would never catch up.
+        At most 2⌈P/H⌉ of each per boundary, times `pace`. Rounds follow the fastest learner, and
+        the 2 lets a slower one catch up.
 
         Args:
             unlimited: no step waits for the copies, as at the start of a validation.
         """
         if self.reloading:
             return self._apply_arrived(None) if self.reload_is_due else []
-        most = 2 * -(-self.num_fragments // self.algorithm.sync_every)
+        most = 2 * self.pace * -(-self.num_fragments // self.algorithm.sync_every)
         free = unlimited or self.finishing or not self.loaded
         out = self._apply_arrived(None if free or self.algorithm.wait == "overlap" else most)
         out += self._contribute_unasked()

@@ -22,6 +22,7 @@ from dd_lightning.protocol.learner_core import NOTHING_HELD, JoinState
 from dd_lightning.protocol.messages import (
     Applied,
     ApplyDone,
+    Clock,
     Closed,
     Contributed,
     Contribution,
@@ -315,7 +316,7 @@ class LearnerLink:
             self._drop_closed(message.fragment, message.key)
         elif isinstance(message, Released):
             self._drop(ENDED)
-        elif not isinstance(message, SendInitial | FinishNow | RoomUpTo | Stay):
+        elif not isinstance(message, SendInitial | Clock | FinishNow | RoomUpTo | Stay):
             plugins = [one for one in self._plugins if isinstance(message, one.messages)]
             return any([plugin.receive(message) for plugin in plugins])
         return True
@@ -561,6 +562,7 @@ class ProgressReport:
     _sent_s: float = float("-inf")
     _pinged_s: float = float("-inf")
     _unanswered: dict[int, float] = field(default_factory=dict)  # ping: when it was sent
+    schedule: dict[str, Any] = field(default_factory=dict)  # fields of `Progress` about it
 
     def add(
         self,
@@ -569,6 +571,7 @@ class ProgressReport:
         seconds_stepping: float = 0.0,
         loss: float | None = None,
         boundary_s: float | None = None,
+        schedule: dict[str, Any] | None = None,
     ) -> bool:
         """Take in a boundary, and the step before it if there was one; True when the report is to
         be sent at once.
@@ -576,6 +579,7 @@ class ProgressReport:
         `boundary_s`: what the boundary before that step took, without waits.
         """
         urgent = state != self.state
+        self.schedule = schedule or self.schedule
         self.state, self.seconds_stepping, self.fresh = state, seconds_stepping, True
         if step_seconds is not None:
             self.step_seconds.append(step_seconds)
@@ -614,6 +618,7 @@ class ProgressReport:
             ping=ping,
             rtt_ms=1000.0 * median(self.round_trips) if self.round_trips else None,
             last_error=last_error,
+            **self.schedule,
         )
         self.step_seconds.clear()
         self.boundary_seconds.clear()

@@ -5,6 +5,7 @@ Nothing is decided here: admission, rounds and the end of a run read and change 
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -93,6 +94,19 @@ class Final:
 
 
 @dataclass(slots=True)
+class Pace:
+    """How a learner's schedule stands to the run's progress."""
+
+    position: int = 0  # as it has reported
+    lead: int | None = None  # where its own steps would take the run; None before its first report
+    begins_at: int | None = None  # `Welcome.position`
+    sent: tuple[int, int] | None = None  # epoch and number of the last `Clock` for it
+    sent_s: float = -math.inf
+    rate: float | None = None  # its learning rate
+    rate_agreed: tuple[int, int] | None = None  # progress and step when that was like the others'
+
+
+@dataclass(slots=True)
 class Member:
     """One learner in its current generation.
 
@@ -159,6 +173,9 @@ class Member:
     told_to_finish: str = ""  # and why
     released: bool = False
     stats_s: float = 0.0
+    has_final_weights: bool = False  # when it was released
+    bound: str = ""  # what ends its loop, as in `Join`
+    pace: Pace = field(default_factory=Pace)
 
     @property
     def live(self) -> bool:
@@ -183,6 +200,8 @@ class Member:
     @property
     def own_steps(self) -> int:
         """Steps of its schedule that the learner itself counts as done."""
+        if self.pace.lead is not None and self.bound:
+            return self.pace.position
         has_begun = self.join.step or self.join.generation
         return self.step + (self.join.start_step if has_begun else self.start_step)
 

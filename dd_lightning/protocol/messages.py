@@ -19,7 +19,11 @@ import xxhash
 if TYPE_CHECKING:
     from torch import Tensor
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
+
+BY_STEPS, BY_ITSELF = "steps", "itself"
+"""What ends a learner's loop: `max_steps`, so that it can follow the run's progress; or its own
+count, as of epochs. Empty: unknown."""
 
 HELD = "held"
 """`Pull.base` of a first pull after a re-attach: answer with whatever the learner holds."""
@@ -28,6 +32,9 @@ HELD = "held"
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 """Whatever counts up; no sum or product of a few overflows the syncer's arithmetic."""
+
+Shift = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
+"""A difference of two counts."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 """A duration. NaN and infinity are refused: one in a moving average would stay there for ever."""
@@ -171,7 +178,7 @@ class Join(Message):
     dtype: str = "float32"  # of the learner's own parameters
     frozen: tuple[str, str] = ("", "")  # unused: learners compare their constants by `Extra`
     step: Count = 0  # inner steps done, over all incarnations that state was carried through
-    start_step: Count = 0  # of its schedule, before those; as its very first `Welcome` said
+    start_step: Shift = 0  # its position in its schedule, less `step`
     odometer: Count = 0  # tokens of this incarnation
     versions: tuple[Version, ...] = ()  # held per fragment
     received: tuple[Version, ...] = ()  # newest that has arrived per fragment: changes may follow
@@ -194,6 +201,7 @@ class Join(Message):
     host: str = ""
     pid: int = 0
     release: OptionalName = ""  # of dd_lightning
+    bound: OptionalName = ""  # `BY_STEPS`, `BY_ITSELF`, or unknown
 
 
 class Initial(OfGeneration):
@@ -222,6 +230,10 @@ class Progress(OfGeneration):
     ping: Count = 0  # number of this report, answered by `Pong` when > 0
     rtt_ms: Seconds | None = None  # median of the round trips measured so far
     last_error: str = ""
+    position: Count | None = None  # in its schedule
+    clock: tuple[Count, Count] | None = None  # epoch and number of the `Clock` that it follows
+    bound: OptionalName = ""  # as in `Join`; a loop may know it only after that
+    rate: float | None = None  # the highest learning rate of its last step
 
 
 class ContributionHeader(OfRound, tag="Contribution"):
@@ -395,6 +407,8 @@ class Welcome(Message):
     buffers: tuple[TensorInfo, ...] = ()  # of the run, that it lacks or has in another shape
     release: OptionalName = ""  # of dd_lightning
     started: int = 0  # Unix time in ms at which this start of the syncer began
+    position: int | None = None  # where a new process that follows the run begins its schedule
+    pace: int = 1  # as in `Pull`, until one comes
 
 
 class Refused(Message):
@@ -444,6 +458,7 @@ class Pull(OfRound):
     final: bool = False
     values: bool = False  # True: send values, not a delta (the base is no longer kept)
     lost: int = 0
+    pace: int = 1  # steps of the run's clock in one of this learner: so many more rounds it answers
 
 
 class Verdict(OfRound):
@@ -466,6 +481,26 @@ class FinishNow(OfGeneration):
     reason: str
 
 
+class Clock(OfGeneration):
+    """After the learner's own `step` the run was at `position` of its schedule, and it moves by
+    `pace` with each further step."""
+
+    epoch: Count
+    number: Count
+    step: Count
+    position: Count
+    pace: float
+    back: bool = False  # a schedule that is ahead goes back; else it stands until the run is there
+    overtime: Count = 0  # the syncer says when to end; without it, so far beyond `max_steps`
+
+
+class ClockTaken(OfGeneration):
+    """Learner to syncer: it has followed this clock from the end of its `step` on."""
+
+    step: Count
+    clock: Clock
+
+
 class RoomUpTo(OfGeneration):
     """`wait: overlap`: the syncer has room for contributions to all rounds up to this one."""
 
@@ -478,6 +513,8 @@ class Stay(OfGeneration):
 
 class Released(OfGeneration):
     """Everything handed in is merged and on disk: the learner may go."""
+
+    together: bool = False  # the run is over, and the learner has its final weights
 
 
 class Pong(OfGeneration):
@@ -648,6 +685,7 @@ TO_SYNCER = (
     | FirstBatches
     | Remark
     | UnsavedBuffers
+    | ClockTaken
     | Finish
     | Inner
     | StateChunk
@@ -667,6 +705,7 @@ TO_LEARNER = (
     | Pull
     | Verdict
     | Closed
+    | Clock
     | FinishNow
     | RoomUpTo
     | Stay

@@ -155,9 +155,16 @@ class Rounds:
             merged_upto=member.account.merged_upto[fragment],
             values=values or self.lacks_base(member, fragment),
             lost=lost,
+            pace=self._pace_of(member),
         )
         if self.room.promise(round_, member, pull.values):
             self.run.say(member.session, pull)
+
+    def _pace_of(self, member: Member) -> int:
+        """How many steps the fastest learner makes in one of this learner's."""
+        steps = (one.steps.value for one in self.run.members.values() if one.state == TRAINING)
+        fastest_s = min(filter(None, steps), default=math.inf)
+        return max(1, round(min((member.steps.value or 0.0) / fastest_s, len(self.run.versions))))
 
     def expect_back(self, member: Member, header: ContributionHeader, now: float) -> None:
         """Its connection was cut in that upload. It stays on the round's roster for a while, no
@@ -513,8 +520,8 @@ class Rounds:
         if self.lone_merges == LONE_MERGES * len(run.versions):
             run.note(
                 f"learner {learner} trains on after the others have finished, so the global "
-                "weights drift toward its data alone. A budget of tokens ends all learners "
-                f"together; timeouts.finish = {run.config.timeouts.finish:g} s bounds this."
+                "weights drift toward its data alone. Learners with the same max_steps end "
+                "together under algorithm.clock=run."
             )
 
     def _refuse_at_close(self, held: Contribution, reason: str, now: float) -> None:

@@ -364,6 +364,7 @@ class RunState:
         self.revoked_s = -math.inf  # when a learner's key was last revoked
         self.finished_learners: set[str] = set()
         self.is_plan_done = False  # by some learner: it has finished, and not stopped early
+        self.is_at_its_end = False  # the lost have no steps left either, since they follow the run
         self.rests_since_s: float | None = None  # all have left, and more may come
         self.begins_anew: set[str] = set()  # had finished before that, and may train once more
         # tokens
@@ -373,6 +374,7 @@ class RunState:
         # rounds
         self.started = False  # rounds may open
         self.clock = RunClock(config.quorum)
+        self.progress = 0  # steps of the schedule that the run has made (`progress.py`)
         self.steps_planned: int | None = None  # of the first learner, by which `auto` was decided
         self._prepare_rounds()
         self.early: dict[int, dict[str, Contribution]] = {}  # unasked, for rounds still to open
@@ -520,6 +522,8 @@ class RunState:
         timeouts = self.config.timeouts
         if self.is_cut_off:
             return max(timeouts.rejoin, timeouts.resume)
+        if self.is_at_its_end:  # they would only hear that it is over
+            return min(timeouts.rejoin, timeouts.connect)
         if self.live or self.is_plan_done:
             return timeouts.rejoin
         return max(timeouts.rejoin, self.whole_state_s)
@@ -635,6 +639,7 @@ class RunState:
             "offset": self.book.offset,
             "clock": self.clock.value,
             "furthest": self.clock.furthest,
+            "progress": self.progress,
             "merges": self.merges,
             "training": len(self.live) - len(self.handed_in),  # who is to come back
             "generations": dict(self.generations),
@@ -668,6 +673,7 @@ class RunState:
         self.book.offset = state["offset"]
         self.clock.value = state["clock"]
         self.clock.furthest = state.get("furthest", state["clock"])  # absent in older ones
+        self.progress = state.get("progress", self.clock.furthest)  # absent before 0.3.0
         self.merges = state["merges"]
         self.generations = dict(state["generations"])
         self.slots = dict(state["slots"])

@@ -15,12 +15,13 @@ from typing import Any
 from dd_lightning.algorithm import MovingAverage, quantile, split_name
 from dd_lightning.protocol.accounts import element_weighted
 from dd_lightning.protocol.config import LATE_SHARE
-from dd_lightning.protocol.members import LOST, TRAINING, Member, median_step
+from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
 
 SLOW_FACTOR = 1.5  # a step so much above the median names the step, else the link
+RATE_FACTOR = 3.0  # learning rates that differ by more are a warning
 SPARSE_FACTOR = 1.25  # effective H above so many H
 QUICK_S = 0.5  # H steps that take less leave processes no time to answer, on whatever link
 ROUNDS_SEEN = 4  # merges per fragment before anything is said
@@ -97,10 +98,39 @@ class Advice:
             remedy += " (if they are not full, give the syncer more CPU time)"
             if self.schedule.room.num_fitting < (wanted := self.schedule.most_in_flight):
                 remedy = f"allow the syncer more memory with algorithm.max_in_flight={wanted}"
+            fastest_s = min((one.steps.value or step_s for one in run.training), default=step_s)
+            if step_s > SLOW_FACTOR * fastest_s and (median_rho(run.training) or 0.0) < step_s:
+                effective *= fastest_s / step_s  # in steps of most learners, for which rounds wait
+                if effective <= SPARSE_FACTOR * every:
+                    return
+                remedy = f"even out the learners' steps ({fastest_s:.3g} s beside {step_s:.3g} s)"
             run.warn_once(
                 "effective_h",
                 f"each fragment is merged every {effective:.0f} steps, algorithm.sync_every is "
                 f"{every}: set it to {math.ceil(effective)}, or {remedy}",
+            )
+
+    def compare_rate(self, member: Member, rate: float | None, slack: int) -> None:
+        """Warn of a learning rate that stays far from most others', for longer than positions
+        that differ by `slack` steps can explain."""
+        run, pace = self.run, member.pace
+        rate = pace.rate = rate if rate is not None and math.isfinite(rate) else None
+        others = [one for one in run.training if one is not member and one.pace.rate is not None]
+        rates = [(one.pace.rate or 0.0, one.learner) for one in others if rate is not None]
+        far = [one for one in rates if max(one[0], rate) > RATE_FACTOR * min(one[0], rate)]
+        if 2 * len(far) <= len(rates) or pace.rate_agreed is None:
+            pace.rate_agreed = (run.progress, member.step)
+        elif (
+            run.progress > pace.rate_agreed[0] + 4 * slack and member.step > pace.rate_agreed[1] + 4
+        ):
+            other_rate, other = far[0]
+            run.warn_once(
+                f"rate {sorted((member.learner, other))}",
+                f"learner {member.learner} trains at learning rate {rate:.3g} (step "
+                f"{pace.position}), learner {other} at {other_rate:.3g} (step "
+                f"{run.members[other].pace.position}). Unless that is meant, give them the same "
+                "schedule and max_steps, and let it follow the run: hand the scheduler to the "
+                "loop, or compute the rate from `learner.steps`.",
             )
 
     def name_the_slow(self, member: Member) -> None:
@@ -113,7 +143,10 @@ class Advice:
         if (median or 0.0) * self.run.config.algorithm.sync_every < QUICK_S:
             return
         if slow_step:
-            cause = f"its step ({step:.3f} s, median {median:.3f} s)"
+            cause = (
+                f"its step ({step:.3f} s, median {median:.3f} s). Give it a smaller batch, or let "
+                f"rounds wait for it with algorithm.grace_cap={math.ceil(step / median) + 1}"
+            )
         elif member.rho_s is not None:
             cause = f"its link (pull to contribution {member.rho_s:.3f} s)"
         else:  # a pull is answered on the base it names
@@ -137,6 +170,8 @@ def learner_stats(member: Member, run: RunState) -> dict[str, Any]:
         "generation": member.generation,
         "incarnation": member.join.incarnation,
         "step": member.step,
+        "position": member.pace.position,
+        "learning_rate": member.pace.rate,
         "odometer": member.account.odometer,
         "state": member.state,
         "seconds_stepping": member.seconds_stepping,
@@ -180,6 +215,7 @@ def run_status(
         "first_run": run.first_run,
         "epoch": run.epoch,
         "run_clock": run.clock.value,
+        "progress": run.progress,
         "state": state,
         "next_round": run.book.next_round,
         "open_rounds": len(run.book.open),
@@ -238,6 +274,8 @@ def _learner(member: Member, run: RunState, now: float) -> dict[str, Any]:
         "generation": member.generation,
         "joins": run.generations.get(member.learner, member.generation),
         "step": member.step,
+        "position": member.pace.position,
+        "learning_rate": member.pace.rate,
         "steps_per_s": 1.0 / step_s if step_s and member.live else None,
         "tokens": member.account.odometer,
         "tokens_per_s": _rate(member),

@@ -25,6 +25,7 @@ from dd_lightning.protocol.messages import (
     STOPPED_EARLY,
     Applied,
     Checkpointed,
+    ClockTaken,
     Contributed,
     Contribution,
     ContributionHeader,
@@ -40,10 +41,10 @@ from dd_lightning.protocol.messages import (
     Progress,
     Received,
     Rejoin,
-    Released,
     Stay,
     TensorInfo,
 )
+from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.remarks import Remarks
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
@@ -86,10 +87,13 @@ class SyncerCore:
             tensors = [TensorInfo(n, tuple(s), k, m) for n, s, k, m in restored["tensors"]]
             self.run.restore(restored, restored_layout(tensors, config.algorithm, config.part))
         self.rounds = Rounds(self.run)
-        self.admission = Admission(self.run, self.rounds)
+        self.progress = RunProgress(self.run)
+        self.admission = Admission(self.run, self.rounds, self.progress)
         self.schedule = Schedule(self.run, self.rounds)
         self.checkpoints = Checkpoints(self.run, self.rounds)
-        self.ending = RunEnding(self.run, self.rounds, self.schedule, self.checkpoints)
+        self.ending = RunEnding(
+            self.run, self.rounds, self.schedule, self.checkpoints, self.progress
+        )
         self.stalls = Stalls(self.run)
         self.advice = Advice(self.run, self.schedule)
         self.restored_from = ""  # the cut that the run goes on from, for the tape
@@ -104,10 +108,11 @@ class SyncerCore:
             Checkpointed: self._checkpointed,
             FirstBatches: self._first_batches,
             Finish: self._finish,
+            ClockTaken: self.progress.taken,
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
         self.fates = FateReport()
-        for plugin in (*plugins, self.fates, Remarks()):
+        for plugin in (*plugins, self.fates, self.ending.last, Remarks()):
             self.run.plugins.append(plugin)
             plugin.attach(self)
             self._handlers |= plugin.handlers
@@ -142,6 +147,7 @@ class SyncerCore:
                 member = self.admission.join(session, message, now, peer_address)
                 if member is not None:
                     self.rounds.ask_again(member, now)
+                    self.ending.planned.one_came()
                 if epoch := self.run.learners_epoch:
                     self.ending.move(f"its learners have been in epoch {epoch}")
                 self.rounds.book_losses()  # of a process that this one follows
@@ -270,6 +276,7 @@ class SyncerCore:
             member.outbox.expire(now, max(timeouts.round, queued_s))
         self.admission.repeat_initial(now)
         self.admission.refused.tick(now)
+        self.ending.last.after_event(now)
         self.rounds.tick(now)
         self.settle(now)
 
@@ -334,6 +341,8 @@ class SyncerCore:
             self.rounds.delivered(message.fragment, message.version[1], now)
 
     def _applied(self, member: Member, message: Applied, _: Any, now: float) -> None:
+        if message.fragment in member.outbox.under_way:  # word of its arrival may have been lost
+            member.outbox.received(message.fragment, message.version)
         self.advice.applied(member, message)
         self.rounds.applied(member, message)
 
@@ -363,9 +372,11 @@ class SyncerCore:
             return
         member.account.saw(message.odometer)
         member.step = max(member.step, message.step)
-        self._move(member, FINISHING, now)
-        self.run.is_plan_done |= message.reason != STOPPED_EARLY
         self.ending.finish(member, now)
+        self._move(member, FINISHING, now)
+        if message.reason != STOPPED_EARLY:
+            self.run.is_plan_done = True
+            self.progress.finished(member, now)
 
     def _progress(self, member: Member, message: Progress, _: Any, now: float) -> None:
         """A report, which is the heartbeat too. What the learner was told and has not done yet is
@@ -374,7 +385,7 @@ class SyncerCore:
         member.account.saw(message.odometer)
         run.positions.heard(member.data_slot, message.data_position)
         if member.released:
-            run.say(member.session, Released(generation=member.generation))
+            self.ending.say_released(member)
         elif member.told_to_finish and member.state != FINISHING:
             finish = FinishNow(generation=member.generation, reason=member.told_to_finish)
             run.say(member.session, finish)
@@ -386,10 +397,12 @@ class SyncerCore:
         if message.ping:
             pong = Pong(generation=member.generation, ping=message.ping, stalled=member.stalled)
             run.say(member.session, pong)
-            if member.waits_for_room:  # not at each report, since it is answered by one
+            # not at each report, since it is answered by one
+            if member.waits_for_room or self.ending.keeps_waiting(member, now):
                 run.say(member.session, Stay(generation=member.generation))
             elif member.room_upto and member.waiting:
                 self.rounds.room.tell(member)
+        steps = message.step - member.step
         if message.step > member.step and member.state != FINISHING:
             for seconds in message.step_seconds:
                 member.steps.add(seconds)
@@ -398,11 +411,15 @@ class SyncerCore:
             if member.clock_base is None:
                 member.clock_base = run.clock.value - member.join.step
             member.step = message.step
-            run.clock.furthest = max(run.clock.furthest, member.own_steps)
             member.stepped_s = now
             if member.first_step_s is None:
                 member.first_step_s = max(0.0, now - sum(message.step_seconds))
             self._move(member, TRAINING, now)
+        if steps >= 0 and member.state != FINISHING:
+            self.progress.reported(member, message, steps, now)
+            if steps:
+                run.clock.furthest = max(run.clock.furthest, member.own_steps)
+                self.advice.compare_rate(member, message.rate, self.progress.slack)
         if member.waiting:
             member.stepped_s = now  # its next step begins only now
         member.waiting = message.state == "waiting"
@@ -461,9 +478,10 @@ class SyncerCore:
     def settle(self, now: float) -> None:
         """Bring rounds, checkpoints, the end and what is to be sent up to date with an event."""
         run = self.run
-        run.clock.update(run.training)
+        run.clock.update(one for one in run.training if not self.progress.is_ahead(one))
         if self.ending.decided is None:
-            self.schedule.open_due(now)
+            if not self.ending.last.is_due:
+                self.schedule.open_due(now)
             self.ending.advance(now)
             self.stalls.check(now)
         for plugin in run.plugins:

@@ -25,7 +25,7 @@ SUMMARY = "summary.json"
 PAGE = "report.html"
 FIGURES = "figures"  # a folder
 
-SCHEMA = 2  # version of the tape's format; a newer one is refused
+SCHEMA = 3  # version of the tape's format; a newer one is refused
 MOST_WAITING_BYTES = 16 << 20  # of events in memory while the disk is full: hours of a run
 
 # What each event must have beside `event` and `t_s` (seconds since the run's start). It may have
@@ -47,6 +47,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
         "fate": "fate why tensors",  # of tensors that the outer optimizer does not merge
         "donation": "learner donor transfer outcome",
         "learner_checkpoint": "learner generation step",
+        "clock": "learner generation step clock",  # from that step on its schedule follows this
         "learner_stats": "learner generation step odometer",
         "round_open": "epoch round fragment roster quorum",
         "round_cancelled": "epoch round fragment",

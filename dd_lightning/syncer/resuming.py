@@ -107,6 +107,8 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
             values["algorithm"] = given["algorithm"]
     max_steps = SyncerConfig.load(values).max_steps
     config = SyncerConfig.load(values | {"max_steps": None}).as_before(before)
+    if (clock := values["algorithm"].get("clock")) not in (None, config.algorithm.clock):
+        raise refuse("algorithm.clock", clock, f"{config.algorithm.clock!r}, as the run began")
     for name, now in config.to_dict()["algorithm"].items():
         if name in FIXED and now != ran_with.get(name, now):
             fix = "The global weights are split by it."

@@ -30,7 +30,7 @@ ADDRESS = "tcp://127.0.0.1:1"
 
 
 def config():
-    algorithm = {"preset": "short_run", "fragments": 2, "sync_every": 1000}
+    algorithm = {"preset": "short_run", "fragments": 2, "sync_every": 1000, "clock": "own"}
     return SyncerConfig.load({"algorithm": algorithm, "learners": 1})
 
 
@@ -205,7 +205,7 @@ def test_an_endless_stream_without_a_position_is_warned_of(syncer, tmp_path):
 
 
 def test_a_newer_syncer_gives_the_parameters_and_the_file_the_rest(syncer, tmp_path):
-    algorithm = {"preset": "short_run", "fragments": 2, "sync_every": 1000}
+    algorithm = {"preset": "short_run", "fragments": 2, "sync_every": 1000, "clock": "own"}
     running = syncer(SyncerConfig.load({"algorithm": algorithm, "learners": 2}))
     back = threading.Event()
     seen = {}

@@ -15,7 +15,6 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import dd_lightning
 from dd_lightning.learner import CannotTakePart, Learner
-from dd_lightning.learner.checkpoints import can_advance
 from dd_lightning.learner.counting import TokenCounter
 from dd_lightning.protocol import SyncerConfig, TakeCut
 from tests import loops
@@ -310,12 +309,6 @@ def test_a_model_and_its_copy_can_be_pickled_in_the_block(syncer):
 def test_a_mask_of_pairs_of_positions_is_no_token_count(hidden):
     mask = torch.full((2, 1, 5, 5), hidden).triu(1)
     assert TokenCounter(None, None)({"input_ids": torch.ones(2, 5), "attention_mask": mask}) == 10
-
-
-def test_any_scheduler_that_needs_a_metric_starts_anew():
-    with pytest.warns(UserWarning, match="starts anew"):
-        assert not can_advance(SimpleNamespace(step=lambda metrics: None), 8)
-    assert can_advance(SimpleNamespace(step=lambda metrics=None: None), 8)
 
 
 @pytest.mark.slow

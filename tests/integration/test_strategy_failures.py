@@ -205,8 +205,8 @@ def test_a_met_budget_stops_the_learners(syncer):
 
 @pytest.mark.filterwarnings("ignore:this learner begins with an empty inner optimizer")
 @pytest.mark.parametrize("planned", [2, None])
-def test_a_newcomer_starts_at_the_clock_of_the_run_unless_it_was_planned(syncer, planned):
-    running = syncer(config(planned))
+def test_under_the_own_clock_a_newcomer_starts_with_the_others_unless_planned(syncer, planned):
+    running = syncer(config(planned, algorithm={"clock": "own"}))
     half, joined = threading.Event(), threading.Event()
 
     class HoldOn(pl.Callback):

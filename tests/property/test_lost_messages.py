@@ -18,8 +18,8 @@ from tests.fleet import Fleet, MessageFault
 from tests.fleet_learner import Spec
 
 pytestmark = pytest.mark.property
-# inner state, consistent cuts and waits for room are no part of this story; they have own tests
-ELSEWHERE = ("Inner", "State", "DonateState", "Cut", "TakeCut", "RoomUpTo", "Stay")
+# inner state, cuts, clocks and waits for room are no part of this story; they have own tests
+ELSEWHERE = ("Inner", "State", "DonateState", "Cut", "TakeCut", "RoomUpTo", "Stay", "Clock")
 ALL = {kind.__name__ for kind in (*get_args(msg.TO_SYNCER), *get_args(msg.TO_LEARNER))}
 KINDS = sorted(kind for kind in ALL if not kind.startswith(ELSEWHERE))
 TIMEOUTS = {"heartbeat": 2.0, "lease": 6.0, "round": 8.0, "reanchor": 8.0, "pull_least": 2.0,
@@ -34,7 +34,13 @@ class Eventful(Fleet):
         specs = [replace(learner, start=0.1 * i) for i in range(5)]
         specs.append(replace(learner, steps=300, repeat=0.2))  # pulls come twice
         # 5: no k divides the fragments, so that it is not always the same one that is lost
-        algorithm = {"fragments": 5, "sync_every": 4, "quorum": 2, "apply": "rebase"}
+        algorithm = {
+            "fragments": 5,
+            "sync_every": 4,
+            "quorum": 2,
+            "apply": "rebase",
+            "clock": "own",
+        }
         super().__init__(specs, algorithm=algorithm, timeouts=TIMEOUTS | timeouts)
         self.spoiled = 0
         self.at(0.7, lambda t: self.kill("0", back_after=3.0))  # before it handed in version 0

@@ -478,7 +478,7 @@ def test_rounds_that_the_last_learner_leaves_behind_are_no_reason_to_warn() -> N
 
 @pytest.mark.parametrize("steps", [30, 200])
 def test_a_resumed_run_does_not_wait_for_a_learner_that_was_back_and_has_left(steps: int) -> None:
-    played = fleet([Spec(steps=20), Spec(steps=steps)], quorum=1)
+    played = fleet([Spec(steps=20), Spec(steps=steps)], quorum=1, clock="own")
     checkpoint_at(played, 10.0)
     played.at(15.0, lambda _: played.kill_syncer(8.0))
     played.at(16.0, lambda _: played.cut("1", 17.0))

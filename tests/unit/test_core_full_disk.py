@@ -45,6 +45,8 @@ def finishing(**config) -> FullDisk:
                 )  # fmt: skip
                 driven.receive("0", nothing)
         driven.advance(0.5, beats=("0",))
+    for fragment, version in enumerate(driven.core.run.versions):
+        driven.receive("0", msg.Received(generation=1, fragment=fragment, version=version))
     assert driven.member("0").has_handed_in
     return driven
 

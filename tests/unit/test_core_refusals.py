@@ -363,16 +363,17 @@ def test_budget_tokens_ends_the_run() -> None:
 
 
 def test_a_straggler_is_told_to_finish() -> None:
-    core = ScriptedCore(learners=2, quorum=1).started("0", "1")
+    core = ScriptedCore(learners=2, quorum=1, clock="own").started("0", "1")
     core.receive("0", msg.Finish(generation=1, step=9, odometer=90))
     core.advance(core.config.timeouts.finish - 1, beats=("0", "1"), stepping=True)
     assert not core.sent("1", msg.FinishNow)
     core.advance(1.1, beats=("0", "1"), stepping=True)
     assert "every other learner has finished" in core.sent("1", msg.FinishNow)[0].reason
+    assert "learner 1 is stopped at step" in core.core.run.warned["cut off 1"]
 
 
 def test_a_finished_learner_waits_no_longer_than_flush() -> None:
-    core = ScriptedCore(learners=2, quorum=1).started("0", "1")
+    core = ScriptedCore(learners=2, quorum=1, clock="own").started("0", "1")
     core.step("0")
     core.receive("0", msg.Finish(generation=1, step=2, odometer=20))
     core.advance(core.config.timeouts.flush - 1, beats=("0", "1"), stepping=True)

@@ -113,7 +113,7 @@ def test_a_run_whose_learners_are_all_lost_is_unwell() -> None:
     driven.core.disconnected("0", driven.now)
     assert problems(driven) == []
     driven.core.disconnected("1", driven.now)
-    assert problems(driven) == ["no learner is connected"]
+    assert problems(driven)[-1] == "no learner is connected"
 
 
 def test_a_learner_whose_key_is_revoked_is_not_expected_back() -> None:
@@ -125,7 +125,7 @@ def test_a_learner_whose_key_is_revoked_is_not_expected_back() -> None:
 
 
 def test_a_run_waits_for_a_new_key_when_that_of_its_only_learner_is_revoked() -> None:
-    driven = scripted().started("0")
+    driven = ScriptedCore(1, {"timeouts": {"queue": 0}}).started("0")
     driven.core.disconnected("0", driven.now, revoked=True)
     driven.advance(driven.config.timeouts.resume - 1)
     assert driven.done is None

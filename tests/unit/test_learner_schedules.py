@@ -1,4 +1,4 @@
-"""A learner that starts late has the learning rate of one that was there all along."""
+"""A late, slow or fast learner has the learning rate of one that has kept pace with the run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 
-from dd_lightning.learner import checkpoints as schedules
+from dd_lightning.learner.rates import StepRates
+from dd_lightning.learner.schedules import Schedule, Schedules, schedules_of
 from tests.trainers import QUIET, loader
 
 pytestmark = pytest.mark.unit
@@ -44,7 +45,9 @@ class Net(pl.LightningModule):
 def fit(module, steps, late=0, **options):
     class Late(pl.Callback):
         def on_train_start(self, trainer, module):
-            schedules.advance(trainer, late)
+            schedules = Schedules(schedules_of(trainer), trainer.optimizers, pytest.fail)
+            schedules.begin(0, 0, is_restored=False)
+            schedules.follow(0, late)
 
     trainer = pl.Trainer(**QUIET, max_steps=steps, callbacks=[Late()], **options)
     trainer.fit(module, loader(rows=40))  # 10 batches an epoch; pytest makes warnings errors
@@ -78,15 +81,85 @@ def test_intervals_frequencies_and_accumulation_are_lightnings(options, every):
     assert late[0] == undisturbed[4 * 10]
 
 
-def test_a_scheduler_that_watches_a_metric_starts_anew_and_says_so():
-    module = Net(lambda opt: lrs.ReduceLROnPlateau(opt), monitor="x", strict=False)
-    trainer = pl.Trainer(**QUIET, max_steps=1)
+class Foreign:
+    """A scheduler of another library, without torch's counter."""
 
-    class Late(pl.Callback):
-        def on_train_start(self, trainer, module):
-            with pytest.warns(UserWarning, match="ReduceLROnPlateau starts anew"):
-                schedules.advance(trainer, 10)
+    def __init__(self, optimizer):
+        self.optimizer, self.count = optimizer, 0
 
-    trainer.callbacks.append(Late())
-    trainer.fit(module, loader(rows=40))
-    assert module.rates == [0.05]
+    def step(self):
+        self.count += 1
+        self.optimizer.param_groups[0]["lr"] *= 1 - 1 / (20 + self.count)
+
+
+class Loop:
+    """A plain loop whose scheduler is stepped after each `period` steps."""
+
+    def __init__(self, make, period=1, restored_at=0, lr=0.05):
+        self.weight = nn.Parameter(torch.zeros((), dtype=torch.float64))
+        self.optimizer = torch.optim.SGD([self.weight], lr=lr, momentum=0.0)
+        self.scheduler, self.period, self.said = make(self.optimizer), period, []
+        self.made = self.position = restored_at
+        for _ in range(restored_at):
+            self.optimizer.step()
+            self.scheduler.step()
+        schedules = Schedules([Schedule(self.scheduler)], [self.optimizer], self.said.append)
+        schedules.begin(restored_at, restored_at, bool(restored_at))
+        self.rates = StepRates([self.optimizer], schedules, lambda: (self.made, self.position))
+
+    def rate_at(self, position):
+        self.position, self.weight.grad = position, torch.ones_like(self.weight)
+        self.optimizer.step()
+        self.made += 1
+        if self.made % self.period == 0:
+            self.scheduler.step()
+        return self.rates.rate
+
+
+@pytest.mark.parametrize("make", [*SCHEDULES.values(), Foreign], ids=[*SCHEDULES, "foreign"])
+@pytest.mark.parametrize("as_tensor", [False, True])
+def test_a_schedule_skips_stands_and_goes_back(make, as_tensor):
+    loops = [Loop(make, lr=torch.tensor(0.05) if as_tensor else 0.05) for _ in range(2)]
+    expected = [loops[0].rate_at(position) for position in range(100)]
+    positions = [3, 4, 7, 10, 10, 10, 11, 40, 12, 2, 3, 98, 99, 99, 99]
+    assert [loops[1].rate_at(one) for one in positions] == [expected[one] for one in positions]
+    assert loops[1].said == []
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_schedule_goes_back_behind_the_checkpoint_that_it_was_restored_from(name):
+    expected = list(map(Loop(SCHEDULES[name]).rate_at, range(60)))
+    restored, positions = Loop(SCHEDULES[name], restored_at=50), [50, 51, 3, 4, 30]
+    assert list(map(restored.rate_at, positions)) == [expected[one] for one in positions]
+
+
+def test_a_scheduler_that_the_loop_steps_by_epoch_is_named_and_follows_from_its_first_step():
+    loop = Loop(lambda optimizer: lrs.StepLR(optimizer, 2, 0.1), period=5)
+    rates = [loop.rate_at(position) for position in range(12, 32)]
+    assert rates[1:5] == [0.05] * 4
+    assert rates[5:] == pytest.approx([0.05 * 0.1 ** (one // 10) for one in range(17, 32)])
+    assert len(loop.said) == 1 and "StepLR is not stepped with each" in loop.said[0]
+
+
+def test_a_scheduler_that_watches_a_metric_is_named_once_the_learner_skips():
+    loop = Loop(lrs.ReduceLROnPlateau, period=100)
+    assert loop.rate_at(0) == 0.05 and loop.said == []
+    assert loop.rate_at(10) == loop.rate_at(20) == 0.05
+    assert len(loop.said) == 1 and "ReduceLROnPlateau does not follow" in loop.said[0]
+
+
+@pytest.mark.slow
+def test_a_scheduler_of_timm_follows():
+    from timm.scheduler import CosineLRScheduler
+
+    loop = Loop(lambda one: CosineLRScheduler(one, 100, t_in_epochs=False), period=1000)
+    for position in (0, 1, 50, 50, 20):
+        assert loop.rate_at(position) == loop.scheduler._get_lr(position)[0]
+        loop.scheduler.step_update(loop.made)
+
+
+def test_a_cold_optimizer_warms_up_without_changing_the_schedule():
+    loop = Loop(lambda optimizer: lrs.ExponentialLR(optimizer, 1.0), lr=1.0)
+    loop.rates.warm_up(4)
+    assert [loop.rate_at(position) for position in range(5)] == [1.0] * 5
+    assert loop.weight.item() == -(0.25 + 0.5 + 0.75 + 1 + 1)

@@ -23,7 +23,7 @@ class AsTrainer:
     @property
     def global_step(self) -> int:
         """Steps of this learner, over the checkpoints that it went on from."""
-        return self._learner.steps - self._learner.first_step
+        return self._learner.own_steps
 
 
 def observers_of(learner: Learner, config: Path) -> list[Callable[[], None]]:

@@ -753,6 +753,8 @@ def _own_timeouts(settings: Settings) -> dict[str, float]:
     if settings.launcher.sites:  # one may vanish without a word, so the syncer must end by itself
         between_fits_s = settings.launcher.queue_s if settings.experiment.is_script else 0.0
         own = {"stay": max(LAST_REPORTS_S, between_fits_s, settings.syncer.timeouts.stay)}
+    if settings.syncer.timeouts.queue is None:
+        own["queue"] = settings.launcher.queue_s
     if queue_s := settings.launcher.queue_s:  # waiting in a queue is not being late
         return own | dict.fromkeys(("rejoin", "finish", "resume"), queue_s)
     given = settings.syncer.timeouts.rejoin

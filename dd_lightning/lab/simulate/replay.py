@@ -99,6 +99,7 @@ class ReplayComm(Comm):
         self._merged = frozenset(self._asked)
         self._late = {taped.key for taped in script.late}
         self._apply_steps = {(apply.fragment, apply.version): apply.step for apply in self._applies}
+        self._clocks = sorted(script.clocks.items(), key=lambda one: (one[1], one[0].number))
         self._came: dict[int, Version] = {}  # delivered last, by fragment
         self._closed: list[Message] = []  # answers that are still to be delivered
         self._described = self._told_to_finish = self._finishing = self._released = False
@@ -138,7 +139,7 @@ class ReplayComm(Comm):
             if self._closed:
                 return self._deliver(self._closed.pop())
             message = self._welcome() or self._fragment() or self._state() or self._pull()
-            message = message or self._end()
+            message = message or self._clock() or self._end()
             if message is not None:
                 return message
             if timeout_s <= 0:
@@ -216,7 +217,8 @@ class ReplayComm(Comm):
         del self._joins[0]
         self._epoch = join.epoch
         config = self._syncer.config  # but it has no schedule of its own: the tape has the steps
-        algorithm = structs.replace(config.algorithm, wait="never")
+        clock = "run" if config.algorithm.shares_clock else "own"
+        algorithm = structs.replace(config.algorithm, wait="never", clock=clock)
         return self._deliver(welcome, structs.replace(config, algorithm=algorithm))
 
     def _fragment(self) -> Delivery | None:
@@ -266,6 +268,11 @@ class ReplayComm(Comm):
                 continue
             del self._pulls[index]
             return self._deliver(self._syncer.pull(taped))
+        return None
+
+    def _clock(self) -> Delivery | None:
+        if self._clocks and self._clocks[0][1] <= self._coming:
+            return self._deliver(self._clocks.pop(0)[0])
         return None
 
     def _end(self) -> Delivery | None:

@@ -14,6 +14,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol import RoundKey, Version
+from dd_lightning.protocol.messages import Clock
 from dd_lightning.records import Event
 
 
@@ -71,6 +72,7 @@ class LifeScript:
     donor: str | None = None  # incarnation whose inner state it began with
     last_step: int | None = None  # None: it did not finish
     told_to_finish_at: int | None = None  # step; None where it did all its steps
+    clocks: dict[Clock, int] = field(default_factory=dict)  # from which step on it followed each
 
     @property
     def waits_for_state(self) -> bool:
@@ -163,6 +165,7 @@ class Script:
 
     def _read_config(self, config: Mapping[str, Any]) -> None:
         self.config = dict(config)
+        self.config["algorithm"] = {"clock": "own", **config.get("algorithm", {})}  # before 0.3.0
         if "task" not in config:
             raise CannotReplay(
                 "the tape is of a syncer that was started alone: it does not know the learners' "
@@ -255,11 +258,16 @@ class Script:
             apply = TapedApply(event["generation"], event["step"], fragment, version)
             life.applies.append(apply)
 
+    def _on_clock(self, event: Event) -> None:
+        self._life(event).clocks[Clock(**event["clock"])] = event["step"]
+
     def _on_state(self, event: Event) -> None:
         if event["state"] == "finishing":
             step, all_steps = event["step"], self.config["trainer"]["max_steps"]
             life = self._life(event)
-            life.last_step, life.told_to_finish_at = step, None if step == all_steps else step
+            life.last_step, life.told_to_finish_at = step, step
+            if step == all_steps and not life.clocks:
+                life.told_to_finish_at = None
 
     def _on_learner_checkpoint(self, event: Event) -> None:
         self._saved[self._life(event).incarnation].add(event["step"])

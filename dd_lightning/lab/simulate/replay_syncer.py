@@ -110,6 +110,8 @@ class ReplaySyncer:
             num_data_slots=self.config.num_data_slots,
             data_position=row["data_position"],
             start_step=row["start_step"],
+            position=row.get("position"),
+            pace=layout.num_fragments,  # no limit: the tape says what a boundary does
             peer_address="",
             donated=join is script.joins[0] and script.waits_for_state,
         )
@@ -145,6 +147,7 @@ class ReplaySyncer:
             base=tuple(taped.row["base_version"]),
             merged_upto=self._merged.get((taped.incarnation, taped.fragment)),
             final=taped.final,
+            pace=self.config.algorithm.fragments,
             values=taped.row["kind"] == "values",
         )
 

@@ -209,6 +209,10 @@ class OtherState:
         else:
             self._values.write_named(averages)
 
+    def take_final_averages(self) -> None:
+        """Write those that have come since the last step into the module."""
+        self._values.write_named(self._averages)
+
     def finish(self) -> None:
         """After the last step: compare all that still seems constant, whole."""
         assert self._watch is not None  # it has started

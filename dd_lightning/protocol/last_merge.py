@@ -1,0 +1,96 @@
+"""The last merge of a run whose learners end together: one round of each fragment, with them all.
+
+Without it the last learner to finish would be merged alone, and the final model would be its own.
+"""
+
+from __future__ import annotations
+
+from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member
+from dd_lightning.protocol.progress import RunProgress
+from dd_lightning.protocol.rounds import PATIENCE
+from dd_lightning.protocol.run_state import Round, RunState, SyncerPlugin
+
+
+class LastMerge(SyncerPlugin):
+    """Decides whom the last rounds wait for. `ending.py` asks for the work and opens them."""
+
+    def __init__(self, run: RunState, progress: RunProgress) -> None:
+        self.run, self.progress = run, progress
+        self._roster: set[str] | None = None  # its processes, once it has begun
+        self._now = 0.0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the run is at its end, and everybody who still trains is about to finish. No
+        regular round opens then."""
+        if self.progress.end is None:
+            return False
+        return all(map(self.progress.ends_soon, self.run.in_state(JOINING, TRAINING, PAUSED)))
+
+    def waits(self, now: float) -> bool:
+        """Whether it is due, and somebody's last step is still waited for."""
+        return self.is_due and self._roster is None and now < max(self._waits_until(), default=now)
+
+    def _waits_until(self) -> list[float]:
+        """For each learner that may still bring work. One that is lost may only be reconnecting."""
+        run, timeouts, end = self.run, self.run.config.timeouts, self.progress.end
+        if end is None:
+            return []
+        busy = run.in_state(TRAINING, PAUSED)
+        busy += [one for one in run.in_state(JOINING) if one.join.continues]
+        times = [
+            max(end.tell_s, one.stepped_s) + max(timeouts.round, PATIENCE * (one.steps.value or 0))
+            for one in busy
+        ]
+        return times + [
+            at_s + min(timeouts.rejoin, timeouts.lease) for at_s in run.lost_at.values()
+        ]
+
+    def begin(self) -> None:
+        """A last round opens: who has not finished by now has missed the merge."""
+        if self._roster is None and self.is_due:
+            self._roster = {one.join.incarnation for one in self.run.in_state(FINISHING)}
+
+    def was_missed_by(self, member: Member) -> bool:
+        """Whether the learner has finished too late for it."""
+        return self._roster is not None and member.join.incarnation not in self._roster
+
+    def is_complete(self, now: float) -> bool:
+        """Whether the global weights are the run's final ones."""
+        run = self.run
+        if not self.is_due or self.waits(now) or run.book.in_flight:
+            return False
+        return all(one.has_handed_in or one.released for one in run.in_state(FINISHING))
+
+    def holds_back(self, round_: Round) -> bool:
+        """A regular round that was open when the last learner finished waits for the answers that
+        are on their way. Else some learners' last steps would be merged apart from the others'."""
+        finishing = self.run.in_state(FINISHING)
+        if round_.last or not finishing or self.run.training:
+            return False
+        return any(self._owes(one, round_) and self._now < self._answer_s(one) for one in finishing)
+
+    @staticmethod
+    def _owes(member: Member, round_: Round) -> bool:
+        final = member.finals.get(round_.fragment)
+        if round_.involves(member.learner) or not member.account.pending(round_.fragment):
+            return False
+        if final is None or final.pull is None:
+            return member.learner in round_.roster
+        return not final.done and final.pull.round == round_.number
+
+    def _answer_s(self, member: Member) -> float:
+        least_s = self.run.config.timeouts.pull_least
+        return member.handed_in_s + max(least_s, PATIENCE * (member.rho_s or 0.0))
+
+    def after_event(self, now: float) -> None:
+        """Where training goes on after all, its end gets a last merge of its own."""
+        self._now = now
+        if not self.is_due:
+            self._roster = None
+
+    def deadlines(self) -> list[float]:
+        """When a wait ends."""
+        times = [self._answer_s(one) for one in self.run.in_state(FINISHING)]
+        end = self.progress.end
+        return times + self._waits_until() + ([] if end is None else [end.tell_s])

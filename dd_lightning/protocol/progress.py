@@ -1,0 +1,288 @@
+"""The run's progress, which every learner's schedule follows (`algorithm.clock=run`).
+
+A learner has two counts: the *steps* that it has made, and its *position* in its schedule. The
+syncer derives one figure from all learners' steps, or from the merged share of a token budget.
+Where a position strays from it, the syncer sends a `Clock`: where the run was at one of that
+learner's steps, and how far it moves with each further one. So a learner needs neither a wall clock
+nor a connection to follow, and learners that keep pace are never corrected.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from dd_lightning.protocol.members import PAUSED, TRAINING, Member
+from dd_lightning.protocol.messages import BY_STEPS, Clock, ClockTaken, Progress
+from dd_lightning.protocol.run_state import RunState
+
+MAJORITY = 0.45  # of the tokens; just under half, so that of two equal halves the faster one leads
+SAME_PACE = 0.1  # learners whose speeds differ by less count one position for each step
+JITTER_S = 0.05  # of reports: positions cannot be compared more exactly than this
+OVERTIME = 0.1  # of its schedule: so much longer a learner without its syncer trains for a budget
+
+
+@dataclass(slots=True)
+class Follower:
+    """The learner's side: its position after each step, by the last `Clock`."""
+
+    clock: Clock | None = None
+    may_go_back: bool = False
+
+    def take(self, clock: Clock) -> bool:
+        """Follow this clock from now on. Returns False for one that a newer one has overtaken."""
+        known = self.clock
+        if known is not None and (clock.epoch, clock.number) <= (known.epoch, known.number):
+            return False
+        self.clock, self.may_go_back = clock, self.may_go_back or clock.back
+        return True
+
+    def position(self, step: int, before: int, max_steps: int | None) -> int:
+        """Return the position after `step`, where the step before ended at position `before`."""
+        if (clock := self.clock) is None:
+            return before + 1
+        position = int(clock.position + clock.pace * (step - clock.step))
+        if max_steps is not None:
+            position = min(position, max_steps - (position < max_steps + clock.overtime))
+        return max(position, 0 if self.may_go_back else before)
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """A learner that was where the run is has come to the end of its loop."""
+
+    at_s: float
+    position: int
+    max_steps: int | None
+    tell_s: float  # from then on, those who are still training skip their last steps
+
+
+class RunProgress:
+    """The syncer's side: advances `RunState.progress`, and corrects learners that stray from it."""
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        self.end: End | None = None
+        self._step_s = 0.0  # of the learner that sets the pace
+        self._clocks = 0  # sent in this epoch
+        self._undone: set[str] = set()  # learners whose position a rollback has made void
+
+    @property
+    def slack(self) -> int:
+        """By how many steps a learner may differ from the run before it is corrected."""
+        jitter = int(JITTER_S / self._step_s) if self._step_s else 0
+        return max(2, self.run.config.algorithm.sync_every // 3, jitter)
+
+    def follows(self, member: Member) -> bool:
+        """Whether the learner's schedule follows the run's progress."""
+        return self.run.config.algorithm.shares_clock and member.bound == BY_STEPS
+
+    def target(self, member: Member) -> int:
+        """Return the position at which the learner's schedule should be."""
+        budget, length = self.run.config.budget_tokens, member.join.max_steps
+        if budget is None or length is None:
+            return self.run.progress
+        return int(length * min(1.0, self.run.tokens_merged / budget))
+
+    def begin_anew(self, position: int) -> None:
+        """A syncer that has stayed gets another training, which begins at that position."""
+        self.run.progress, self.run.is_at_its_end, self.end = position, False, None
+
+    def place(self, member: Member) -> int | None:
+        """Return where a new process begins its schedule; None: where it would by itself."""
+        run, join = self.run, member.join
+        if not self.follows(member):
+            return None
+        self._compare_length(member)
+        if member.reload:
+            self._undone.add(member.learner)
+        if join.continues and not (join.cut and not member.counts_at_once):
+            return None
+        own = join.step + join.start_step
+        if not run.initialized or (run.start.rebuilt_ms and not run.started):  # only learners know
+            run.progress = max(run.progress, own)
+        target, length = self.target(member), join.max_steps or math.inf
+        if target >= length and not own and member.generation == 1:
+            run.warn_once(
+                f"after the end {member.learner}",
+                f"learner {member.learner} came when the run had made its {length} steps, so it "
+                "trains nothing. Start it earlier or give the run more steps; under "
+                "algorithm.clock=own each learner makes all its steps.",
+            )
+        is_near = (
+            abs(own - target) <= min(self.slack, max(2, length / 20)) and max(own, target) < length
+        )
+        return own if is_near else int(min(target, length))
+
+    def _compare_length(self, member: Member) -> None:
+        run, own = self.run, member.join.max_steps
+        others = (one.join.max_steps for one in run.live if one is not member and self.follows(one))
+        length = next(others, run.config.max_steps)
+        if length not in (None, own) and run.config.budget_tokens is None:
+            run.warn_once(
+                f"length {member.learner} {own}",
+                f"learner {member.learner} has max_steps={own}, the run has {length}: their "
+                "schedules differ, and they do not end together. Give all the same max_steps.",
+            )
+
+    # ------------------------------------------------------------------ reports
+
+    def reported(self, member: Member, message: Progress, steps: int, now: float) -> None:
+        """The learner has made so many `steps` since its last report."""
+        run, pace = self.run, member.pace
+        member.bound = message.bound or member.bound
+        if message.position is None and member.bound:
+            return  # it has not begun to train
+        pace.position = member.own_steps if message.position is None else message.position
+        if pace.position <= self.target(member) + self.slack:
+            self._undone.discard(member.learner)
+        is_undone = member.learner in self._undone
+        if pace.lead is None:
+            pace.lead = run.progress if is_undone else pace.position
+            if member.join.continues and not self._voters(now):  # it trained through an outage
+                run.progress = max(run.progress, pace.lead)
+        else:
+            pace.lead += steps
+        if steps:
+            self._advance(now)
+        if self.follows(member) and (steps or is_undone):
+            self._correct(member, message, now)
+
+    def taken(self, member: Member, message: ClockTaken, _: Any, now: float) -> None:
+        """Record from which step on the learner follows a clock; a replay does the same."""
+        clock = message.clock
+        self.run.write_row(
+            "clock",
+            learner=member.learner,
+            generation=member.generation,
+            incarnation=member.join.incarnation,
+            step=message.step,
+            clock={name: getattr(clock, name) for name in clock.__struct_fields__},
+        )
+
+    def _voters(self, now: float) -> list[Member]:
+        """Learners whose steps move the run. One that pauses counts for `timeouts.round`."""
+        since_s = now - self.run.config.timeouts.round
+        found = [
+            one
+            for one in self.run.members.values()
+            if one.state == TRAINING or (one.state == PAUSED and one.stepped_s > since_s)
+            if one.pace.lead is not None and one.steps.value
+        ]
+        return [one for one in found if self.follows(one)] or found
+
+    def _advance(self, now: float) -> None:
+        """The run is as far as the learners are that bring most of the tokens."""
+        run = self.run
+        if not (voters := [one for one in self._voters(now) if not self.ends(one)]):
+            return
+        self._step_s = -_reached_by_most(voters, lambda one: -(one.steps.value or 0.0))
+        if run.config.budget_tokens is not None and self.follows(voters[0]):
+            run.progress = self.target(voters[0])
+            return
+        reached = int(_reached_by_most(voters, lambda one: one.pace.lead or 0))
+        run.progress, slack = max(run.progress, reached), self.slack
+        for one in voters:  # whoever sets the pace next goes on from here
+            one.pace.lead = min(max(one.pace.lead or 0, run.progress - slack), run.progress + slack)
+
+    def is_ahead(self, member: Member) -> bool:
+        """Whether the learner steps faster than the run moves. Rounds do not follow it."""
+        step_s = member.steps.value or math.inf
+        return self.follows(member) and 1.5 * step_s < self._step_s
+
+    def _correct(self, member: Member, message: Progress, now: float) -> None:
+        run, pace = self.run, member.pace
+        if self.ends(member) or run.has_met_budget:
+            return
+        is_on_its_way = pace.sent is not None and pace.sent != message.clock
+        if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
+            return
+        ratio = (member.steps.value or self._step_s) / self._step_s if self._step_s else 1.0
+        ratio = 1.0 if abs(ratio - 1) < SAME_PACE else ratio
+        scale, overtime = 1.0, 0  # positions for each step of the learner that sets the pace
+        if (budget := run.config.budget_tokens) and (length := member.join.max_steps):
+            tokens = sum(map(_tokens_per_s, self._voters(now))) * self._step_s
+            scale = length * tokens / budget or 1.0
+            overtime = math.ceil(OVERTIME * length + 2 * run.config.algorithm.sync_every * scale)
+        target = self.target(member)
+        error, slack = pace.position - target, self.slack * max(1.0, scale)
+        if abs(error) > slack or (overtime and message.clock is None):
+            self._send(member, now, target, ratio * scale, error > 3 * slack, overtime)
+            if ratio == 1:
+                pace.lead = run.progress
+
+    def _send(
+        self, member: Member, now: float, position: int, pace: float, back: bool, overtime: int
+    ) -> None:
+        run = self.run
+        self._clocks += 1
+        member.pace.sent, member.pace.sent_s = (run.epoch, self._clocks), now
+        if run.config.part[0] == 0:  # of several syncers the first keeps the time
+            clock = Clock(
+                generation=member.generation,
+                epoch=run.epoch,
+                number=self._clocks,
+                step=member.step,
+                position=position,
+                pace=pace,
+                back=back,
+                overtime=overtime,
+            )
+            run.say(member.session, clock)
+
+    # ------------------------------------------------------------------ the end
+
+    def finished(self, member: Member, now: float) -> None:
+        """The learner's loop has come to its end. If the run is there too, it ends."""
+        run, position = self.run, member.pace.position
+        if not run.config.algorithm.shares_clock or self.ends(member):
+            return
+        if run.config.budget_tokens is not None and not run.has_met_budget:
+            return
+        stride = (member.steps.value or 0.0) / self._step_s if self._step_s else 0.0
+        if run.has_met_budget or position <= run.progress + 2 * (self.slack + stride):
+            run.progress = max(run.progress, position)
+            tell_s = now + self.slack * self._step_s
+            self.end = End(now, position, member.join.max_steps, tell_s)
+            run.is_at_its_end = all(map(self.ends, run.members.values()))
+
+    def ends(self, member: Member) -> bool:
+        """Whether the run's end is also the end of this learner's schedule."""
+        if self.end is None or not self.follows(member):
+            return False
+        return self.run.has_met_budget or (member.join.max_steps or 0) <= (self.end.max_steps or 0)
+
+    def ends_soon(self, member: Member) -> bool:
+        """Whether the learner ends with the run, or by its own count within H steps."""
+        if (end := self.end) is None:
+            return False
+        is_near = 0 <= end.position - member.pace.position <= self.run.config.algorithm.sync_every
+        is_alike = member.join.max_steps == end.max_steps and member.step > 0
+        return self.ends(member) or self.run.has_met_budget or (is_near and is_alike)
+
+    def tell_the_end(self, now: float) -> None:
+        """Move the learners that are still training to the end of their schedules."""
+        if self.end is None or now < self.end.tell_s:
+            return
+        for member in self.run.in_state(TRAINING, PAUSED):
+            sent_s = member.pace.sent_s
+            is_due = sent_s < self.end.tell_s or now >= sent_s + self.run.config.timeouts.pull_least
+            if is_due and self.ends(member):
+                self._send(member, now, member.join.max_steps or 0, 0.0, False, 0)
+
+
+def _tokens_per_s(member: Member) -> float:
+    tokens = max(1, member.account.odometer - member.join.odometer)
+    return tokens / max(1, member.step - member.join.step) / (member.steps.value or math.inf)
+
+
+def _reached_by_most(members: Sequence[Member], value: Callable[[Member], float]) -> float:
+    """The median of a value, weighted by the learners' tokens a second."""
+    ranked = sorted(((value(one), _tokens_per_s(one)) for one in members), reverse=True)
+    missing = MAJORITY * sum(weight for _, weight in ranked)
+    for reached, weight in ranked:
+        if (missing := missing - weight) <= 0:
+            return reached
+    return ranked[-1][0]
