@@ -215,8 +215,7 @@ class Life:
         elif isinstance(message, msg.RoomUpTo):
             self.core.schedule.allow(message.round)
         elif isinstance(message, msg.Verdict):
-            if message.reload:
-                self.core.reload()
+            self.core.on_verdict(message)
         elif isinstance(message, msg.TakeCut):
             self.order = message
             self.fleet.cuts.ordered(self, now)
@@ -274,7 +273,8 @@ class Life:
     def saw_apply(self, applied: msg.Applied, now: float) -> None:
         """Versions only grow; how old the values were is kept."""
         p, run = applied.fragment, self.fleet.core.run
-        assert applied.version > self.newest.get(p, (-1, -1)), "an older version was applied"
+        is_again = applied.reload and applied.version == self.newest.get(p)
+        assert is_again or applied.version > self.newest.get(p, (-1, -1)), "an older version came"
         self.newest[p] = applied.version
         self.applied.append((now, p, applied.version, run.versions[p] if run.versions else None))
 

@@ -1,11 +1,11 @@
-# All parameters of a learner turn into NaN after a step, as when training diverges; what it
-# contributes is refused, and after the third refusal it loads the global weights anew.
+# All parameters of a learner turn into NaN after a step, as when training diverges.
 name: poison_nan
 kind: poison
 target: 1
 at_step: 150               # of the target; or at_s, seconds since the run's start
 at_s: null
 values: nan
+steps: 1                   # in a row in which it happens; more than are left: for good
 not_before: first_checkpoint
 min_left_s: 0
 seed: null

@@ -73,10 +73,11 @@ def find_checkpoints(run: Path, cut: str | None = None) -> list[Path]:
 
 
 def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[str]:
-    """Warnings, where the parts of several syncers are not of the same moment."""
+    """Warnings, where the model looks ruined or several syncers' parts are of different steps."""
+    ruined = parts[0].state["core"].get("loss_watch", {}).get("ruined")
+    said = [f"{ruined}."] if ruined else []
     if len(parts) == 1:
-        return []
-    said = []
+        return said
     steps = {part.shard: _last_step(part) for part in parts}
     behind, newest = min(steps, key=steps.__getitem__), max(steps.values())
     if newest - steps[behind] > theta.state["core"]["config"]["algorithm"]["sync_every"]:

@@ -279,6 +279,7 @@ def _one_learner(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         **rows[0],
         **{name: sum(row[name] for row in rows) for name in LEARNER_SUMS},
         **means,
+        **{name: max(row[name] for row in rows) for name in ("faults", "kept_out")},
         "stalled": next((row["stalled"] for row in rows if row["stalled"]), ""),
         "last_error": next((row["last_error"] for row in rows if row["last_error"]), ""),
     }

@@ -20,7 +20,6 @@ from dd_lightning.learner.comm import Comm, Delivery
 from dd_lightning.learner.state.other_state import OtherState, Snapshot
 from dd_lightning.learner.values import ModelValues
 from dd_lightning.protocol import (
-    NON_FINITE,
     Applied,
     Closed,
     Contribution,
@@ -212,12 +211,11 @@ class Attachment:
             self.values.write(fragment, self.values.near(tensors))
 
     def _refused(self, verdict: Verdict) -> None:
-        text = "round %d: the contribution of fragment %d was refused: %s"
-        log.warning(text, verdict.round, verdict.fragment, verdict.reason)
-        if verdict.reload:
-            self.core.reload()
-        elif verdict.reason == NON_FINITE:
-            self.core.on_refused(verdict.fragment, (verdict.epoch, verdict.round))
+        if not self.core.reloading:
+            text = "round %d: the contribution of fragment %d was refused: %s"
+            text += ". This learner reloads the global weights" * verdict.reload
+            log.warning(text, verdict.round, verdict.fragment, verdict.reason)
+        self.core.on_verdict(verdict)
 
     # ------------------------------------------------------------------ what goes
 

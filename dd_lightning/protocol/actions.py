@@ -73,6 +73,7 @@ class Merge:
     version: Version
     contributions: tuple[Contribution, ...]
     reanchor: bool
+    can_defer: bool = False  # the guard may wait for a round that another learner is in too
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,3 +175,4 @@ class MergeResult:
     norms: tuple[tuple[str, float], ...] = ()  # learner to ‖v‖
     cosine: float | None = None  # mean over pairs of contributions; None without a pair
     outer_step: tuple[float, float] | None = None  # of `measure_step`: cosine, length
+    evidence: tuple[tuple[str, str], ...] = ()  # learner to what the guard found, in words

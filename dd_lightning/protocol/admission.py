@@ -134,6 +134,8 @@ class Admission:
             return self._other_run(message)
         if objection := self._wrong_part(message):
             return objection
+        if why := run.health.kept_out(message):
+            return f"it is {why}"
         if self._is_superseded(message):
             if holder is None:
                 return "another process has joined under this id since, so this one is over"
@@ -334,6 +336,8 @@ class Admission:
             resume(member)
         else:
             self._hand_over(member, continues)
+        # its connection broke while it waited for all of Θ
+        member.reload |= bool(message.generation and message.odometer and not message.continues)
         if undone:  # it lived on beside a restore of the run to an earlier state
             member.reload = True
             for fragment in range(len(run.versions)):

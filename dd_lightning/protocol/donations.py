@@ -461,6 +461,7 @@ class Donations(SyncerPlugin):
         optimizer = waiting.member.optimizer
         others = [m for m in self.run.live if m is not waiting.member]
         able = [m for m in others if m.state == TRAINING and m.optimizer == optimizer != ""]
+        able = [m for m in able if self.run.health.is_sound(m.learner)]
         busy = {w.transfer.donor.learner for w in self.receivers.values() if w.transfer is not None}
         free = [m for m in able if m.learner not in busy]
         if free:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig
+from dd_lightning.protocol.guard import DEFERRED
 from dd_lightning.protocol.messages import (
     HELD,
     Applied,
@@ -30,13 +31,13 @@ from dd_lightning.protocol.messages import (
     Nothing,
     Pull,
     RoundKey,
+    Verdict,
     Version,
     Welcome,
 )
 
 NOTHING_HELD: Version = (-1, -1)
 NO_ROUND: RoundKey = (-1, -1)
-NON_FINITE = "non-finite"  # why a contribution was refused: a value is not a finite number
 
 Tensors = Mapping[str, Tensor]
 Outgoing = Contribution | Nothing | Applied
@@ -257,6 +258,7 @@ class LearnerCore:
     mark: str = ""  # id of the last consistent cut that was recorded; goes with all that is sent
     came_last: dict[int, Tensors] = field(default_factory=dict)  # Θ that came after the last step
     pace: int = 1  # steps of the fastest learner in one of ours
+    reloads: int = field(default=0, init=False)  # of all of Θ, so far
     fragments: list[FragmentState] = field(init=False)
     schedule: OwnSchedule = field(init=False)
 
@@ -334,6 +336,14 @@ class LearnerCore:
         if state.last_sent is not None and state.last_sent.header.key == round_:
             state.last_sent = None
 
+    def on_verdict(self, verdict: Verdict) -> None:
+        """The syncer has refused a contribution. An order to reload may come several times."""
+        if verdict.reload and verdict.reloads >= self.reloads and not self.reloading:
+            self.reload()
+        elif verdict.reason == DEFERRED:
+            self.on_refused(verdict.fragment, verdict.key)
+            self.on_closed(verdict.fragment, verdict.key)
+
     def reload(self) -> None:
         """Replace all parameters by Θ, whatever the apply mode: what we hold is of no use any more.
 
@@ -342,7 +352,7 @@ class LearnerCore:
         contributed until then, and the steps in between are lost (`absent`).
         """
         for state in self.fragments:
-            state.reload, state.last_sent, state.pull, state.awaited = True, None, None, None
+            state.reload, state.last_sent, state.awaited = True, None, None
             state.owed = None  # to a Θ that we have left
 
     def fall_back(self) -> None:
@@ -352,6 +362,7 @@ class LearnerCore:
         for index, state in enumerate(self.fragments):
             if state.anchor is not None and not self.finishing:  # else no step follows
                 self._write(index, state, state.anchor, fresh=True)
+                state.owed = None
 
     def finish(self) -> None:
         """The last inner step is done; boundaries now contribute and apply without limits."""
@@ -450,7 +461,10 @@ class LearnerCore:
             unlimited: no step waits for the copies, as at the start of a validation.
         """
         if self.reloading:
-            return self._apply_arrived(None) if self.reload_is_due else []
+            if not self.reload_is_due:
+                return []
+            self.reloads += 1
+            return self._apply_arrived(None)
         most = 2 * self.pace * -(-self.num_fragments // self.algorithm.sync_every)
         free = unlimited or self.finishing or not self.loaded
         out = self._apply_arrived(None if free or self.algorithm.wait == "overlap" else most)
@@ -480,7 +494,7 @@ class LearnerCore:
         assert state.arrived is not None
         (message, arrived), state.arrived = state.arrived, None
         state.settle(message.merged_upto, self.step, self.odometer)
-        tokens_before, settled = state.tokens, state.merged_round
+        tokens_before, settled, is_reload = state.tokens, state.merged_round, state.reload
         self._write(index, state, arrived, fresh=not self.loaded or state.reload)
         state.version, state.merged_round, state.reload = message.version, None, False
         state.applied_round = message.round
@@ -499,6 +513,7 @@ class LearnerCore:
             tokens=state.tokens,
             tokens_before=tokens_before,
             settled=settled,
+            reload=is_reload,
             cut=self.mark,
         )
 
@@ -695,6 +710,7 @@ class LearnerCore:
             boundary_wait_s=boundary_wait_s,
             final=final,
             unasked=unasked,
+            reloads=self.reloads,
             cut=self.mark,
         )
         # the syncer keeps no values of earlier epochs that a difference could be taken from

@@ -619,6 +619,7 @@ class ProgressReport:
             rtt_ms=1000.0 * median(self.round_trips) if self.round_trips else None,
             last_error=last_error,
             **self.schedule,
+            reloading=not held.versions,
         )
         self.step_seconds.clear()
         self.boundary_seconds.clear()

@@ -142,7 +142,7 @@ class Member:
     rho: deque[float] = field(default_factory=deque)  # pull to contribution, seconds
     lateness: Lateness = field(default_factory=Lateness)
     took_part: deque[bool] = field(default_factory=deque)  # in the rounds that asked it
-    rejected_in_a_row: int = 0
+    rejected_in_a_row: int = 0  # deprecated, without effect
     given_up: int = 0  # rounds in a row that did not wait for it any longer
     last_error: str = ""
     stalled: str = ""  # why none of its work has been merged for long, if so
@@ -176,6 +176,9 @@ class Member:
     has_final_weights: bool = False  # when it was released
     bound: str = ""  # what ends its loop, as in `Join`
     pace: Pace = field(default_factory=Pace)
+    # its healing
+    reload_ordered: int = -1  # `reloads` of the last contribution for which it had to reload
+    reload_served: int = -1  # the same, once Θ was sent for that
 
     @property
     def live(self) -> bool:

@@ -234,6 +234,7 @@ class Progress(OfGeneration):
     clock: tuple[Count, Count] | None = None  # epoch and number of the `Clock` that it follows
     bound: OptionalName = ""  # as in `Join`; a loop may know it only after that
     rate: float | None = None  # the highest learning rate of its last step
+    reloading: bool = False  # it waits for all of Θ
 
 
 class ContributionHeader(OfRound, tag="Contribution"):
@@ -254,6 +255,7 @@ class ContributionHeader(OfRound, tag="Contribution"):
     final: bool = False
     unasked: bool = False
     cut: OptionalName = ""  # the last consistent cut that the learner had recorded before
+    reloads: Count = 0  # of all of Θ, by this process so far
 
     def marked_final(self) -> ContributionHeader:
         """The same, handed in after the last step."""
@@ -294,6 +296,7 @@ class Applied(OfGeneration):
     tokens_before: Count
     settled: RoundKey | None = None  # the round of the snapshot that `merged_upto` settled
     cut: OptionalName = ""  # the last consistent cut that the learner had recorded before
+    reload: bool = False  # as a part of all of Θ, after which the inner optimizer was reset
 
 
 class Checkpointed(OfGeneration):
@@ -466,6 +469,7 @@ class Verdict(OfRound):
 
     reason: str
     reload: bool = False
+    reloads: Count = 0  # as the contribution said: a learner that has reloaded since is healed
 
 
 class Closed(OfGeneration):

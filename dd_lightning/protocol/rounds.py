@@ -15,7 +15,7 @@ from dataclasses import replace
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol.actions import Forget, Merge, MergeResult
 from dd_lightning.protocol.layout import first_transfer_s
-from dd_lightning.protocol.learner_core import NON_FINITE
+from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import (
     HELD,
@@ -38,7 +38,6 @@ KEPT_CHANGES = 7  # for a learner that catches up: of 4 bits each, they are smal
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
-REJECTED_IN_A_ROW = 3  # non-finite contributions, after which a learner is told to reload Θ
 LONE_MERGES = 4  # of each fragment, by the last learner alone, after which the operator is told
 MOST_ROWS = 60  # `contribution` rows of one learner and reason in a minute
 
@@ -54,6 +53,7 @@ class Rounds:
         self.refused = RefusalRows(run, MOST_ROWS)
         self.merges_out = 0  # handed to the driver and not reported yet
         self.cancelled = 0  # in a row
+        self.deferred: set[int] = set()  # fragments in which the guard waits for a comparison
         self.lone_merges = 0  # in a row, of one learner after others have finished
         self.paused = False  # closed rounds are not merged before a checkpoint is handed out
         self.paused_merges: list[Merge] = []
@@ -108,7 +108,7 @@ class Rounds:
             number,
             fragment,
             now,
-            run.config.quorum,
+            max(run.config.quorum, min(2, len(learners)) if self.deferred else 1),
             reanchor=fragment in run.reanchor,
             last=last,
             degrade=run.config.algorithm.on_lost_quorum == "degrade",
@@ -121,7 +121,7 @@ class Rounds:
             round=number,
             fragment=fragment,
             roster=learners,
-            quorum=min(run.config.quorum, max(1, len(learners))),
+            quorum=min(round_.quorum, max(1, len(learners))),
         )
         return round_
 
@@ -205,7 +205,7 @@ class Rounds:
         run, book, header = self.run, self.run.book, contribution.header
         assert isinstance(header, ContributionHeader)
         member.account.saw(header.odometer)
-        reason = self._objection(member, header)
+        reason = self._objection(member, header) or run.health.quarantine(member, header)
         if reason is not None:
             self.refuse(member, header, reason, now)
             return
@@ -308,7 +308,7 @@ class Rounds:
         target[member.learner] = held
         if round_.fragment not in member.withheld:
             member.held_pull.discard(round_.fragment)
-        member.rejected_in_a_row = member.given_up = 0
+        member.given_up = 0
         self.close_if_ready(round_, now)
 
     def _needs_values(self, header: ContributionHeader) -> bool:
@@ -347,22 +347,26 @@ class Rounds:
         closed = Closed(generation=member.generation, fragment=fragment, round=key)
         self.run.say(member.session, closed)
 
-    def refuse(self, member: Member, header: ContributionHeader, reason: str, now: float) -> bool:
+    def refuse(self, member: Member, header: ContributionHeader, reason: str, now: float, evidence: str = NOT_FINITE.evidence) -> bool:
         """Refuse it whole: count it, tell the learner why, stop waiting for it in that round.
+
+        Args:
+            evidence: of a fault, for the warning.
 
         Returns:
             Whether the tape has it in full; of many repeats it has the number only.
         """
         run = self.run
-        run.refusals += 1
+        run.refusals += reason != DEFERRED
         key = (member.learner, reason)
         in_full = self.refused.has_row(key, member.learner, f"contribution: {reason}", now)
         if in_full:
             held = Contribution(header, {}, learner=member.learner, arrived_s=now)
             self._record_contribution(held, reason)
-        member.rejected_in_a_row = member.rejected_in_a_row + 1 if reason == NON_FINITE else 0
         member.last_error = f"contribution refused: {reason}"
-        reload = member.rejected_in_a_row >= REJECTED_IN_A_ROW
+        if reload := reason in FAULTS:
+            run.health.fault(member, header, Finding(reason, evidence))
+            member.reload_ordered = max(member.reload_ordered, header.reloads)
         verdict = Verdict(
             generation=member.generation,
             epoch=header.epoch,
@@ -370,21 +374,25 @@ class Rounds:
             fragment=header.fragment,
             reason=reason,
             reload=reload,
+            reloads=header.reloads,
         )
         run.say(member.session, verdict)
-        if reload:
-            member.rejected_in_a_row = 0
-            member.withheld.clear()
-            member.held_pull.clear()
-            for fragment in range(len(run.versions)):
-                member.outbox.offer(fragment)
         final = member.finals.get(header.fragment)
-        if header.final and final is not None:
+        if header.final and final is not None and not reload:  # else it stays until it has Θ
             final.done = True  # what it cannot hand in is lost as `unsent`
         for round_ in list(run.book.open.values()):  # either number may be what is wrong
             if header.fragment == round_.fragment or header.round == round_.number:
                 self.strike(round_, member.learner, now)
         return in_full
+
+    def serve_reload(self, member: Member) -> None:
+        """The learner waits for all of Θ. Sent any earlier, that could overtake the order."""
+        if member.reload_served < member.reload_ordered:
+            member.reload_served = member.reload_ordered
+            member.withheld.clear()
+            member.held_pull.clear()
+            for fragment in range(len(self.run.versions)):
+                member.outbox.offer(fragment)
 
     # ------------------------------------------------------------------ when a round closes
 
@@ -457,6 +465,7 @@ class Rounds:
             (run.epoch, run.versions[round_.fragment][1] + 1),
             round_.ordered(),
             round_.reanchor,
+            can_defer=len(run.in_state(TRAINING, PAUSED)) > 1 and not round_.reanchor,
         )
         if self.paused:
             self.paused_merges.append(merge)
@@ -488,15 +497,20 @@ class Rounds:
         used = [held for held in merge.contributions if held.learner not in rejected]
         for held in merge.contributions:
             if held.learner in rejected:
-                self._refuse_at_close(held, rejected[held.learner], now)
+                evidence = dict(result.evidence).get(held.learner, "")
+                self._refuse_at_close(held, rejected[held.learner], evidence, now)
                 continue
             header = held.header
             account = run.accounts[held.incarnation]
             account.merge(fragment, key, header.odometer, header.tokens, run.book_loss)
+            run.health.merged(held.learner)
             steps = run.contains[fragment]
             steps[held.learner] = max(steps.get(held.learner, 0), header.step)
             self._record_contribution(held, "accepted", staleness.get(held.learner))
+        if DEFERRED in rejected.values():
+            self.deferred.add(fragment)
         if used:
+            self.deferred.discard(fragment)
             run.merges += 1
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key
@@ -507,6 +521,7 @@ class Rounds:
                 self.overshoot.merged(*result.outer_step)
             self.deliveries[fragment] = (merge.version[1], round_.closed_s or now, 0)
         else:
+            self.cancelled = 0  # contributions did come in time
             self._record_cancelled(round_)
         self._offer(round_, fragment)
         self.book_losses()
@@ -524,10 +539,10 @@ class Rounds:
                 "together under algorithm.clock=run."
             )
 
-    def _refuse_at_close(self, held: Contribution, reason: str, now: float) -> None:
+    def _refuse_at_close(self, held: Contribution, reason: str, evidence: str, now: float) -> None:
         member, header = self.run.members[held.learner], held.header
         if member.generation == header.generation and member.live:
-            self.refuse(member, header, reason, now)
+            self.refuse(member, header, reason, now, evidence)
         else:
             self.run.refusals += 1
             self._record_contribution(replace(held, weight=0.0), reason)
@@ -587,6 +602,15 @@ class Rounds:
         run = self.run
         if not 0 <= message.fragment < len(run.versions):
             return
+        if message.reload:
+            run.write_row(
+                "reload",
+                learner=member.learner,
+                generation=member.generation,
+                step=message.step,
+                fragment=message.fragment,
+                version=list(message.version),
+            )
         if message.version > member.versions[message.fragment]:
             member.versions[message.fragment] = message.version
             if message.fragment not in member.withheld:

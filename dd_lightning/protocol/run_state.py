@@ -25,6 +25,8 @@ from dd_lightning.protocol.accounts import (
 )
 from dd_lightning.protocol.actions import Action, Record, Send, Warn
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.health import Health
+from dd_lightning.protocol.loss_watch import LossWatch
 from dd_lightning.protocol.layout import Layout, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import (
@@ -388,6 +390,7 @@ class RunState:
         self.problems: set[str] = set()  # keys of the warnings that last, and need somebody
         self.warned: dict[str, str] = {}  # in the order they were said
         self.notes: list[str] = []
+        self.health, self.loss_watch = Health(self), LossWatch(self)
         self.refusals = 0
         self.fenced = 0  # messages of ended generations, or of none
 
@@ -651,6 +654,8 @@ class RunState:
             "plan_done": self.is_plan_done,
             "reanchor": sorted(self.reanchor),
             "lineage_epoch": self.lineage_epoch,
+            "health": self.health.state(),
+            "loss_watch": self.loss_watch.state(),
             "tokens_merged": self.tokens_merged,
         }
 
@@ -687,3 +692,5 @@ class RunState:
         self.reanchor = set(range(layout.num_fragments))
         self.restored_training = max(1, state["training"])
         self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones
+        self.health.restore(state.get("health", {}))
+        self.loss_watch.restore(state.get("loss_watch", {}))

@@ -138,6 +138,8 @@ class Advice:
         took = member.took_part
         if member.state != TRAINING or len(took) < self.window or sum(took) * 2 >= len(took):
             return
+        if not self.run.health.is_sound(member.learner):
+            return  # the guard has named the cause
         step, median = member.steps.value, median_step(self.run.training)
         slow_step = step is not None and median is not None and step > SLOW_FACTOR * median
         if (median or 0.0) * self.run.config.algorithm.sync_every < QUICK_S:
@@ -236,6 +238,7 @@ def run_status(
         else [],
         "warnings": list(run.warned.values()),
         "problems": _problems(run, is_ending),
+        "ruined": run.loss_watch.ruined,
         "notes": list(run.notes),
         "learners": {name: _learner(one, run, now) for name, one in sorted(run.members.items())},
     }
@@ -289,6 +292,8 @@ def _learner(member: Member, run: RunState, now: float) -> dict[str, Any]:
         "strategy": member.join.strategy,
         "data_slot": member.data_slot % run.config.num_data_slots,
         "stalled": member.stalled,
+        "loss_high": run.loss_watch.is_high(member.learner),
+        **run.health.status(member),
         **_tokens(run, member.learner),
         "last_error": member.last_error,
     }

@@ -19,6 +19,7 @@ from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.fates import FateReport
+from dd_lightning.protocol.health import ALL_KEPT_OUT, KEPT_OUT
 from dd_lightning.protocol.layout import first_transfer_s, restored_layout
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import (
@@ -182,7 +183,9 @@ class SyncerCore:
         in_full = True
         if isinstance(message, ContributionHeader):
             self.stalls.uploaded(member)
+            member.account.saw(message.odometer)
             in_full = self.rounds.refuse(member, message, reason, now)
+            self._keep_out(now)
         else:
             self.run.warn_once(
                 f"initial {member.learner}",
@@ -230,6 +233,7 @@ class SyncerCore:
     def merged(self, merge: Merge, result: MergeResult, now: float) -> None:
         """`merge` has been carried out."""
         self.rounds.merged(merge, result, now)
+        self._keep_out(now)
         self.advice.merged(now)
         self.settle(now)
 
@@ -420,6 +424,9 @@ class SyncerCore:
             if steps:
                 run.clock.furthest = max(run.clock.furthest, member.own_steps)
                 self.advice.compare_rate(member, message.rate, self.progress.slack)
+                run.loss_watch.reported(member)
+        if message.reloading:
+            self.rounds.serve_reload(member)
         if member.waiting:
             member.stepped_s = now  # its next step begins only now
         member.waiting = message.state == "waiting"
@@ -468,6 +475,17 @@ class SyncerCore:
         self._write_stats(member, now)
         self.rounds.strike_from_all(member, now)
         self.rounds.book_losses()
+
+    def _keep_out(self, now: float) -> None:
+        """End those that have relapsed too often. Their next join is refused with the reason."""
+        run = self.run
+        for member in run.live:
+            if run.health.kept_out(member.join):
+                self._leave(member, GONE, KEPT_OUT, now)
+                run.say(member.session, Rejoin(generation=member.generation))
+                if all(run.health.kept_out(one.join) for one in run.members.values()):
+                    run.loss_watch.declare(ALL_KEPT_OUT)
+                    self.checkpoints.request()
 
     def _write_stats(self, member: Member, now: float) -> None:
         member.stats_s = now

@@ -66,6 +66,8 @@ _fill = _Forms().format
 def _shown(learner: Mapping[str, Any] | None) -> Mapping[str, Any]:
     """A learner's row, with a word for how it went."""
     row = learner or {}
+    if row.get("kept_out"):
+        return {**row, "state": "kept out"}
     if row.get("state") != "gone":
         return row
     return {**row, "state": "finished" if row.get("finished") else "has left"}
@@ -89,6 +91,7 @@ LINK = {
     "slot": "{data_slot:.0f}",
     "generation": "{generation:.0f}",
     "joins": "{joins:.0f}",
+    "faults": "{faults:.0f}",
     "peer": "{peer}",
     "rho": "{rho_s:.3f| s}",
     "up": "{bytes_up:size}",

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from dd_lightning.files import write_atomically
 from dd_lightning.records.data_account import read_account
+from dd_lightning.records.incidents import Incidents
 from dd_lightning.records.tape import SUMMARY, Event, Observer, finite
 
 Round = tuple[int, int]  # epoch of the syncer, number of the round
@@ -408,6 +409,7 @@ class RunReader(Observer):
         self.config: dict[str, Any] = {}
         self.status = "failed"  # unless the tape says how the run ended
         self.rounds, self.tokens, self.lives = Rounds(), Tokens(keeps_merges), Lives()
+        self.incidents = Incidents()
         self._seed = 0
         self._versions: dict[str, str] = {}  # of packages
         self._parameters_sha256: str | None = None
@@ -421,7 +423,7 @@ class RunReader(Observer):
         if event["event"] not in ("evaluation", "run_end"):  # written after the syncer's exit
             self._seconds = max(self._seconds, event["t_s"])
         super().feed(event)
-        for part in (self.rounds, self.tokens, self.lives):
+        for part in (self.rounds, self.tokens, self.lives, self.incidents):
             part.feed(event)
 
     def on_run(self, event: Event) -> None:
@@ -509,6 +511,7 @@ class RunReader(Observer):
             "parameters_sha256": self._parameters_sha256,
             "versions": self._versions,
             **self._not_merged(),
+            **self.incidents.summary(self._initial_loss, self._evaluation),
         }
 
     def _learner(self, name: str, seconds_alive: float) -> dict[str, Any]:

@@ -59,6 +59,9 @@ FIELDS: dict[str, tuple[str, ...]] = {
         "all_reduce": "step members tokens compute_s reduce_s",
         # data-parallel runs only: everybody goes back to the checkpoint of `step`
         "rewind": "step steps_lost cause",
+        "guard": "learner step kept_out",  # it was found faulty, and reloads or is kept out
+        "reload": "learner generation step fragment version",  # a part of all of Θ, taken anew
+        "ruined": "text",  # why the model looks ruined; "": it no longer does
         "lost": "learner generation fragment tokens cause",
         "ledger": "learner fragments",
         "fault": "kind target planned fired",  # fired: when, null if it did not happen

@@ -108,7 +108,10 @@ class _Process:
             except Exception:
                 log.exception("the syncer failed")
                 return "failed"
-            log.info("%s: %s", outcome.status, outcome.reason)
+            if run.ruined:
+                log.error("%s: %s, but %s", outcome.status, outcome.reason, run.ruined)
+            else:
+                log.info("%s: %s", outcome.status, outcome.reason)
             self._next = run.next_start()
             return outcome.status
 

@@ -46,6 +46,9 @@ OF_LEARNER = {
     "steps_per_second": ("steps_per_s", "Inner steps a second."),
     "tokens_per_second": ("tokens_per_s", "Tokens a second while it steps."),
     "loss": ("loss", "Training loss over its last 20 steps."),
+    "loss_high": ("loss_high", "1 if its loss stays far above its own past."),
+    "faults": ("faults", "Times that the guard has found it faulty, in the whole run."),
+    "kept_out": ("kept_out", "1 if it is kept out after repeated faults."),
     "version_gap": ("version_gap", "Merges that it has not applied."),
     "rounds_ratio": ("rounds_share", "Share of recent rounds that its work was in."),
     "silent_seconds": ("silent_s", "Since its last report."),
@@ -115,6 +118,7 @@ def _of_run(status: Mapping[str, Any], old_s: float) -> Iterator[Metric]:
     info = {(status["run_id"], status["shard"] or "0/1", __version__): 1}
     yield _family("info", "Which run this is.", ("run_id", "shard", "version"), info)
     yield _family("problems", "Why the run is unwell.", (), {(): len(status["problems"])})
+    yield _family("ruined", "1 if the model looks ruined.", (), {(): bool(status["ruined"])})
     for name, (key, about) in OF_RUN.items():
         value = status[key] + old_s if name.endswith("_age_seconds") else status[key]
         yield _family(name, about, (), {(): value})

@@ -6,12 +6,11 @@
 from __future__ import annotations
 
 import math
-import statistics
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -41,7 +40,6 @@ from dd_lightning.deprecated import also_from_layout
 from dd_lightning.protocol import (
     KEPT_CHANGES,
     KEPT_VERSIONS,
-    NON_FINITE,
     AlgorithmConfig,
     Contribution,
     Extra,
@@ -52,12 +50,13 @@ from dd_lightning.protocol import (
     Version,
     WriteCheckpoint,
 )
+from dd_lightning.protocol.guard import Guard
+from dd_lightning.syncer.candidates import Candidate, screen, size_of
 from dd_lightning.theta import FORMAT, STATE_KEY, stored_extra
 from dd_lightning.transport import PayloadCodec, Published, Steps, encode_values, merge_extra
 
-GUARD_LEAST = 3  # contributions below which a median says nothing about an outlier
 UNKNOWN_BASE = "base"
-NORM = "norm"
+SHRUNK = 3.0  # a re-anchor that shrinks a fragment so many times has replaced faulty weights
 WAIT_S = 0.5  # bounds one wait of the training thread, so that signals are seen meanwhile
 Job = Merge | WriteCheckpoint
 
@@ -126,21 +125,6 @@ class Merged:
     published: Published
 
 
-@dataclass(slots=True, eq=False)
-class _Candidate:
-    """A contribution, as the outer gradient of each parameter."""
-
-    contribution: Contribution
-    moves: dict[str, Move]
-    unfrozen: dict[str, Move]  # the same of what was frozen, where it came as a difference
-    norm: float = 0.0
-
-    @property
-    def learner(self) -> str:
-        """Whose it is."""
-        return self.contribution.learner
-
-
 class Merger:
     """Carries out merges on Θ: outer gradients, guard, merge rule, outer optimizer, buffers.
 
@@ -176,7 +160,8 @@ class Merger:
         self._timer = timer
         self._keep_versions = keep_versions
         self._rule = resolve("merge", algorithm.merge, MERGE_RULES)
-        self._max_norm_ratio = algorithm.max_norm_ratio
+        self.guard = Guard(algorithm.max_norm_ratio)
+        self._sync_every = algorithm.sync_every
         self._never_waits = algorithm.wait == "never"
         self._steps_in_pieces = "_target_" not in algorithm.outer
         self._threads = threads
@@ -216,7 +201,9 @@ class Merger:
         held = {name: values[name] for name in parameters}
         everyone, rejected = self._candidates(job, values, parameters)
         compared = self._compare(everyone, parameters)
-        candidates = self._guard(everyone, rejected)
+        findings = screen(self.guard, job, everyone, values, self._sync_every)
+        rejected |= {learner: one.reason for learner, one in findings.items()}
+        candidates = [one for one in everyone if one.learner not in findings]
         weighty = [one for one in candidates if one.contribution.weight > 0]
         order = [index for index, one in enumerate(everyone) if one in weighty]
         compared = {name: matrix[order][:, order] for name, matrix in compared.items()}
@@ -233,6 +220,9 @@ class Merger:
         if candidates:  # a merge that refused everyone makes no version
             theta = self.theta.fragment(job.fragment)  # with what is no longer frozen
             published = before.next(job.version, theta, self._most_older(), steps, self._threads)
+            if job.reanchor and size_of(values.values()) > SHRUNK * size_of(theta.values()):
+                whole = encode_values(theta)  # a rounded change would leave much of the old values
+                published = replace(published, whole=whole, older=())
         if weighty:
             uploads = [one.contribution.header.payload.extra for one in weighty]
             weights = [one.contribution.weight for one in weighty]
@@ -253,6 +243,7 @@ class Merger:
             norms=tuple((one.learner, one.norm) for one in candidates),
             cosine=cosine,
             outer_step=outer_step,
+            evidence=tuple((learner, one.evidence) for learner, one in findings.items()),
         )
         return Merged(job, result, published)
 
@@ -264,7 +255,7 @@ class Merger:
 
     def _candidates(
         self, job: Merge, held: Mapping[str, Tensor], parameters: Collection[str]
-    ) -> tuple[list[_Candidate], dict[str, str]]:
+    ) -> tuple[list[Candidate], dict[str, str]]:
         candidates, rejected = [], {}
         for one in job.contributions:
             unfrozen = one.header.payload.unfrozen
@@ -273,11 +264,11 @@ class Merger:
                 rejected[one.learner] = UNKNOWN_BASE
             else:
                 of_unfrozen = {name: moves.pop(name) for name in unfrozen}
-                candidates.append(_Candidate(one, moves, of_unfrozen))
+                candidates.append(Candidate(one, moves, of_unfrozen))
         return candidates, rejected
 
     def _compare(
-        self, candidates: list[_Candidate], parameters: Mapping[str, Tensor]
+        self, candidates: list[Candidate], parameters: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """Inner products of all outer gradients, by parameter; sets their norms."""
         if not candidates:
@@ -315,22 +306,8 @@ class Merger:
             moves[name] = Move(held[name], values[name], anchor, is_delta=is_delta)
         return moves
 
-    def _guard(self, candidates: list[_Candidate], rejected: dict[str, str]) -> list[_Candidate]:
-        """Those that may be merged; of the others it is noted why not."""
-        kept = []
-        for one in candidates:
-            if math.isfinite(one.norm):
-                kept.append(one)
-            else:  # finite values whose difference is not
-                rejected[one.learner] = NON_FINITE
-        if self._max_norm_ratio is None or len(kept) < GUARD_LEAST:
-            return kept
-        bound = self._max_norm_ratio * statistics.median(one.norm for one in kept)
-        rejected |= {one.learner: NORM for one in kept if one.norm > bound}
-        return [one for one in kept if one.norm <= bound]
-
     def _merged(
-        self, candidates: list[_Candidate], compared: Mapping[str, Tensor]
+        self, candidates: list[Candidate], compared: Mapping[str, Tensor]
     ) -> MergedFragment:
         merged = merge_fragment(
             [one.moves for one in candidates],
@@ -364,26 +341,21 @@ class Merger:
 
     def _reanchor(
         self,
-        candidates: list[_Candidate],
+        candidates: list[Candidate],
         parameters: Mapping[str, Tensor],
         held: Mapping[str, Tensor],
         optimizer: Optimizer,
     ) -> None:
         weights = [one.contribution.weight for one in candidates]
         for name, parameter in parameters.items():
-            values = [
-                one.contribution.values[name]
-                if one.contribution.header.payload.kind == "values"
-                else held[name] - computed(one.moves[name])
-                for one in candidates
-            ]
+            values = [one.parameter(name, held) for one in candidates]
             with torch.no_grad():
                 parameter.copy_(weighted_average(values, weights))
             optimizer.state.pop(parameter, None)  # an absent buffer is one of zeros
 
 
 def _merged_buffers(
-    candidates: list[_Candidate], theta: Mapping[str, Tensor], held: Mapping[str, Tensor]
+    candidates: list[Candidate], theta: Mapping[str, Tensor], held: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
     """Averages of all that the outer optimizer does not move, over the learners that sent it.
 
@@ -552,6 +524,7 @@ class SyncerModule(LightningModule):
         checkpoint[STATE_KEY] = {
             "format": FORMAT,
             "core": self._core_state,
+            "guard": self.merger.guard.state_dict(),
             "config": self.config.to_dict(),
             "run_id": self.config.run_id,
             "layout": msgspec.to_builtins(self.merger.theta.layout, order="deterministic"),
@@ -561,6 +534,10 @@ class SyncerModule(LightningModule):
         checkpoint[STATE_KEY]["extra"] = stored_extra(extra)
         if "cut" in self._core_state:  # else all who join get Θ whole, as it is
             checkpoint[STATE_KEY]["held"] = self.merger.held()
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """The guard goes on with its history; checkpoints before 0.3.0 have none."""
+        self.merger.guard.load_state_dict(checkpoint.get(STATE_KEY, {}).get("guard", {}))
 
     # Θ's own names, without a prefix
 

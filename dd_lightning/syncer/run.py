@@ -237,6 +237,11 @@ class SyncerRun:
             "seconds": self._resumed_s,
         }
 
+    @property
+    def ruined(self) -> str:
+        """Why the model looks ruined, or ""."""
+        return self._core.run.loss_watch.ruined
+
     def next_start(self) -> SyncerSettings | None:
         """Where this start has ended because its learners were in a later epoch, as after an older
         backup was restored: the settings of the one that follows it at once."""

@@ -322,7 +322,8 @@ class SyncerServer:
                 payload = self._tensors(message, arrival.payload)
             except PayloadError as error:
                 if self._core.refuse_payload(session, message, error.reason, now):
-                    log.warning("payload refused: %s", error)
+                    learner, _ = self._core.run.sessions[session]
+                    log.warning("learner %s: payload refused: %s", learner, error)
                 return
         self._core.receive(session, message, now, payload)
 

@@ -30,6 +30,25 @@ groups:
         annotations:
           summary: "Learner {{ $labels.learner }} trains without being merged"
           description: "`dd-lightning status` names the cause."
+      - alert: DDLearnerFaulty
+        expr: dd_learner_kept_out == 1 or delta(dd_learner_faults[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The guard has refused learner {{ $labels.learner }}"
+          description: "It reloads, or is kept out. Check its learning rate, data and hardware."
+      - alert: DDLearnerLossHigh
+        expr: dd_learner_loss_high == 1 unless on (instance) dd_ruined == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of learner {{ $labels.learner }} stays far above its past"
+          description: "Its work is still merged. Check its data."
+      - alert: DDRunRuined
+        expr: dd_ruined == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The loss of every learner stays far above its past"
+          description: "`dd-lightning status` names the step for `dd-lightning rollback`."
       # Without merges no checkpoint is written, and that has an alert of its own.
       - alert: DDCheckpointOld
         expr: dd_checkpoint_age_seconds - dd_last_merge_age_seconds > 1800

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Callable, Iterator
+from unittest.mock import patch
 
 import torch
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ from dd_lightning.protocol import (
     build_layout,
 )
 from dd_lightning.syncer import Merger, SyncerModule, Theta
+from dd_lightning.syncer.candidates import screen
 from dd_lightning.transport import (
     Encoded,
     PayloadCodec,
@@ -102,6 +104,12 @@ class SyncerSide:
         merged = self.module.merger.merge(job, self.optimizer)
         assert not merged.result.rejected
 
+    def guard_seconds(self) -> float:
+        """CPU seconds of the guard alone, on the arguments that a merge gives it."""
+        with patch("dd_lightning.syncer.module.screen", wraps=screen) as spy:
+            self.merge()
+        return cpu_seconds(lambda: screen(*spy.call_args.args))
+
 
 class LearnerSide:
     """A module of one parameter, and what its learner does with it."""
@@ -160,9 +168,10 @@ def main() -> None:
             side = SyncerSide(options.elements, learners, codec, options.threads)
             reads, copies = plain_costs(options.elements)
             merges = cpu_seconds(side.merge) / (side.num_bytes / GB)
+            guard = side.guard_seconds() / (side.num_bytes / GB) / merges
             print(
                 f"{codec:<5}syncer, M = {learners}: {merges:.2f}   "
-                f"(plain read {reads:.2f}, copy {copies:.2f})"
+                f"(plain read {reads:.2f}, copy {copies:.2f}; the guard {guard:.2%} of it)"
             )
             del side
         learner = LearnerSide(options.elements, codec)

@@ -16,15 +16,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from dd_lightning.lab.chaos.faults import BY_LEARNER, BY_SIGNAL, KINDS, Fault
 from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append, pause
 from dd_lightning.lab.chaos.plan import FaultPlan
+from dd_lightning.lab.chaos.poisoning import Poisoning
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
 
 log = logging.getLogger(__name__)
-HUGE = 10.0  # times all parameters; with 100 the next steps would compute NaN
 STEPS_MEASURED = 50
 
 
@@ -64,12 +62,14 @@ class FaultCallback(Callback):
         self._waiting = [fault for fault in waits if fault.number not in self._done]
         self._ends: deque[float] = deque(maxlen=STEPS_MEASURED + 1)  # of steps, undisturbed
         self._slow: tuple[float, float] | None = None  # until when; seconds of a step meanwhile
+        self._poisonings: list[Poisoning] = []
         self._wakers: list[subprocess.Popen[bytes]] = []
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
         """After each step."""
         self._slow_down()
         self._wakers = [waker for waker in self._wakers if waker.poll() is None]
+        self._poisonings = [one for one in self._poisonings if one.goes_on()]
         step = trainer.global_step
         for order in self._orders.read():
             if order["number"] not in self._done:
@@ -123,12 +123,4 @@ class FaultCallback(Callback):
         elif kind == "slow":
             self._slow = (self._clock() + options["seconds"], options["factor"] * self._step_s())
         elif kind == "poison":
-            poison(module, options["values"])
-
-
-@torch.no_grad()
-def poison(module: LightningModule, values: str) -> None:
-    """Make all parameters `nan` or `huge`, as a step that diverges would."""
-    for parameter in module.parameters():
-        if parameter.requires_grad:
-            parameter.mul_(float("nan") if values == "nan" else HUGE)
+            self._poisonings.append(Poisoning(module, **options))

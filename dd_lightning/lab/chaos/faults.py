@@ -37,7 +37,10 @@ class Slow(Lasts, frozen=True):
 
 
 class Poison(Struct, frozen=True):
-    values: Literal["nan", "huge"] = "nan"  # what all parameters become
+    # nan, huge: all parameters; bit: the top exponent bit of one; rate: the learning rate
+    values: Literal["nan", "huge", "bit", "rate"] = "nan"
+    factor: Annotated[float, Meta(gt=1, le=1e30)] | None = None  # of huge (10) and rate (100)
+    steps: AtLeast1 | None = None  # in a row in which it happens; None: one
 
 
 class Flap(Struct, frozen=True):
@@ -177,6 +180,7 @@ class Fired:
     fault: Fault
     fired_s: float | None
     why: str = ""
+    step: int | None = None  # of its target, where that carried it out
 
     def row(self, name: str, now_s: float) -> dict[str, Any]:
         """For the tape.
@@ -197,6 +201,7 @@ class Fired:
             "until": self.fired_s + lasts_s if has_end else None,
             "number": fault.number,
             "options": dict(fault.options),
+            **({} if self.step is None else {"step": self.step}),
             **({"why": self.why} if self.why else {}),
         }
 

@@ -333,7 +333,7 @@ class RunChaos:
                     self._asked.append(fault)
                     continue
                 log.info("learner %s did %s at step %d", learner, fault.kind, row["step"])
-                self._note(fault, self._now_s - max(0.0, self._wall() - row["wall_s"]))
+                self._note(fault, self._now_s - max(0.0, self._wall() - row["wall_s"]), row["step"])
 
     def _read_status(self) -> None:
         """The learners' steps, from the syncer's status file."""
@@ -383,8 +383,8 @@ class RunChaos:
             self._processes.signal(fault.role, signal.SIGKILL)
         return True
 
-    def _note(self, fault: Fault, fired_s: float) -> None:
-        fired = self._fired[fault.number] = Fired(fault, fired_s)
+    def _note(self, fault: Fault, fired_s: float, step: int | None = None) -> None:
+        fired = self._fired[fault.number] = Fired(fault, fired_s, step=step)
         append(self._folder / FIRED, fired.row(self._plan.name, fired_s))
         log.warning("chaos: %s", fault.describe())
 

@@ -132,7 +132,6 @@ def _read_poisson(
 
 
 CAP_SYS_ADMIN = 21  # Linux's number for the right to mount
-GUARD_CONTRIBUTIONS = 3  # of a round, before `algorithm.max_norm_ratio` refuses any
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,7 +142,7 @@ class RunShape:
         max_steps: of a learner; infinite where that is not known.
         step_floor_s: no step is shorter; 0 where that is not known.
         first_checkpoint_s: about when the syncer's first checkpoint is due.
-        guarded: the rounds' quorum, where `algorithm.max_norm_ratio` is on; else 0.
+        guarded: deprecated, without effect.
         virtual: processes and disk are simulated, so nothing is asked of this machine.
     """
 
@@ -196,7 +195,6 @@ class FaultPlan:
         plan = cls(chaos, run, tuple(faults), poisson)
         plan._check_times()
         plan._check_machine()
-        plan._check_guard_of_norms()
         return plan
 
     @property
@@ -309,19 +307,6 @@ class FaultPlan:
                 self.name,
                 "on Linux, as root with the right to mount (CAP_SYS_ADMIN)",
                 "full_disk fills a real small tmpfs, mounted over the run folder's syncer/.",
-            )
-
-    def _check_guard_of_norms(self) -> None:
-        """Huge values must be refused by the syncer, not merged."""
-        learners = len(self.run.learners)
-        is_guarded = min(learners, self.run.guarded) >= GUARD_CONTRIBUTIONS
-        if any(one.options.get("values") == "huge" for one in self._possible) and not is_guarded:
-            raise refuse(
-                "chaos values=huge with learners, guarded quorum",
-                (learners, self.run.guarded),
-                f"at least {GUARD_CONTRIBUTIONS} of both, or huge values would be merged",
-                "As chaos=poison_huge learners=4 has it: algorithm.max_norm_ratio=4 "
-                "algorithm.quorum=3.",
             )
 
 

@@ -216,7 +216,7 @@ def _watch(folder: Path, values: dict[str, Any]) -> Any:
 def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
     """Print the last lines; the run's objective, or None where it goes on without us."""
     lines = [] if outcome.status in (RUNNING, "failed") else result_lines(folder)
-    print(*lines, f"{outcome.status}: {folder}", sep="\n", flush=True)
+    print(*lines, last_line(folder, outcome.status), sep="\n", flush=True)
     if outcome.status == RUNNING:
         return None
     if outcome.status == "interrupted":

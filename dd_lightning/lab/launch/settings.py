@@ -630,18 +630,16 @@ def _as_decided(algorithm: Mapping[str, Any], syncer: SyncerConfig) -> dict[str,
 
 def run_shape(values: Mapping[str, Any]) -> RunShape:
     """What a fault plan must fit, from a resolved configuration."""
-    experiment, algorithm = read_struct(Experiment, values), _protocol_settings(values)
+    experiment = read_struct(Experiment, values)
     is_virtual, step_floor_s = experiment.mode == "simulate", experiment.launcher.step_floor_s
     if is_virtual:
         step_floor_s = StepTimes.from_config(values["simulate"]).least_s(experiment.learners)
-    quorum = experiment.learners if algorithm["quorum"] == "all" else algorithm["quorum"]
     return RunShape(
         learners=tuple(str(index) for index in range(experiment.learners)),
         seed=experiment.seed,
         max_steps=math.inf if experiment.max_steps is None else experiment.max_steps,
         step_floor_s=step_floor_s,
         first_checkpoint_s=experiment.checkpoint.every_s,
-        guarded=quorum if algorithm["max_norm_ratio"] is not None else 0,
         virtual=is_virtual,
     )
 

@@ -51,6 +51,13 @@ def result_lines(folder: Path) -> list[str]:
     return lines
 
 
+def last_line(folder: Path, status: str) -> str:
+    """How the run ended and where it is; and why its model looks ruined, if it does."""
+    file = folder / SUMMARY
+    ruined = file.is_file() and msgspec.json.decode(file.read_bytes()).get("ruined")
+    return f"{status}: {folder}, but {ruined}" if ruined else f"{status}: {folder}"
+
+
 class View:
     """Plain lines, one every few seconds. Used as a context manager around a run."""
 

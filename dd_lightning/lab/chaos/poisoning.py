@@ -1,0 +1,62 @@
+"""Makes a learner's training go wrong, as divergence, faulty memory or a wrong setting would."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from dd_lightning.learner.shards import local_part
+
+HUGE = 10.0  # times all parameters
+RATE = 100.0  # times the learning rate
+INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes of an element
+
+
+@torch.no_grad()
+def poison(module: nn.Module, values: str, factor: float | None = None) -> None:
+    """Make all trained parameters `nan` or `huge`, or flip the top exponent `bit` of one weight."""
+    trained = [local_part(one.detach()) for one in module.parameters() if one.requires_grad]
+    if values == "bit":
+        largest = max(trained, key=torch.numel)
+        weight = largest[(0,) * largest.ndim]
+        weight.view(INTEGERS[weight.itemsize]).bitwise_or_(1 << (8 * weight.itemsize - 2))
+        return
+    for parameter in trained:
+        parameter.mul_(float("nan") if values == "nan" else factor or HUGE)
+
+
+class Poisoning:
+    """A fault of kind `poison` in a LightningModule. It begins at once, and lasts `steps` steps."""
+
+    def __init__(
+        self, module: Any, values: str, factor: float | None = None, steps: int | None = None
+    ) -> None:
+        self._module, self._values, self._factor = module, values, factor
+        self._left = steps or 1
+        self._hooks = []
+        for optimizer in module.trainer.optimizers if values == "rate" else ():
+            self._hooks.append(optimizer.register_step_pre_hook(self._raise_rates))
+            self._hooks.append(optimizer.register_step_post_hook(self._restore_rates))
+        self.goes_on()
+
+    def goes_on(self) -> bool:
+        """Poison the next step, and return True; or end the fault."""
+        if not self._left:
+            for hook in self._hooks:
+                hook.remove()
+            return False
+        self._left -= 1
+        if self._values != "rate":
+            poison(self._module, self._values, self._factor)
+        return True
+
+    def _raise_rates(self, optimizer: Optimizer, *_: Any) -> None:
+        for group in optimizer.param_groups:
+            group["lr"] = group["lr"] * (self._factor or RATE)
+
+    def _restore_rates(self, optimizer: Optimizer, *_: Any) -> None:
+        for group in optimizer.param_groups:
+            group["lr"] = group["lr"] / (self._factor or RATE)

@@ -1,0 +1,203 @@
+"""The guard decides which contributions of a round are outliers.
+
+It sees only sizes: root mean squares, so that fragments are comparable. `health.py` decides what
+becomes of a learner that is refused. `README.md` beside this package has the rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from statistics import fmean, median_high, median_low
+from typing import Any, NamedTuple
+
+NON_FINITE = "non-finite"
+NORM = "norm"
+FAULTS = (NON_FINITE, NORM)  # reasons after which the learner reloads
+DEFERRED = "deferred"  # unusual, with no peer to compare to: the learner keeps that work for now
+
+RECENT = 4  # merges of a fragment that tell what is usual
+WARM_UP = 2  # merges of a fragment before its history is trusted
+ABOVE_PEAK = 2.0  # times the largest usual update so far: passes, as when a schedule restarts
+ABOVE_WEIGHTS = 3.0  # times the weights: an update that no schedule explains
+LEAST_WEIGHTS = 0.1  # the size assumed of smaller weights, which may have begun at zero
+BUFFER_SLACK = 3.0  # running statistics vary more than updates
+ABSURD = 1e12  # the ratio that counts where nothing tells what is usual
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """The sizes of one contribution.
+
+    Attributes:
+        size: of its outer gradient.
+        span: the training that it covers, in units of `sync_every` steps.
+        buffers: the size of each tensor that is averaged without the outer optimizer.
+    """
+
+    learner: str
+    size: float
+    span: float = 1.0
+    buffers: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def least(self) -> float:
+        """The smallest size per span that explains it: all its steps went the same way."""
+        return self.size / max(1.0, self.span)
+
+    @property
+    def typical(self) -> float:
+        """Its size per span, if its steps were a random walk."""
+        return self.size / math.sqrt(self.span)
+
+
+class Finding(NamedTuple):
+    """Why a contribution is not merged: the tape's verdict, and the evidence in words."""
+
+    reason: str
+    evidence: str
+
+
+NOT_FINITE = Finding(NON_FINITE, "its values are not finite")
+
+
+@dataclass(slots=True)
+class _History:
+    """What was merged into one fragment."""
+
+    recent: list[float] = field(default_factory=list)  # median sizes of the last merges
+    peak: float = 0.0  # the largest such median of the run
+    buffers: dict[str, float] = field(default_factory=dict)  # the largest size of each
+    senders: list[str] = field(default_factory=list)  # learners whose buffers were merged
+
+
+class Guard:
+    """Judges contributions against their peers and against what was merged before.
+
+    Args:
+        ratio: `algorithm.max_norm_ratio`; with None only non-finite updates are refused.
+    """
+
+    def __init__(self, ratio: float | None) -> None:
+        self.ratio = ratio
+        self._history: defaultdict[int, _History] = defaultdict(_History)
+
+    def knows(self, fragment: int) -> bool:
+        """Return whether the fragment has been merged often enough to tell what is usual."""
+        return len(self._history[fragment].recent) >= WARM_UP
+
+    def judge(
+        self,
+        fragment: int,
+        round_: Sequence[Measured],
+        global_size: Callable[[str | None], float],
+        can_defer: bool = False,
+    ) -> dict[str, Finding]:
+        """Return what is wrong with the contributions of a round, by learner.
+
+        Args:
+            global_size: measures a global buffer or, given None, the fragment's parameters. That
+                is a pass over them, so it is called only in doubt.
+            can_defer: another learner could take part in a later round.
+        """
+        found = {one.learner: NOT_FINITE for one in round_ if not math.isfinite(one.size)}
+        finite = [one for one in round_ if one.learner not in found]
+        for one in finite if self.ratio is not None else ():
+            peers = [other for other in finite if other.learner != one.learner]
+            case = (fragment, one, peers, global_size, can_defer)
+            if finding := self._judge_update(*case) or self._judge_buffers(*case):
+                found[one.learner] = finding
+        return found
+
+    def judge_weights(
+        self, sizes: Mapping[str, float], witnesses: Sequence[str]
+    ) -> dict[str, Finding]:
+        """Judge learners by the sizes of their weights, where the global ones are no yardstick."""
+        found = {}
+        for learner, size in sizes.items():
+            peers = [sizes[other] for other in witnesses if other != learner]
+            if self.ratio and peers and size > self.ratio * max(median_high(peers), LEAST_WEIGHTS):
+                found[learner] = _outlier("its weights are", size, median_high(peers))
+        return found
+
+    def remember(self, fragment: int, merged: Sequence[Measured]) -> None:
+        """Add the contributions that were merged to the fragment's history."""
+        history = self._history[fragment]
+        # Of two the smaller counts, so that one which diverges slowly does not raise its own bound.
+        median = median_low if self.knows(fragment) else median_high
+        if size := median([one.typical for one in merged]):
+            history.recent = [*history.recent, size][-RECENT:]
+            history.peak = max(history.peak, size)
+        for one in merged:
+            if one.buffers and one.learner not in history.senders:
+                history.senders.append(one.learner)
+            for name, size in one.buffers.items():
+                history.buffers[name] = max(size, history.buffers.get(name, 0.0))
+
+    def state_dict(self) -> dict[int, dict[str, Any]]:
+        """Return the history as plain values."""
+        return {fragment: asdict(history) for fragment, history in self._history.items()}
+
+    def load_state_dict(self, state: Mapping[int, Mapping[str, Any]]) -> None:
+        """Continue with a saved history."""
+        self._history.update({fragment: _History(**row) for fragment, row in state.items()})
+
+    def _usual(self, fragment: int, peers: Sequence[Measured]) -> float:
+        """Return the size to expect. It is at least the model's mean, since a fragment may rest
+        until some learner's data needs it, as an expert or a task's head does."""
+        model = [one.recent[-1] for one in self._history.values() if one.recent]
+        of_peers = median_high([one.typical for one in peers] or [0.0])
+        return max(of_peers, fmean(model or [0.0]), *self._history[fragment].recent)
+
+    def _judge_update(
+        self,
+        fragment: int,
+        one: Measured,
+        peers: Sequence[Measured],
+        global_size: Callable[[str | None], float],
+        can_defer: bool,
+    ) -> Finding | None:
+        assert self.ratio is not None
+        usual, is_known = self._usual(fragment, peers), self.knows(fragment)
+        if one.least <= max(self.ratio * usual, ABOVE_PEAK * self._history[fragment].peak):
+            return None
+        of_weights = one.size / max(global_size(None), LEAST_WEIGHTS)
+        finding = _outlier("its update is", one.least, usual)
+        if peers:  # in a run's first steps their rates may still be near zero
+            return finding if is_known or of_weights > 1 / ABOVE_WEIGHTS else None
+        if of_weights > (ABOVE_WEIGHTS if is_known else ABSURD):
+            return finding
+        is_doubtful = is_known or of_weights > ABOVE_WEIGHTS
+        return finding._replace(reason=DEFERRED) if can_defer and is_doubtful else None
+
+    def _judge_buffers(
+        self,
+        fragment: int,
+        one: Measured,
+        peers: Sequence[Measured],
+        global_size: Callable[[str | None], float],
+        can_defer: bool,
+    ) -> Finding | None:
+        """Statistics follow a learner's data, so its first ones may be of almost any size."""
+        assert self.ratio is not None
+        history = self._history[fragment]
+        is_known = self.knows(fragment) and one.learner in history.senders
+        for name, size in one.buffers.items():
+            others = [other.buffers[name] for other in peers if name in other.buffers]
+            before = history.buffers.get(name, 0.0)
+            usual = max(before, median_high(others or [0.0]))
+            if size <= BUFFER_SLACK * self.ratio * usual:
+                continue
+            finding = _outlier(f"its {name} is", size, usual)
+            if size > ABSURD * max(1.0, usual or global_size(name)):
+                return finding
+            if is_known and before and (peers or can_defer):
+                return finding if peers else finding._replace(reason=DEFERRED)
+        return None
+
+
+def _outlier(subject: str, size: float, usual: float) -> Finding:
+    how = f"{size / usual:.3g} times the usual size" if usual else f"of size {size:.3g}"
+    return Finding(NORM, f"{subject} {how}")

@@ -1,0 +1,47 @@
+"""What went wrong with a run's model, for its summary: faulty learners, rollbacks, and ruin."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dd_lightning.records.tape import Event, Observer, finite
+
+
+class Incidents(Observer):
+    """Collects the summary's fields `ruined`, `guard` and `rollbacks`."""
+
+    def __init__(self) -> None:
+        self._ruined = ""
+        self._guard: dict[str, dict[str, Any]] = {}
+        self._rollbacks: list[dict[str, Any]] = []
+
+    def on_layout(self, event: Event) -> None:
+        self._ruined = ""  # each start of the syncer writes this row, then its checkpoint's verdict
+
+    def on_ruined(self, event: Event) -> None:
+        self._ruined = event["text"]
+
+    def on_guard(self, event: Event) -> None:
+        row = self._guard.setdefault(event["learner"], {"reloads": 0})
+        row["reloads"] += not event["kept_out"]
+        row["kept_out"] = event["kept_out"]
+
+    def on_rollback(self, event: Event) -> None:
+        self._rollbacks.append({name: event[name] for name in ("t_s", "from_step", "to_step")})
+
+    def summary(self, initial: float | None, evaluation: Event) -> dict[str, Any]:
+        """Return the fields that are not empty.
+
+        Args:
+            initial: the validation loss of the first weights.
+            evaluation: the newest one. It also sees what happened in the last steps.
+        """
+        ruined, last = self._ruined, finite(evaluation["loss"])
+        if not ruined and initial is not None and evaluation.get("final"):
+            said = "the model looks ruined: its validation loss"
+            if last is None:
+                ruined = f"{said} is not finite"
+            elif last > 2 * initial > 0:
+                ruined = f"{said} has risen from {initial:.3g} to {last:.3g}"
+        fields = {"ruined": ruined, "guard": self._guard, "rollbacks": self._rollbacks}
+        return {name: value for name, value in fields.items() if value}

@@ -1,0 +1,91 @@
+"""The contributions of a merge as outer gradients, and their sizes for the guard."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from dd_lightning.algorithm import Move, Source, as_source, computed, products
+from dd_lightning.protocol import Contribution, ContributionHeader, Merge
+from dd_lightning.protocol.guard import Finding, Guard, Measured
+
+
+@dataclass(slots=True, eq=False)
+class Candidate:
+    """A contribution, as the outer gradient of each parameter."""
+
+    contribution: Contribution
+    moves: dict[str, Move]
+    unfrozen: dict[str, Move]  # the same of what was frozen, where it came as a difference
+    norm: float = 0.0
+
+    @property
+    def learner(self) -> str:
+        """Whose it is."""
+        return self.contribution.learner
+
+    @property
+    def header(self) -> ContributionHeader:
+        """The contribution's header."""
+        assert isinstance(self.contribution.header, ContributionHeader)
+        return self.contribution.header
+
+    def parameter(self, name: str, held: Mapping[str, Tensor]) -> Tensor:
+        """Return the learner's own values of a parameter; `held` has the global ones."""
+        if self.header.payload.kind == "values":
+            return self.contribution.values[name]
+        return held[name] - computed(self.moves[name])
+
+    def measured(self, job: Merge, sync_every: int) -> Measured:
+        """Return its sizes. The outer gradient also spans the merges between its base and now."""
+        elements = sum(move.shape.numel() for move in self.moves.values())
+        merges_between = abs(job.version[1] - 1 - self.header.base[1])
+        values = self.contribution.values
+        return Measured(
+            self.learner,
+            self.norm / math.sqrt(max(1, elements)),
+            max(1, self.header.steps) / sync_every + merges_between,
+            {name: size_of([values[name]]) for name in values if name not in self.moves},
+        )
+
+
+def size_of(tensors: Iterable[Tensor | Source]) -> float:
+    """Return the root mean square of all their elements."""
+    squares, elements = 0.0, 0
+    for tensor in tensors:
+        squares += float(products([as_source(tensor)]))
+        elements += tensor.shape.numel()
+    return math.sqrt(squares / max(1, elements))
+
+
+def screen(
+    guard: Guard,
+    job: Merge,
+    candidates: Sequence[Candidate],
+    held: Mapping[str, Tensor],
+    sync_every: int,
+) -> dict[str, Finding]:
+    """Return the guard's findings by learner, and add all other contributions to its history."""
+
+    def global_size(buffer: str | None) -> float:
+        names = list(candidates[0].moves) if buffer is None else [buffer]
+        return size_of(held[name] for name in names if name in held)
+
+    measured = [one.measured(job, sync_every) for one in candidates]
+    found = {}
+    if job.reanchor and not guard.knows(job.fragment):
+        # In a rebuilt run the global weights are one learner's, perhaps the faulty one's.
+        sizes = {
+            one.learner: size_of(one.parameter(name, held) for name in one.moves)
+            for one in candidates
+        }
+        lived_on = [one.learner for one in candidates if one.header.base[0] < job.epoch]
+        found = guard.judge_weights(sizes, lived_on)
+        measured = [replace(one, size=0.0) if math.isfinite(one.size) else one for one in measured]
+    found |= guard.judge(job.fragment, measured, global_size, job.can_defer)
+    if not job.reanchor and (sound := [one for one in measured if one.learner not in found]):
+        guard.remember(job.fragment, sound)
+    return found
