@@ -52,10 +52,10 @@ from .fates import Fate as Fate
 from .fates import FateReport as FateReport
 from .fates import Why as Why
 from .fates import some_names as some_names
+from .guard import NON_FINITE as NON_FINITE
 from .layout import Layout as Layout
 from .layout import as_cut as as_cut
 from .layout import build_layout as build_layout
-from .learner_core import NON_FINITE as NON_FINITE
 from .learner_core import NOTHING_HELD as NOTHING_HELD
 from .learner_core import JoinState as JoinState
 from .learner_core import LearnerCore as LearnerCore

@@ -422,6 +422,8 @@ class RunEnding:
             return "failed", "all that trained were lost at once; resume the run to let them go on"
         if self.run.finished_learners:
             return "finished", "every learner has finished"
+        if self.run.health.are_all_kept_out:
+            return "failed", "every learner is kept out"
         if any(m.state == "gone" for m in self.run.members.values()):
             return "interrupted", "every learner has left"
         return "failed", "every learner is lost"

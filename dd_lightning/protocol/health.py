@@ -21,6 +21,7 @@ ALL_KEPT_OUT = (
     "rate, or go back with `dd-lightning rollback`"
 )
 MOST_FAULTS = 3  # without a recovery in between; the last of them keeps the process out
+EPISODE = 20  # steps within which several faults count as one, as of a stretch of bad data
 PROBATION = 8  # merges of each fragment, after which a learner has recovered
 
 
@@ -30,6 +31,7 @@ class _Record:
 
     total: int = 0
     in_a_row: int = 0
+    counted_step: int = 0  # the learner's, when `in_a_row` last grew
     merged_since: int = 0
     incarnation: str = ""
     reloads: int = 0
@@ -59,7 +61,9 @@ class Health:
         record.reason, record.merged_since, record.kept_out = finding.reason, 0, ""
         record.total += 1
         # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
-        record.in_a_row = max(1, record.in_a_row + (not run.reanchor))
+        is_relapse = abs(header.step - record.counted_step) >= EPISODE and not run.reanchor
+        if is_relapse or not record.in_a_row:
+            record.in_a_row, record.counted_step = record.in_a_row + 1, header.step
         text = (
             f"learner {learner} is refused at its step {header.step}: {finding.evidence}. It "
             "reloads the global weights and resets its optimizer"
@@ -90,6 +94,12 @@ class Health:
         """Return why this process is kept out, or "". A new one gets one more chance."""
         record = self._of_process(join)
         return record.kept_out if record else ""
+
+    @property
+    def are_all_kept_out(self) -> bool:
+        """Whether that is so of every learner that has joined."""
+        members = self.run.members.values()
+        return bool(members) and all(self.kept_out(one.join) for one in members)
 
     def is_sound(self, learner: str) -> bool:
         """Return whether the learner has had no fault, or has recovered."""

@@ -14,8 +14,8 @@ from dataclasses import replace
 
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol.actions import Forget, Merge, MergeResult
-from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
+from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import (
     HELD,
@@ -347,7 +347,14 @@ class Rounds:
         closed = Closed(generation=member.generation, fragment=fragment, round=key)
         self.run.say(member.session, closed)
 
-    def refuse(self, member: Member, header: ContributionHeader, reason: str, now: float, evidence: str = NOT_FINITE.evidence) -> bool:
+    def refuse(
+        self,
+        member: Member,
+        header: ContributionHeader,
+        reason: str,
+        now: float,
+        evidence: str = NOT_FINITE.evidence,
+    ) -> bool:
         """Refuse it whole: count it, tell the learner why, stop waiting for it in that round.
 
         Args:

@@ -26,9 +26,9 @@ from dd_lightning.protocol.accounts import (
 from dd_lightning.protocol.actions import Action, Record, Send, Warn
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.health import Health
-from dd_lightning.protocol.loss_watch import LossWatch
 from dd_lightning.protocol.layout import Layout, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
+from dd_lightning.protocol.loss_watch import LossWatch
 from dd_lightning.protocol.members import (
     FINISHING,
     JOINING,

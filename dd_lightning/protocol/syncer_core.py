@@ -483,7 +483,7 @@ class SyncerCore:
             if run.health.kept_out(member.join):
                 self._leave(member, GONE, KEPT_OUT, now)
                 run.say(member.session, Rejoin(generation=member.generation))
-                if all(run.health.kept_out(one.join) for one in run.members.values()):
+                if run.health.are_all_kept_out:
                     run.loss_watch.declare(ALL_KEPT_OUT)
                     self.checkpoints.request()
 

@@ -91,7 +91,6 @@ LINK = {
     "slot": "{data_slot:.0f}",
     "generation": "{generation:.0f}",
     "joins": "{joins:.0f}",
-    "faults": "{faults:.0f}",
     "peer": "{peer}",
     "rho": "{rho_s:.3f| s}",
     "up": "{bytes_up:size}",

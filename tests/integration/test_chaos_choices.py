@@ -115,7 +115,7 @@ def test_after_full_disk(run):
 
 def test_after_poison_nan(run):
     verdicts = run("poison_nan").verdicts("1")
-    assert verdicts.count("non-finite") >= 3  # then it was told to reload
+    assert "non-finite" in verdicts  # then it was told to reload
     assert verdicts[-1] != "non-finite" and "accepted" in verdicts[-5:]
 
 

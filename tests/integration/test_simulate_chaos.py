@@ -11,6 +11,7 @@ import sys
 import pytest
 
 from dd_lightning.cli import main
+from dd_lightning.lab.launch.view import last_line
 from dd_lightning.records import read_tape
 from tests.chaos_runs import FaultyRun, assert_accounted
 from tests.simulated_runs import Silent, prepare, settings_of, simulate
@@ -130,12 +131,33 @@ def test_poison_is_refused_and_its_learner_heals(play):
 
 
 @pytest.mark.slow
-def test_huge_contributions_are_refused_by_their_norm_and_their_learner_heals(play):
-    run = play("chaos=poison_huge", "learners=4", "chaos.at_step=15", "trainer.max_steps=36")
-    assert_accounted(run, "poison_huge")
-    verdicts = run.verdicts("1")
-    assert "accepted" in verdicts[verdicts.index("norm") :]
-    assert set(run.verdicts("0")) == {"accepted"}
+@pytest.mark.parametrize("fault", ["poison_huge", "poison_bit", "poison_rate"])
+def test_one_faulty_learner_of_two_is_named_and_heals(play, fault, monkeypatch):
+    monkeypatch.setenv("DD_DATA", str(play.data))
+    run = play(f"chaos={fault}", "chaos.at_step=20", "chaos.steps=2")
+    assert_accounted(run, fault)
+    assert run.of("warning")[0]["text"].startswith("learner 1 is refused")
+    assert run.summary["guard"] == {"1": {"reloads": 1, "kept_out": False}}
+    assert run.verdicts("1")[-1] == "accepted" and set(run.verdicts("0")) == {"accepted"}
+    assert main(["replay", str(run.folder)]) == 0
+
+
+@pytest.mark.slow
+def test_a_learner_that_stays_faulty_ends_with_an_error_and_is_not_restarted(play, tmp_path):
+    fault = ("chaos=poison_nan", "chaos.at_step=15", "chaos.steps=1000", "trainer.max_steps=80")
+    outcome = prepare(settings_of(play.data, *fault), tmp_path, Silent()).execute()
+    assert outcome.status == "finished" and "the guard keeps it out" in outcome.problems[0]
+    assert len(FaultyRun(tmp_path, "").of("join", learner="1")) == 1
+
+
+@pytest.mark.slow
+def test_without_the_guard_the_run_says_that_it_is_ruined(play, capsys):
+    fault = ("chaos=poison_huge", "chaos.at_step=25", "chaos.factor=100", "trainer.max_steps=110")
+    run = play(*fault, "algorithm.max_norm_ratio=null")
+    assert "the training loss" in run.summary["ruined"]
+    assert run.summary["ruined"] in last_line(run.folder, "finished")
+    assert main(["export", str(run.folder), "--format", "state_dict"]) == 0
+    assert "looks ruined" in capsys.readouterr().err
 
 
 @pytest.mark.slow

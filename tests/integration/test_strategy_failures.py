@@ -252,7 +252,7 @@ def test_non_finite_parameters_are_reloaded_and_the_inner_optimizer_reset(syncer
     module = Exploding()
     trainer(1_000_000, callbacks=[Until(running)]).fit(module, loader())
     verdicts = [c["verdict"] for c in running.events("contribution")]
-    assert verdicts.count("non-finite") >= 3 and verdicts[-1] == "accepted"
+    assert "non-finite" in verdicts and verdicts[-1] == "accepted"
     assert all(torch.isfinite(p).all() for p in module.parameters())
 
 
@@ -297,7 +297,7 @@ def test_parameters_that_turned_nan_in_every_fragment_are_reloaded_at_once(synce
     fitted = trainer(1_000_000, callbacks=[Poisoned(running)])
     fitted.fit(module, loader())
     verdicts = [c["verdict"] for c in running.events("contribution")]
-    assert 3 <= verdicts.count("non-finite") <= 9  # two reloads more, on a busy machine
+    assert "non-finite" in verdicts and len(running.events("guard")) == 1
     assert all(torch.isfinite(p).all() for p in module.parameters())
     for state in fitted.optimizers[0].state.values():
         assert torch.isfinite(state["exp_avg"]).all()

@@ -97,7 +97,7 @@ def test_a_refused_contribution(name) -> None:
     core = ScriptedCore(learners=2, quorum=2).started("0", "1").opened(1)
     arrives(core, "0", *spoil(*good(core, "0")))
     (verdict,) = core.sent("0", msg.Verdict)
-    assert (verdict.reason, verdict.reload) == (reason, False)
+    assert (verdict.reason, verdict.reload) == (reason, reason == "non-finite")
     assert core.core.run.refusals == 1 and reason in core.member("0").last_error
     assert core.events("contribution")[-1]["verdict"] == reason
     assert set(core.core.run.book.open[0].unanswered) == {"1"}
@@ -121,37 +121,6 @@ def test_wrong_generation() -> None:
     assert core.sent("0", msg.Rejoin) == [msg.Rejoin(generation=7)]
     assert not core.sent("0", msg.Verdict) and core.core.run.refusals == 0
     assert set(core.core.run.book.open[0].unanswered) == {"0", "1"}
-
-
-@pytest.mark.parametrize(("learners", "guarded"), [(2, False), (3, True)])
-def test_a_norm_above_max_norm_ratio_is_refused_at_the_close_of_three(learners, guarded) -> None:
-    """The merge finds it (`test_syncer_merger`); the core refuses whom it names."""
-    names = [str(i) for i in range(learners)]
-    core = ScriptedCore(learners=learners, quorum=learners, max_norm_ratio=3.0)
-    core.started(*names).opened(1)
-    core.reject = {"1": "norm 9.1 x the median"} if guarded else {}
-    for name in names:
-        arrives(core, name, *good(core, name))
-    told = [verdict.reason for verdict in core.sent("1", msg.Verdict)]
-    assert told == (["norm 9.1 x the median"] if guarded else [])
-    assert core.core.run.refusals == guarded
-
-
-def test_non_finite_three_times_in_a_row_reloads_and_a_good_one_between_does_not() -> None:
-    core = ScriptedCore(learners=2, quorum=1, grace_rule="none").started("0", "1")
-    bad = {1: True, 2: True, 3: False, 4: True, 5: True, 6: True}
-    for number, spoiled in bad.items():
-        core.opened(number)
-        message = core.contribution("0", number)
-        if spoiled:
-            core.core.refuse_payload("0", message, "non-finite", core.now)
-            core.carry_out()
-        else:
-            core.receive("0", message, payload="x")
-        core.receive("1", core.contribution("1", number), payload="y")
-        core.advance(0.1)
-    reloads = [verdict.reload for verdict in core.sent("0", msg.Verdict)]
-    assert reloads == [False, False, False, False, True]
 
 
 def test_a_second_syncer_of_a_run(tmp_path) -> None:

@@ -43,7 +43,7 @@ def test_one_fault_a_list_and_defaults():
 
 def test_nan_from_a_command_line_is_a_number_and_means_the_word():
     (fault,) = load(name="x", kind="poison", target=1, at_step=9, values=float("nan")).faults
-    assert fault.options == {"values": "nan"}
+    assert fault.options["values"] == "nan"
 
 
 def test_what_a_plan_needs_of_the_run():
@@ -79,7 +79,7 @@ def test_what_a_plan_needs_of_the_run():
         ({"kind": "bandwidth", "share": 1}, r"chaos\.share is 1"),
         ({"kind": "corrupt", "flips": 0}, r"chaos\.flips is 0"),
         ({"kind": "poison", "values": "big"}, r"chaos\.values is 'big'"),
-        ({"kind": "poison", "values": "huge"}, r"at least 3 of both"),
+        ({"kind": "poison", "factor": 1}, r"chaos\.factor is 1"),
         ({"kind": "kill_syncer"}, r"chaos\.target is 1; allowed: null or syncer"),
         ({"poisson": {"faults": [KILL]}}, r"chaos=own with .*allowed: one of them"),
         ({"name": ""}, r"chaos\.name is ''"),
@@ -171,10 +171,7 @@ def test_every_shipped_file_is_a_plan_that_fits_the_smoke_run(file, monkeypatch)
     monkeypatch.setattr(module, "may_mount", lambda: True)
     values = yaml.safe_load(file.read_text())
     values = values.get("chaos", values) | {"min_left_s": 25}
-    run = SMOKE
-    if values["name"] == "poison_huge":
-        run = RunShape(learners=tuple("0123"), max_steps=700, step_floor_s=0.05, guarded=3)
-    plan = FaultPlan.load(values, run)
+    plan = FaultPlan.load(values, SMOKE)
     assert plan.name == file.stem
     assert bool(plan.kinds) == (file.stem not in ("none", "plan"))
     assert all(plan.describe()) and len(plan.describe()) == bool(plan.kinds)

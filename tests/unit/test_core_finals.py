@@ -60,7 +60,7 @@ def test_not_while_the_round_is_open_that_its_final_was_asked_for() -> None:
 
 
 def test_who_has_only_what_is_refused_may_go() -> None:
-    """A learner whose values are NaN finishes before the other has begun."""
+    """A learner whose uploads are damaged finishes before the other has begun."""
     core = ScriptedCore(learners=2, min_learners=2, quorum=1).started("0")
     core.join("1")
     core.receive("0", msg.Finish(generation=1, step=1, odometer=TOKENS))
@@ -69,7 +69,7 @@ def test_who_has_only_what_is_refused_may_go() -> None:
     for _, number in asked:
         assert not core.sent("0", msg.Released)
         bad = replace(core.contribution("0", number), final=True)
-        core.core.refuse_payload("0", bad, "non-finite", core.now)
+        core.core.refuse_payload("0", bad, "checksum", core.now)
         core.carry_out()
     assert core.sent("0", msg.Released)
 

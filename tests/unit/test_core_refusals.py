@@ -242,21 +242,6 @@ def test_a_contribution_that_an_apply_has_overtaken_is_late_and_not_refused() ->
     assert core.core.run.refusals == 0 and not core.sent("1", msg.Verdict)
 
 
-def test_non_finite_three_times_in_a_row_reloads() -> None:
-    core = ScriptedCore(learners=2, quorum=1, grace_rule="none").started("0", "1").opened(1)
-    for number in range(1, 4):
-        core.opened(number)
-        bad = core.contribution("0", number)
-        core.core.refuse_payload("0", bad, "non-finite", core.now)
-        core.carry_out()
-        core.receive("1", core.contribution("1", number), payload="y")
-        core.advance(0.1)
-    verdicts = core.sent("0", msg.Verdict)
-    assert [v.reload for v in verdicts] == [False, False, True]
-    assert [a.fragment for a in core.fragments_to("0")][-2:] == [0, 1]  # Θ whole, to reload from
-    assert core.member("0").rejected_in_a_row == 0
-
-
 def test_the_guard_rejects_at_the_close() -> None:
     core = ScriptedCore(learners=3, quorum=3, max_norm_ratio=3.0).started("0", "1", "2").opened(1)
     core.reject = {"2": "norm 9.1 x the median"}

@@ -85,8 +85,8 @@ def test_a_withheld_fragment_is_asked_for_as_it_is_held_also_after_a_cancelled_r
 def test_a_learner_that_is_to_reload_gets_what_was_withheld() -> None:
     core = ScriptedCore(1).started("0")
     core.member("0").withheld = {0, 1}
-    for _ in range(3):
-        core.core.refuse_payload("0", core.contribution("0", 1), NON_FINITE, core.now)
+    core.core.refuse_payload("0", core.contribution("0", 1), NON_FINITE, core.now)
+    core.receive("0", msg.Progress(generation=1, step=1, odometer=10, reloading=True))
     assert not core.member("0").withheld and core.member("0").outbox.waiting
 
 

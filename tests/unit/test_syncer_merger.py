@@ -258,8 +258,8 @@ def test_reanchor_takes_the_weighted_average_and_zeroes_momentum() -> None:
         torch.testing.assert_close(module.state_dict()[name], before[name] - 0.7 * 1.9 * delta)
 
 
-def test_the_guard_rejects_an_outlier_of_three_and_not_of_two() -> None:
-    for others, rejected in ((2, (("9", "norm"),)), (1, ())):
+def test_the_guard_rejects_an_outlier_of_three_and_of_two() -> None:
+    for others in (2, 1):
         module = module_of(config_of(max_norm_ratio=3.0))
         before = theta_of(module)
         names = layout_of(module.config).fragments[0]
@@ -268,7 +268,7 @@ def test_the_guard_rejects_an_outlier_of_three_and_not_of_two() -> None:
         held = [contribution(str(i), 0, values) for i, values in enumerate(near)]
         held.append(contribution("9", 0, far))
         merged = module.merger.merge(job(0, (1, 1), *held), module.configure_optimizers())
-        assert merged.result.rejected == rejected
+        assert merged.result.rejected == (("9", "norm"),)
 
 
 def test_weightless_contributions_move_nothing_but_count_as_a_version() -> None:

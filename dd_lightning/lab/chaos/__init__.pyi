@@ -1,6 +1,4 @@
-from .callback import HUGE as HUGE
 from .callback import FaultCallback as FaultCallback
-from .callback import poison as poison
 from .faults import AWAY as AWAY
 from .faults import BY_PROXY as BY_PROXY
 from .faults import KINDS as KINDS
@@ -20,3 +18,5 @@ from .orders import resume as resume
 from .plan import FaultPlan as FaultPlan
 from .plan import RunShape as RunShape
 from .plan import may_mount as may_mount
+from .poisoning import HUGE as HUGE
+from .poisoning import poison as poison

@@ -37,6 +37,7 @@ class Poisoning:
         self._module, self._values, self._factor = module, values, factor
         self._left = steps or 1
         self._hooks = []
+        self._rates: list[tuple[dict[str, Any], Any]] = []
         for optimizer in module.trainer.optimizers if values == "rate" else ():
             self._hooks.append(optimizer.register_step_pre_hook(self._raise_rates))
             self._hooks.append(optimizer.register_step_post_hook(self._restore_rates))
@@ -54,9 +55,11 @@ class Poisoning:
         return True
 
     def _raise_rates(self, optimizer: Optimizer, *_: Any) -> None:
-        for group in optimizer.param_groups:
-            group["lr"] = group["lr"] * (self._factor or RATE)
+        self._rates = [(one, one["lr"]) for one in optimizer.param_groups]
+        for group, rate in self._rates:
+            group["lr"] = rate * (self._factor or RATE)
 
-    def _restore_rates(self, optimizer: Optimizer, *_: Any) -> None:
-        for group in optimizer.param_groups:
-            group["lr"] = group["lr"] / (self._factor or RATE)
+    def _restore_rates(self, *_: Any) -> None:
+        for group, rate in self._rates:
+            if group["lr"] == rate * (self._factor or RATE):  # else a warm-up has restored it
+                group["lr"] = rate

@@ -59,6 +59,7 @@ from dd_lightning.lab.launch import (
     without_effect,
 )
 from dd_lightning.lab.launch.site_settings import SITES, with_sites
+from dd_lightning.lab.launch.view import last_line
 from dd_lightning.lab.report import objective_of
 from dd_lightning.protocol import did_you_mean
 from dd_lightning.records import TAPE

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from dd_lightning.errors import ExitCode
 from dd_lightning.lab.chaos import NewRows
 from dd_lightning.lab.launch.processes import Child
+from dd_lightning.protocol.health import KEPT_OUT
 
 SYNCER, PROXY, EVALUATOR = "syncer", "proxy", "evaluator"
 LEARNER_PREFIX = "learner "
@@ -55,6 +56,7 @@ class _Role:
 
     stage: str = STARTED  # of the present process
     has_died: bool = False  # one of them, and was to be started again
+    is_kept_out: bool = False
     restarts: int = 0
     due_s: float | None = None  # of the next restart
     failed_starts: int = 0  # in a row: processes that ended before they had joined, as below
@@ -92,6 +94,8 @@ class Supervisor:
         how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
         if code == FINISHED_CODE:
             return DONE, "it has finished"
+        if known.is_kept_out:
+            return GIVE_UP, "the guard keeps it out"
         if code in LEFT_CODES:
             return LEFT, "it was told to end and left in order"
         if code == WRONG_SETTING_CODE:
@@ -157,6 +161,8 @@ class Supervisor:
                 self._reach(learner_role(event["learner"]), AT_WORK)
         else:  # it has left or is dead
             self.members.discard(event["learner"])
+            if known := self._roles.get(learner_role(event["learner"])):
+                known.is_kept_out = event.get("cause") == KEPT_OUT
             if kind == "leave":  # perhaps without a step: it had died after its last one
                 self._reach(learner_role(event["learner"]), AT_WORK)
 

@@ -19,6 +19,7 @@ from lightning.pytorch.callbacks import Callback
 from msgspec import structs
 from torch import Tensor
 
+from dd_lightning.lab.chaos.poisoning import Poisoning
 from dd_lightning.lab.launch import Settings, train
 from dd_lightning.lab.simulate.replay_script import (
     CannotReplay,
@@ -47,6 +48,7 @@ from dd_lightning.protocol import (
     StateOver,
     StateSource,
     TensorInfo,
+    Verdict,
     Version,
 )
 from dd_lightning.transport import PayloadCodec
@@ -91,6 +93,8 @@ class ReplayComm(Comm):
         # what is still to be delivered
         self._joins, self._applies = list(script.joins), list(script.applies)
         self._pulls = sorted([*script.contributions, *script.late], key=lambda taped: taped.step)
+        self._reloads = dict(script.reloads)
+        self._reloading: list[TapedApply] | None = None  # fragments still to deliver, once ordered
         self._awaits_state = script.waits_for_state
         self._epoch = script.joins[0].epoch  # of the last join that was answered
         # what the learner is still to do
@@ -138,8 +142,8 @@ class ReplayComm(Comm):
             self._blocked = False
             if self._closed:
                 return self._deliver(self._closed.pop())
-            message = self._welcome() or self._fragment() or self._state() or self._pull()
-            message = message or self._clock() or self._end()
+            message = self._welcome() or self._reload() or self._fragment() or self._state()
+            message = message or self._pull() or self._clock() or self._end()
             if message is not None:
                 return message
             if timeout_s <= 0:
@@ -155,7 +159,7 @@ class ReplayComm(Comm):
         if self._syncer.config.algorithm.wait != "overlap" or self._idle > TURNS:
             return False  # what is still missing then is a difference, and is named later
         is_last = step == self._script.last_step
-        return (not is_last and step in self._apply_steps.values()) or any(
+        return (not is_last and step in (*self._apply_steps.values(), *self._reloads)) or any(
             one.key in self._asked and one.step == step and not one.final
             for one in self._script.contributions
         )
@@ -180,6 +184,10 @@ class ReplayComm(Comm):
 
     def _check_apply(self, applied: Applied) -> None:
         """Compare the step with the tape's: it decides on the parameters of the next one."""
+        if applied.reload:
+            self._reloads.pop(applied.step, None)
+            self._reloading, self._idle = None, 0
+            return
         step = self._apply_steps.pop((applied.fragment, applied.version), None)
         self._idle = 0
         if step != applied.step:
@@ -221,9 +229,31 @@ class ReplayComm(Comm):
         algorithm = structs.replace(config.algorithm, wait="never", clock=clock)
         return self._deliver(welcome, structs.replace(config, algorithm=algorithm))
 
+    def _reload(self) -> Delivery | None:
+        """The guard's order, then all of Θ; once the learner has done what came before."""
+        step = min(self._reloads, default=None)
+        if step is None or step > self._coming:
+            return None
+        if self._reloading is None:
+            versions = {one.fragment: one.version for one in self._reloads[step]}
+            work = (one for one in self._script.contributions if one.key in self._asked)
+            if any(one.step <= step for one in work) or any(
+                version <= versions.get(fragment, version)
+                for fragment, version in self._apply_steps
+            ):
+                return None
+            self._reloading = list(self._reloads[step])
+            done = len(self._script.reloads) - len(self._reloads)
+            return self._deliver(Verdict(0, 0, 0, 0, "as on the tape", reload=True, reloads=done))
+        if self._reloading and (found := self._syncer.fragment(self._script, self._reloading[-1])):
+            self._reloading.pop()
+            return self._deliver(*found)
+        self._blocked |= bool(self._reloading)
+        return None
+
     def _fragment(self) -> Delivery | None:
         for index, apply in enumerate(self._applies):
-            if apply.step > self._coming:
+            if apply.step > self._coming or self._reloading is not None:
                 break
             if apply.version[0] > self._epoch or self._comes_after_work(apply):
                 continue
@@ -322,6 +352,8 @@ class ReplayLife(Callback):
         self._folder = folder
         self._trainer: pl.Trainer | None = None
         self._comm: ReplayComm
+        self._poisons = list(script.poisons)  # still to begin
+        self._poisonings: list[Poisoning] = []
 
     # Called by the replay.
 
@@ -371,7 +403,11 @@ class ReplayLife(Callback):
         self._comm.begin_step()
 
     def on_train_batch_end(self, trainer: pl.Trainer, *_: Any) -> None:
-        """Keep what the learner's next life goes on from."""
+        """Repeat the chaos plan's poisons, and keep what the learner's next life goes on from."""
+        self._poisonings = [one for one in self._poisonings if one.goes_on()]
+        while self._poisons and trainer.global_step >= self._poisons[0]["step"]:
+            options = self._poisons.pop(0)["options"]
+            self._poisonings.append(Poisoning(trainer.lightning_module, **options))
         if self.step in self.script.saves - self.saved:
             trainer.save_checkpoint(self.checkpoint_file(self.step), weights_only=False)
             self.saved.add(self.step)

@@ -73,6 +73,8 @@ class LifeScript:
     last_step: int | None = None  # None: it did not finish
     told_to_finish_at: int | None = None  # step; None where it did all its steps
     clocks: dict[Clock, int] = field(default_factory=dict)  # from which step on it followed each
+    reloads: dict[int, list[TapedApply]] = field(default_factory=dict)  # all of Θ, by step
+    poisons: list[Event] = field(default_factory=list)  # faults of a chaos plan
 
     @property
     def waits_for_state(self) -> bool:
@@ -141,6 +143,7 @@ class Script:
         return list(takewhile(lambda one: one.incarnation != life.incarnation, own))
 
     def _read(self, events: Sequence[Event]) -> None:
+        self._has_reloads = any(event["event"] == "guard" for event in events)
         # joins first: one that waited for a peer's state stands behind what came after it
         for event in events:
             if event["event"] == "run":
@@ -196,11 +199,20 @@ class Script:
         self.parameters_sha256 = event["parameters_sha256"] or self.parameters_sha256
 
     def _on_fault(self, event: Event) -> None:
-        if event["action"] == "poison" and event["fired"] is not None:
+        if event["action"] != "poison" or event["fired"] is None:
+            return
+        if "step" not in event:
             raise CannotReplay(
-                f"the chaos plan overwrote parameters of learner {event['target']} (poison), after "
-                "which it took the global weights anew: that is not replayed in this version"
+                f"the chaos plan overwrote parameters of learner {event['target']} (poison), and a "
+                "tape from before 0.3.0 does not say at which step"
             )
+        own = [one for one in self.lives.values() if one.learner == event["target"]]
+        [one for one in own if one.joins[0].row["t_s"] <= event["fired"]][-1].poisons.append(event)
+
+    def _on_rollback(self, event: Event) -> None:
+        raise CannotReplay(
+            f"the run was rolled back to step {event['to_step']}: that is not replayed"
+        )
 
     # Lives of learners.
 
@@ -261,6 +273,12 @@ class Script:
     def _on_clock(self, event: Event) -> None:
         self._life(event).clocks[Clock(**event["clock"])] = event["step"]
 
+    def _on_reload(self, event: Event) -> None:
+        life, fragment, version = self._life(event), event["fragment"], tuple(event["version"])
+        self._applied.add((life.incarnation, fragment, version))
+        apply = TapedApply(event["generation"], event["step"], fragment, version)
+        life.reloads.setdefault(apply.step, []).append(apply)
+
     def _on_state(self, event: Event) -> None:
         if event["state"] == "finishing":
             step, all_steps = event["step"], self.config["trainer"]["max_steps"]
@@ -285,10 +303,10 @@ class Script:
     # Rounds.
 
     def _on_contribution(self, event: Event) -> None:
-        if event["verdict"] == "non-finite":
+        if event["verdict"] == "non-finite" and not self._has_reloads:
             raise CannotReplay(
                 f"learner {event['learner']} diverged (a contribution was not finite) and may "
-                "have been told to reload the global weights: that is not replayed in this version"
+                "have been told to reload the global weights, which a tape before 0.3.0 lacks"
             )
         if event["verdict"] not in ("accepted", "late"):
             return

@@ -69,7 +69,7 @@ class ReplaySyncer:
         self._applies = Counter(
             (apply.fragment, apply.version)
             for life in script.lives.values()
-            for apply in life.applies
+            for apply in itertools.chain(life.applies, *life.reloads.values())
         )
         # A checkpoint is a state between two merges; the last that fits is the one gone back to.
         # Of each its values, the optimizer's state, and `_merged`.
