@@ -161,7 +161,8 @@ class Guard:
     ) -> Finding | None:
         assert self.ratio is not None
         usual, is_known = self._usual(fragment, peers), self.knows(fragment)
-        if one.least <= max(self.ratio * usual, ABOVE_PEAK * self._history[fragment].peak):
+        peak = max(self._history[fragment].peak, fmean(h.peak for h in self._history.values()))
+        if one.least <= max(self.ratio * usual, ABOVE_PEAK * peak):
             return None
         of_weights = one.size / max(global_size(None), LEAST_WEIGHTS)
         finding = _outlier("its update is", one.least, usual)

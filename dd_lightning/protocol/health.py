@@ -62,7 +62,7 @@ class Health:
         record.total += 1
         # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
         is_relapse = abs(header.step - record.counted_step) >= EPISODE and not run.reanchor
-        if is_relapse or not record.in_a_row:
+        if counts := is_relapse or not record.in_a_row:
             record.in_a_row, record.counted_step = record.in_a_row + 1, header.step
         text = (
             f"learner {learner} is refused at its step {header.step}: {finding.evidence}. It "
@@ -76,7 +76,8 @@ class Health:
             )
             text = f"learner {learner} is {record.kept_out}"
         run.write_row("guard", learner=learner, step=header.step, kept_out=bool(record.kept_out))
-        run.end_problem(f"guard {learner}")
+        if counts or record.kept_out:
+            run.end_problem(f"guard {learner}")
         run.report_problem(f"guard {learner}", text)
 
     def merged(self, learner: str) -> None:

@@ -149,8 +149,8 @@ def test_after_a_nan_the_whole_model_is_replaced_at_once(syncers, codec, is_away
             poison(module, "nan")
         if verdicts:
             finite.append({bool(one.isfinite().all()) for one in module.parameters()})
-        refused = verdicts.count("non-finite")
-        if refused > 12 or (refused and verdicts[-1] == "accepted"):
+        reloads = first.events("reload") + second.events("reload")  # either may see it first
+        if reloads and finite[-24:] == [{True}] * 24 and verdicts[-1] == "accepted":
             second.reachable = trainer.should_stop = True
 
     strategy = DecoupledDiLoCoStrategy(BOTH, learner=0)

@@ -146,7 +146,7 @@ def test_one_faulty_learner_of_two_is_named_and_heals(play, fault, monkeypatch):
 def test_a_learner_that_stays_faulty_ends_with_an_error_and_is_not_restarted(play, tmp_path):
     fault = ("chaos=poison_nan", "chaos.at_step=15", "chaos.steps=1000", "trainer.max_steps=80")
     outcome = prepare(settings_of(play.data, *fault), tmp_path, Silent()).execute()
-    assert outcome.status == "finished" and "the guard keeps it out" in outcome.problems[0]
+    assert outcome.status == "finished" and "kept out after 3 faults" in outcome.problems[0]
     assert len(FaultyRun(tmp_path, "").of("join", learner="1")) == 1
 
 
