@@ -7,13 +7,12 @@ the reload counts as one fault, and an order that was lost is repeated.
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from dd_lightning.protocol.guard import Finding
-    from dd_lightning.protocol.members import Member
-    from dd_lightning.protocol.messages import ContributionHeader, Join
-    from dd_lightning.protocol.run_state import RunState
+from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.guard import Finding
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import ContributionHeader, Join, Version
 
 KEPT_OUT = "kept out"
 ALL_KEPT_OUT = (
@@ -23,6 +22,21 @@ ALL_KEPT_OUT = (
 MOST_FAULTS = 3  # without a recovery in between; the last of them keeps the process out
 EPISODE = 20  # steps within which several faults count as one, as of a stretch of bad data
 PROBATION = 8  # merges of each fragment, after which a learner has recovered
+
+
+class WatchedRun(Protocol):
+    """What `Health` and `LossWatch` use of the `RunState` that holds them."""
+
+    config: SyncerConfig
+    members: dict[str, Member]
+    versions: list[Version]
+    reanchor: set[int]
+    progress: int
+
+    def write_row(self, event: str, **fields: Any) -> None: ...
+    def note(self, text: str) -> None: ...
+    def report_problem(self, key: str, text: str) -> None: ...
+    def end_problem(self, key: str, text: str = "") -> None: ...
 
 
 @dataclass(slots=True)
@@ -42,7 +56,7 @@ class _Record:
 class Health:
     """Keeps the learners' faults, over all starts of the syncer."""
 
-    def __init__(self, run: RunState) -> None:
+    def __init__(self, run: WatchedRun) -> None:
         self.run = run
         self._records: dict[str, _Record] = {}
 

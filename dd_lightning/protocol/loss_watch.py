@@ -5,11 +5,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from dd_lightning.protocol.members import Member
-    from dd_lightning.protocol.run_state import RunState
+from dd_lightning.protocol.health import WatchedRun
+from dd_lightning.protocol.members import Member
 
 RUINED = "ruined"
 WINDOW = 20  # steps, whose median loss is one sample
@@ -44,7 +43,7 @@ class LossWatch:
         ruined: a sentence that says why the run is ruined, or "".
     """
 
-    def __init__(self, run: RunState) -> None:
+    def __init__(self, run: WatchedRun) -> None:
         self.run = run
         self.ruined = ""
         self._first: float | None = None  # the run's first loss
@@ -65,7 +64,7 @@ class LossWatch:
             curve.high, curve.best, curve.sound_at = 0, min(curve.best, curve.last), curve.clock
             spread = min(high - low, 4 * (curve.last - low))  # the window may end in a jump
             curve.spread += (spread - curve.spread) * (0.25 if curve.spread else 1.0)
-        curve.step, curve.clock = member.step, self.run.progress
+        curve.step, curve.clock = member.step, min(self.run.progress, member.pace.position)
         self._judge(member.learner)
 
     def is_high(self, learner: str) -> bool:
@@ -110,8 +109,8 @@ class LossWatch:
             self.declare("")
         if curve.high < STAYS:
             return
-        known = (self._curves.get(one.learner) for one in run.live if one.learner != learner)
-        others = [other for other in known if other is not None and other.step]
+        known = (self._curves.get(name) for name, one in run.members.items() if one.live)
+        others = [other for other in known if other and other is not curve and other.step]
         if all(other.high for other in others):
             step = min(one.sound_at for one in (curve, *others))
             self.declare(

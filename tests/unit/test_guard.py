@@ -149,6 +149,7 @@ def test_nothing_is_refused_of_healthy_learners_whose_schedule_warms_up_and_rest
         module.configure_optimizers(),
         [torch.optim.AdamW(m.parameters()) for m in models],
     )
+    findings = []
     for step in range(140):
         number, fragment = divmod(step, 4)
         held = []
@@ -162,6 +163,8 @@ def test_nothing_is_refused_of_healthy_learners_whose_schedule_warms_up_and_rest
             held.append(contribution(str(learner), fragment, values, base=(1, number)))
         round_ = job(fragment, (1, number + 1), *held[step % 3 == 2 :])  # some are rounds of one
         merged = module.merger.merge(dataclasses.replace(round_, can_defer=True), outer)
-        assert not merged.result.evidence, step
+        findings += [reason for _, reason in merged.result.rejected]
         for model in models:
             model.load_state_dict(merged.published.values, strict=False)
+    # The restart goes above any earlier rate. Alone in a round, that may have to wait for a peer.
+    assert findings in ([], ["deferred"])
