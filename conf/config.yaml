@@ -24,7 +24,12 @@ evaluate:
   every_s: 30  # how often the global model's validation loss is measured
   accelerator: auto  # auto: on the last GPU of the syncer's machine, if it has any | cpu
   timeout_s: 3600  # for the last evaluation
-checkpoint: {every_s: 30, keep: 3}  # of the syncer; the newest `keep` files stay
+checkpoint:  # of the syncer
+  every_s: 30
+  keep: 3  # the newest ones that stay
+  history: null  # older ones that stay, further apart with age; null: 12
+  keep_every_tokens: null  # a snapshot that stays for good, whenever so many more are merged
+  mirror_every_s: null  # between two copies to launcher.mirror; null: 20 times every_s
 objective: validation_loss  # what a run returns to a sweeper: a measure, or a list of some
 
 hydra:

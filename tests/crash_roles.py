@@ -33,6 +33,7 @@ SETTINGS = (
     f"max_steps={STEPS}",
     "checkpoint_every_s=0.1",
     "checkpoint_keep=1",
+    "checkpoint_history=0",
     "algorithm=short_run",
     "algorithm.fragments=2",
     "algorithm.sync_every=6",

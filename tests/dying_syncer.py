@@ -8,21 +8,21 @@ import signal
 import sys
 
 from dd_lightning.syncer import command
-from dd_lightning.syncer.mirror import Mirror
+from dd_lightning.syncer.mirror_store import Store
 
-put, checkpoints = Mirror._put, itertools.count(1)
+put, checkpoints = Store.write, itertools.count(1)
 
 
-def put_half(self, folder, name, blocks, num_bytes=0):
+def put_half(self, folder, name, blocks):
     def half():
         data = b"".join(blocks)
         yield data[: 3 * len(data) // 4]
         os.kill(os.getpid(), signal.SIGKILL)
 
     dies = name.endswith(".ckpt") and next(checkpoints) == 2
-    put(self, folder, name, half() if dies else blocks, num_bytes)
+    put(self, folder, name, half() if dies else blocks)
 
 
 if __name__ == "__main__":
-    Mirror._put = put_half
+    Store.write = put_half
     sys.exit(command.main())

@@ -16,7 +16,8 @@ from tests.syncer_process import END_S, until
 
 SYNCER = "dd_lightning.syncer.command"
 SETTINGS = ("learners=2", "algorithm.fragments=2", "algorithm.sync_every=4", "algorithm.overlap=1",
-            "algorithm.outer.lr=0.6", "checkpoint_every_s=0.3", "timeouts.rejoin=2")  # fmt: skip
+            "algorithm.outer.lr=0.6", "checkpoint_every_s=0.3", "mirror_every_s=0",
+            "timeouts.rejoin=2")  # fmt: skip
 
 
 class Unattended:

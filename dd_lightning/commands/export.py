@@ -28,6 +28,7 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
+from dd_lightning.syncer.history import checkpoint_at
 from dd_lightning.theta import (
     SyncerCheckpoint,
     parameters_sha256,
@@ -47,9 +48,13 @@ _NEEDED = (
 )
 
 
-def find_checkpoints(run: Path, cut: str | None = None) -> list[Path]:
+def find_checkpoints(run: Path, cut: str | None = None, step: int | None = None) -> list[Path]:
     """The newest one of each syncer of a run, or its part of that cut, or the file itself. Raises
     ValueError where there is none."""
+    if step is not None:
+        if cut is not None or not run.is_dir():
+            raise SettingError("--step needs the run's folder, and no --cut.")
+        return [checkpoint_at(Path(folder) / "syncer", step) for folder in each_syncer(str(run))]
     if cut is not None:
         if not run.is_dir():
             raise SettingError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
@@ -200,6 +205,7 @@ def _parser() -> OneLineParser:
     add("run", help="folder of the run, or RUN/syncer/step-<epoch>-<merges>.ckpt")
     add("--out", help="file or folder to write; default: beside the checkpoint")
     add("--cut", metavar="ID", help="of `dd-lightning checkpoint`; default: the newest checkpoint")
+    add("--step", type=int, metavar="N", help="the newest checkpoint at or before this step")
     add("--format", choices=[*SUFFIXES, *FOLDERS], default="lightning")
     add("--strip-prefix", metavar="NAME", default="", help="only this submodule, without its name")
     which = parser.add_mutually_exclusive_group()
@@ -286,7 +292,7 @@ def main(argv: list[str]) -> int:
     arguments = _parser().parse_args(argv)
     run, config = local_path("run", arguments.run), _find_config(arguments)
     out = arguments.out and local_path("--out", arguments.out)
-    files, form = find_checkpoints(run, arguments.cut), arguments.format
+    files, form = find_checkpoints(run, arguments.cut, arguments.step), arguments.format
     parts = [read_checkpoint(file) for file in files]
     theta = put_together(parts)
     state = TrainedState.of(theta)

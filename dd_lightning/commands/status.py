@@ -14,6 +14,7 @@ from typing import Any, Self
 
 from rich.console import Console, Group
 from rich.live import Live
+from rich.table import Column, Table
 from rich.text import Text
 
 from dd_lightning.commands.parsing import OneLineParser
@@ -288,6 +289,17 @@ def _one_learner(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 # --- The command ----------------------------------------------------------------------------------
 
 
+def _history(status: Mapping[str, Any]) -> list[Table]:
+    """The table of the checkpoints that are kept, if there are any."""
+    numbers = (Column(name, justify="right") for name in ("step", "tokens", "training loss"))
+    table = Table("checkpoint", *numbers, "", box=None, pad_edge=False)
+    for one in status.get("checkpoints", ()):
+        loss = "" if one["loss"] is None else f"{one['loss']:.4f}"
+        kind = "snapshot" if one["is_snapshot"] else ""
+        table.add_row(Text(one["file"]), str(one["step"]), f"{one['tokens']:,}", loss, kind)
+    return [table] if table.rows else []
+
+
 def _watch(asker: Asker, status: dict[str, Any]) -> Iterator[tuple[dict[str, Any], str]]:
     """Looks again and again, without end: the newest status, and why the syncer is away, or ""."""
     away, heard_s = "", time.monotonic()
@@ -320,7 +332,7 @@ def main(argv: list[str]) -> int:
                     print(json.dumps(found, allow_nan=False), flush=True)
             elif not arguments.watch:
                 width = None if sys.stdout.isatty() else NARROWEST
-                Console(width=width).print(render(status))
+                Console(width=width).print(render(status), *_history(status))
             elif not sys.stdout.isatty():
                 for status, away in looks:
                     print(away or plain_line(status), flush=True)

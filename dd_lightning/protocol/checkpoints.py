@@ -6,16 +6,26 @@ write and one copy are in flight at a time; whatever is asked for meanwhile is o
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
 from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
+from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
 
 DISK, MIRROR = "checkpoint", "mirror"  # keys of their problems
 RETRY_S = (1.0, 60.0)  # first and longest pause after a failure
 RESTS = 4  # between two checkpoints the disk rests so many times as long as the longest write
+CHECKPOINTS_A_COPY = 20
+
+
+def mirror_interval_s(config: SyncerConfig) -> float:
+    """The least time between two periodic copies to the mirror."""
+    if config.mirror_every_s is None:
+        return CHECKPOINTS_A_COPY * config.checkpoint_every_s
+    return config.mirror_every_s
 
 
 @dataclass(slots=True)
@@ -63,6 +73,10 @@ class Checkpoints:
         self._asked_merges = -1  # in the one that is being written
         self._due_s = 0.0
         self._is_disk_full = False
+        self._saved_tokens = run.tokens_merged
+        self._snapshot_merges = -1
+        self._copy_due_s = 0.0
+        self._is_mirror_behind = False
 
     def request(self) -> None:
         """Have one written as soon as no merge is under way."""
@@ -73,11 +87,29 @@ class Checkpoints:
         self.copy.wanted = True
 
     def request_if_due(self, now: float) -> None:
-        """The periodic one: `checkpoint_every_s` after the last, if anything was merged since."""
+        """The periodic one, `checkpoint_every_s` after the last if anything was merged since; and
+        a snapshot at once."""
         has_news = self.run.merges > max(0, self.saved_merges)
-        if has_news and now >= self._due_s and not self.write.in_flight:
+        is_due = now >= self._due_s or self._is_snapshot_due()
+        if has_news and is_due and not self.write.in_flight:
             self._due_s = now + self.run.config.checkpoint_every_s
             self.request()
+
+    def _is_snapshot_due(self) -> bool:
+        every = self.run.config.keep_every_tokens
+        return every is not None and self.run.tokens_merged // every > self._saved_tokens // every
+
+    def _state(self) -> dict[str, Any]:
+        """The run's, with what the history says of a checkpoint."""
+        run, state = self.run, self.run.state()
+        means = [sum(one.losses) / len(one.losses) for one in run.live if one.losses]
+        if means and math.isfinite(sum(means)):
+            state["loss"] = sum(means) / len(means)
+        if self._is_snapshot_due():
+            self._snapshot_merges = run.merges
+        if self._snapshot_merges == run.merges:  # also where the same file is written again
+            state["snapshot"] = True
+        return state
 
     def request_last(self) -> bool:
         """Have all merges saved. Returns whether a checkpoint is still to come."""
@@ -101,11 +133,16 @@ class Checkpoints:
         if run.initialized and self.write.is_due(now) and self.rounds.pause_merges():
             self.write.begin(now)
             self._asked_merges = run.merges
-            run.actions.append(WriteCheckpoint(run.state(), free_room=self._is_disk_full))
+            run.actions.append(WriteCheckpoint(self._state(), free_room=self._is_disk_full))
             if merges_follow:
                 self.rounds.resume_merges()
+        if self._is_mirror_behind and now >= self._copy_due_s:
+            self.request_copy()
         if run.start.has_mirror and self.copy.is_due(now) and merges_follow:
             self.copy.begin(now)
+            if self._is_mirror_behind:
+                self._is_mirror_behind = False
+                self._copy_due_s = now + mirror_interval_s(run.config)
             run.actions.append(CopyToMirror())
         if self.write.in_flight or self.copy.in_flight:
             self._report_hanging(now)
@@ -127,7 +164,10 @@ class Checkpoints:
         self.saved_merges = max(self.saved_merges, state["merges"])
         self.saved_finished = set(state["finished"])
         self._is_disk_full = False
-        self.request_copy()
+        self._saved_tokens = state.get("tokens_merged", self._saved_tokens)
+        self._is_mirror_behind = True
+        if "snapshot" in state:
+            self.request_copy()
         took_s = min(self.write.longest_s, run.whole_state_s)  # a disk that hung counts as slow
         self._due_s = now + max(run.config.checkpoint_every_s, RESTS * took_s)
         run.end_problem(DISK, "checkpoints are written again")
@@ -157,7 +197,7 @@ class Checkpoints:
         return max(least_s, 3 * self.write.longest_s or self.run.whole_state_s)
 
     def last_copy_s(self, least_s: float) -> float:
-        """How long the last copy may take, with one that is still in flight before it."""
+        """How long the last copy may go without progress."""
         return max(least_s, 3 * self.copy.longest_s, 2 * self.run.whole_state_s)
 
     def deadlines(self) -> list[float]:

@@ -261,6 +261,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     seed: int = 0
     checkpoint_every_s: float = 30.0
     checkpoint_keep: int = 3
+    checkpoint_history: int = 12  # older ones beside those, further apart with age
+    keep_every_tokens: int | None = None  # a snapshot that stays, whenever so many more are merged
+    mirror_every_s: float | None = None  # None: 20 times checkpoint_every_s
     merge_threads: int = 1
     insecure: bool = False  # allow plaintext off loopback
     advertise: str | None = None  # host that learners are told to dial instead of the store's
@@ -274,7 +277,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     def __post_init__(self) -> None:
         algorithm = self.algorithm
-        for name in ("learners", "max_steps", "budget_tokens"):
+        for name in ("learners", "max_steps", "budget_tokens", "keep_every_tokens"):
             value = getattr(self, name)
             if value is not None and value < 1:
                 _fail(name, value, "an integer >= 1, or null")
@@ -288,6 +291,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                 (self.checkpoint_every_s, self.checkpoint_keep),
                 "both above 0",
             )
+        for name in ("checkpoint_history", "mirror_every_s"):
+            if not (getattr(self, name) or 0) >= 0:
+                _fail(name, getattr(self, name), "0 or more")
         index, count = self.part
         if index >= count:
             _fail("shard", self.shard, "K/N with K from 0 to N - 1, as 0/3, 1/3 and 2/3")

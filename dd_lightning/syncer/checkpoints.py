@@ -38,11 +38,11 @@ from torch.utils import serialization
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.crash_points import reach
-from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
 from dd_lightning.protocol import CutDone, WriteCheckpoint
 from dd_lightning.syncer.folder import Disk, list_checkpoints, newest_checkpoint, number_of
-from dd_lightning.theta import STATE_KEY, SyncerCheckpoint, read_checkpoint
+from dd_lightning.syncer.history import CheckpointInfo, read_core, read_history, thinned
+from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 
 log = logging.getLogger(__name__)
 CUTS = "cuts"
@@ -274,13 +274,7 @@ def read_config(checkpoint: Path) -> dict[str, Any]:
     Raises:
         ValueError: the file is damaged, or none of a syncer.
     """
-    try:
-        found = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)
-        return dict(found[STATE_KEY]["core"]["config"])
-    except OSError:
-        raise
-    except Exception as error:  # of zipfile, of torch's reader, of whatever was in it
-        raise SettingError(f"{checkpoint} is damaged, or no checkpoint of a syncer") from error
+    return dict(read_core(checkpoint)["config"])
 
 
 # --------------------------------------------------------------------- consistent cuts
@@ -388,6 +382,7 @@ class Saved:
     num_bytes: int  # of its tensors
     error: BaseException | None = None
     free_bytes: int | None = 0  # that the disk had then; None: it does not say
+    history: list[CheckpointInfo] | None = None  # what the folder holds now, if that is known
 
     @property
     def is_disk_full(self) -> bool:
@@ -410,7 +405,7 @@ class Saved:
 
 
 class CheckpointWriter(Callback):
-    """Saves after the step of a WriteCheckpoint job, and keeps the newest few.
+    """Saves after the step of a WriteCheckpoint job, and thins out the older ones.
 
     Merges go on while `BackgroundCheckpointIO` writes Θ as it was then. An ordinary checkpoint and
     that of a cut may be written at the same time.
@@ -421,6 +416,7 @@ class CheckpointWriter(Callback):
             evaluator measures the run's first loss on it.
         check: raises when another syncer has taken the run over.
         deliver: called (in the writing thread) with what became of each.
+        older: how many more are kept, as `thinned` chooses them.
     """
 
     def __init__(
@@ -430,9 +426,10 @@ class CheckpointWriter(Callback):
         check: Callable[[], None],
         deliver: Callable[[Saved], None],
         disk: Disk | None = None,
+        older: int = 0,
     ) -> None:
         self._disk = disk or Disk()
-        self._folder, self._keep = folder, keep
+        self._folder, self._keep, self._older = folder, keep, older
         self._check, self._deliver = check, deliver
 
     def on_train_batch_end(
@@ -470,21 +467,27 @@ class CheckpointWriter(Callback):
                 free_bytes = None
             self._deliver(Saved(job, file, num_bytes, error, free_bytes))
             return
+        history = None
         try:
-            self._remove(list_checkpoints(self._folder)[self._keep :])
+            history = self._thin(self._keep, self._older)
         except OSError as refused:  # space is lost, no work
             log.warning("an old checkpoint could not be removed: %s", refused)
-        self._deliver(Saved(job, file, num_bytes))
+        self._deliver(Saved(job, file, num_bytes, history=history))
 
     def _free_room(self) -> None:
-        """Remove all that are older than the newest whole one."""
+        """Keep the newest whole one, and half of the history; the next refusal halves it again."""
         found, newest = list_checkpoints(self._folder), newest_checkpoint(self._folder)
         if newest in found:
-            self._remove(found[found.index(newest) + 1 :])
+            history = read_history(self._folder)
+            older = len(thinned(history, 1, self._older)) - len(thinned(history, 1, 0))
+            self._thin(found.index(newest) + 1, older // 2)
 
-    @staticmethod
-    def _remove(paths: Iterable[Path]) -> None:
-        for path in paths:
-            if number_of(path)[1] > 0:
-                path.unlink()
+    def _thin(self, keep: int, older: int) -> list[CheckpointInfo]:
+        found = list_checkpoints(self._folder)
+        kept = thinned(read_history(self._folder), keep, older)
+        names = {one.file for one in kept}
+        for path in found[keep:]:
+            if path.name not in names and number_of(path)[1] > 0:
+                path.unlink(missing_ok=True)
                 reach("checkpoint.removed_old")
+        return kept

@@ -22,10 +22,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
+from dd_lightning.protocol import MOVED
 from dd_lightning.transport import Address
 from dd_lightning.version import __version__
 
 STUCK_S = 120.0  # without a new status for so long, the server thread hangs
+ENDED = ("finished", "failed", "interrupted", MOVED)  # only the last copy is left, and is bounded
 REQUEST_S = 5.0  # for a client to say what it wants
 STATES = ("joining", "training", "paused", "finishing", "gone", "lost")
 FATES = ("merged", "lost", "pending")
@@ -91,7 +93,7 @@ class Monitor(Collector):
         if (latest := self._latest) is None:
             return {"alive": True, "state": "starting", "problems": []}
         status, since_s = latest
-        is_alive = time.monotonic() - since_s < STUCK_S
+        is_alive = status["state"] in ENDED or time.monotonic() - since_s < STUCK_S
         return {"alive": is_alive, "state": status["state"], "problems": status["problems"]}
 
     def collect(self) -> Iterator[Metric]:

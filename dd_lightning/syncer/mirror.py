@@ -13,35 +13,30 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import posixpath
 import re
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
-import fsspec
 import msgspec
 import xxhash
-from fsspec.implementations.local import LocalFileSystem
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.files import replacing
 from dd_lightning.records import TAPE
 from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file, read_config
-from dd_lightning.syncer.folder import Started, newest_checkpoint
+from dd_lightning.syncer.folder import Started
+from dd_lightning.syncer.history import UNDONE, CheckpointInfo, read_history, thinned
+from dd_lightning.syncer.mirror_store import Store, blocks_of
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 FILES, COPIES, STARTS = "files", "copies", "starts"
-BLOCK_BYTES = 16 << 20  # of an upload or download: in memory at a time
-READ_BYTES = 1 << 20  # of a local file at a time: it stays in the CPU's cache
-MOST_BLOCKS = 5000  # of a file; S3 takes 10,000
 TAPE_PART_BYTES = 2 << 20  # only the last part changes, and is uploaded again
 LEAST_COPIES = 2
-BUCKETS = {"s3", "gs", "abfs", "oss"}  # stores without folders
 # a store is not trusted with where its files go
 _PATH = re.compile(r"tape\.jsonl|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))")
 _NAMES = {
@@ -70,6 +65,7 @@ class Copy(msgspec.Struct, frozen=True):
     checkpoint: str  # its path in the run's folder
     config: dict[str, Any]  # the checkpoint's
     files: dict[str, list[str]]  # by path in the run's folder: its parts in `files/`
+    history: tuple[CheckpointInfo, ...] = ()  # the checkpoints among them
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,11 +89,11 @@ class Mirrored:
     error: Exception | None = None
 
 
-def within(timeout_s: float, work: Callable[[], T]) -> T:
+def within(timeout_s: float, work: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
     """The result of `work`, which runs in a daemon thread: a store that hangs holds nobody.
 
     Raises:
-        MirrorError: it takes longer.
+        MirrorError: it has neither ended nor changed its `progress` for so long.
     """
     result: Future[T] = Future()
 
@@ -108,10 +104,11 @@ def within(timeout_s: float, work: Callable[[], T]) -> T:
             result.set_exception(error)
 
     threading.Thread(target=run, name="syncer-mirror", daemon=True).start()
-    try:
-        return result.result(timeout_s)
-    except TimeoutError:
-        raise MirrorError(f"no answer within {timeout_s:g} s") from None
+    before = progress()
+    while not wait([result], timeout_s).done:
+        if before == (before := progress()):
+            raise MirrorError(f"no answer within {timeout_s:g} s")
+    return result.result()
 
 
 class Mirror:
@@ -126,20 +123,12 @@ class Mirror:
     """
 
     def __init__(self, url: str, below: str = "") -> None:
-        self.url = re.sub(r"//[^/]*@", "//", url)  # without a password, for messages
-        try:
-            self._store, root = fsspec.url_to_fs(url)
-        except (ValueError, ImportError) as error:
-            allowed = "a folder, or a URL that fsspec can open, as s3://BUCKET/RUN"
-            raise refuse("--mirror", self.url, allowed, f"{error}.") from error
-        self._root = posixpath.join(root, below)
-        schemes = self._store.protocol
-        self._has_folders = BUCKETS.isdisjoint([schemes] if isinstance(schemes, str) else schemes)
+        self._store = Store(url, below)
+        self.url = self._store.url
         self._lock = threading.Lock()  # one copy at a time
         self._copies: dict[str, Copy] = {}  # by name; they never change
         self._digests: dict[tuple[Any, ...], str] = {}  # of local files, by what identifies them
         self._number = 0
-        self._has_warned = False
 
     def contents(self) -> Contents:
         """Look into the store. Raises MirrorError."""
@@ -149,10 +138,22 @@ class Mirror:
             own = (start for start in starts if not copies or start.run_id == copies[0].run_id)
             return Contents(next(own, None), copies)
 
+    def has_ended(self, copy: Copy) -> bool:
+        """Whether that copy is of a run that has finished, or was stopped. Raises MirrorError."""
+        with self._errors(), contextlib.suppress(_Damaged, IndexError, msgspec.DecodeError):
+            tail = b"".join(map(self._read_part, copy.files[TAPE][-2:]))
+            last = msgspec.json.decode(tail.splitlines()[-1], type=dict)
+            return last.get("event") == "run_end" and last.get("status") != "failed"
+        return False
+
+    def progress(self) -> int:
+        """A number that changes while a copy gets on."""
+        return int(self._store.progress.value)
+
     # ------------------------------------------------------------------ to the store
 
-    def copy(self, run_dir: Path, started: Started, keep: int) -> str:
-        """Upload what the store lacks, and remove all but the newest `keep` copies.
+    def copy(self, run_dir: Path, started: Started, keep: int, older: int = 0) -> str:
+        """Upload the newest checkpoint and all snapshots, and thin the store as `thinned` says.
 
         Returns:
             The name of the checkpoint that is now there; "" if the run has none yet.
@@ -163,16 +164,25 @@ class Mirror:
         """
         with self._lock, self._errors():
             copies = self._claim(started)
-            checkpoint = newest_checkpoint(run_dir / "syncer")
-            if checkpoint is None:
+            local, keep = read_history(run_dir / "syncer"), max(LEAST_COPIES, keep)
+            if not local:
                 return ""
-            copy = self._upload(run_dir, checkpoint, started.run_id, list(copies.values()))
+            before = list(copies.values())
+            new = [local[0], *(one for one in local[1:] if one.stays)]
+            config = read_config(run_dir / "syncer" / local[0].file)
+            files = self._upload(run_dir, [one.file for one in new], before)
+            known = {one.file: one for one in [*_not_undone(before[:1], run_dir), *new]}
+            whole = [one for one in known.values() if f"syncer/{one.file}" in files]
+            history = tuple(thinned(whole, keep, older))
+            kept = {f"syncer/{one.file}" for one in (local[0], *history)}
+            files = {path: files[path] for path in files if path in kept or "/step-" not in path}
+            copy = Copy(started.run_id, f"syncer/{local[0].file}", config, files, history)
             self._claim(started)
             self._number += 1
             name = f"{started.began_ms:015d}-{self._number:09d}.json"
-            self._put(COPIES, name, [msgspec.json.encode(copy)])
-            self._remove_old({name: copy, **copies}, max(LEAST_COPIES, keep))
-            return checkpoint.name
+            self._store.write(COPIES, name, [msgspec.json.encode(copy)])
+            self._remove_old({name: copy, **copies}, keep)
+            return local[0].file
 
     def _claim(self, started: Started) -> dict[str, Copy]:
         """Make this start the mirror's only writer; returns the copies that are there.
@@ -183,13 +193,13 @@ class Mirror:
         name = f"{started.began_ms:015d}-{xxhash.xxh3_64_hexdigest(started.run_id.encode())}.json"
         starts = self._own_starts(started)
         if name not in starts:
-            self._put(STARTS, name, [msgspec.json.encode(started)])
+            self._store.write(STARTS, name, [msgspec.json.encode(started)])
             try:
                 starts = self._own_starts(started)
             except MirrorError:
-                self._remove(STARTS, [name])
+                self._store.remove(STARTS, [name])
                 raise
-        self._remove(STARTS, starts - {name})
+        self._store.remove(STARTS, starts - {name})
         return dict(self._copies)
 
     def _own_starts(self, started: Started) -> set[str]:
@@ -207,37 +217,44 @@ class Mirror:
                 )
         return set(own)
 
-    def _upload(self, run_dir: Path, checkpoint: Path, run_id: str, before: list[Copy]) -> Copy:
+    def _upload(
+        self, run_dir: Path, checkpoints: list[str], before: list[Copy]
+    ) -> dict[str, list[str]]:
+        """Returns the parts of each file that is whole in the store now."""
         there = _parts_of(before) & self._list(FILES)
-        folder, config = run_dir / "syncer", read_config(checkpoint)
+        folder = run_dir / "syncer"
         cuts = [folder / cut_file(cut) for cut in complete_cuts(folder)]
         others = [*cuts, *(cut.with_suffix(".json") for cut in cuts), folder / LAST_CUT]
-        files = {  # cuts are fetched on demand only, so they may be in the mirror alone
+        files = {  # cuts and older checkpoints may be in the mirror alone
             path: parts
             for copy in before[:1]
             for path, parts in copy.files.items()
-            if "/cuts/" in path and there.issuperset(parts)
+            if there.issuperset(parts)
         }
+        # an older snapshot never changes, and is not read again after a restart
+        new = [checkpoints[0], *(one for one in checkpoints[1:] if f"syncer/{one}" not in files)]
         used: set[tuple[Any, ...]] = set()
         # the tape comes last, so that it is not behind the checkpoint
-        for path in [checkpoint, *filter(Path.exists, others), run_dir / TAPE]:
+        for path in [*map(folder.joinpath, new), *filter(Path.exists, others), run_dir / TAPE]:
             parts = files[path.relative_to(run_dir).as_posix()] = []
             with open(path, "rb") as file:  # from here on it may be removed
                 for identity, name, begin, end in _spans(file, path.name):
                     if identity not in self._digests:
-                        self._digests[identity] = _digest(_blocks(file, begin, end))
+                        self._digests[identity] = _digest(blocks_of(file, begin, end))
                     used.add(identity)
                     parts.append(f"{self._digests[identity]}-{name}")
                     if parts[-1] not in there:
-                        self._put(FILES, parts[-1], _blocks(file, begin, end), end - begin)
+                        self._store.upload(FILES, parts[-1], file, begin, end)
         self._digests = {identity: self._digests[identity] for identity in used}
-        return Copy(run_id, f"syncer/{checkpoint.name}", config, files)
+        return files
 
     def _remove_old(self, copies: dict[str, Copy], keep: int) -> None:
         """Lists go before the files that they name. `copies`: newest first."""
         kept = dict(list(copies.items())[:keep])
-        if self._remove(COPIES, self._list(COPIES) - kept.keys()):
-            self._remove(FILES, self._list(FILES) - _parts_of(kept.values()))
+        newest, *others = kept.values()
+        needed = _parts_of([newest]).union(*(copy.files[copy.checkpoint] for copy in others))
+        if self._store.remove(COPIES, self._list(COPIES) - kept.keys()):
+            self._store.remove(FILES, self._list(FILES) - needed)
 
     # ------------------------------------------------------------------ from the store
 
@@ -258,13 +275,27 @@ class Mirror:
             self._fetch_tape(newest.files[TAPE], run_dir)
             with contextlib.suppress(KeyError, _Damaged):  # there was no cut
                 self._fetch_file(newest, f"syncer/{LAST_CUT}", run_dir)
-            for copy in contents.copies:
+            candidates = {copy.checkpoint: copy for copy in contents.copies}
+            candidates |= {f"syncer/{one.file}": newest for one in newest.history}
+            for path, copy in candidates.items():
                 try:
-                    return self._fetch_file(copy, copy.checkpoint, run_dir)
+                    return self._fetch_file(copy, path, run_dir)
                 except _Damaged as error:
                     log.warning("%s; an older copy is tried", error)
         fix = "All are damaged: resume with --from-learners, and another --mirror."
         raise refuse("--mirror", self.url, "a mirror with a whole checkpoint", fix)
+
+    def fetch_history(self, copy: Copy, run_dir: Path, keep: int, older: int) -> None:
+        """Download the older checkpoints that the folder would have, had it not been lost."""
+        local = {one.file: one for one in read_history(run_dir / "syncer")}
+        lacking = [one for one in _not_undone([copy], run_dir) if one.file not in local]
+        for one in thinned([*local.values(), *lacking], keep, older)[1:]:
+            if one in lacking:
+                try:
+                    with self._errors():
+                        self._fetch_file(copy, f"syncer/{one.file}", run_dir)
+                except (MirrorError, _Damaged) as error:
+                    log.warning("the checkpoint of step %d is not fetched: %s", one.step, error)
 
     def fetch_cut(self, copy: Copy, cut: str, run_dir: Path) -> None:
         """The syncer's part of a consistent cut. Raises as `fetch`."""
@@ -274,11 +305,12 @@ class Mirror:
                 self._fetch_file(copy, path, run_dir)
 
     def _fetch_file(self, copy: Copy, path: str, run_dir: Path) -> None:
-        parts = copy.files[path]
+        (part,) = copy.files[path]
         (run_dir / path).parent.mkdir(parents=True, exist_ok=True)
-        with replacing(run_dir / path, fsync=True) as file:
-            for part in parts:
-                self._download(part, file)
+        with replacing(run_dir / path, fsync=True) as file, self._missing(part):
+            self._store.download(FILES, part, file.name)
+            with open(file.name, "rb") as fetched:
+                self._check(part, blocks_of(fetched, 0, os.path.getsize(file.name)))
 
     def _fetch_tape(self, parts: list[str], run_dir: Path) -> None:
         """As far as it is whole: the weights matter more than their history."""
@@ -287,22 +319,26 @@ class Mirror:
             for part in parts:
                 whole = file.tell()
                 try:
-                    self._download(part, file)
+                    file.write(self._read_part(part))
                 except _Damaged as error:
                     log.warning("%s; the tape lacks all after its first %d bytes", error, whole)
-                    file.truncate(whole)
                     break
 
-    def _download(self, part: str, target: IO[bytes]) -> None:
-        digest = xxhash.xxh3_128()
+    def _read_part(self, part: str) -> bytes:
+        with self._missing(part):
+            data = self._store.read(FILES, part)
+        self._check(part, [data])
+        return data
+
+    @contextlib.contextmanager
+    def _missing(self, part: str) -> Iterator[None]:
         try:
-            with self._store.open(self._path(FILES, part), "rb") as source:
-                while block := source.read(BLOCK_BYTES):
-                    digest.update(block)
-                    target.write(block)
+            yield
         except FileNotFoundError:
             raise _Damaged(f"{FILES}/{part} is missing in {self.url}") from None
-        if digest.hexdigest() != part.partition("-")[0]:
+
+    def _check(self, part: str, blocks: Iterable[bytes]) -> None:
+        if _digest(blocks) != part.partition("-")[0]:
             raise _Damaged(f"{FILES}/{part} in {self.url} is not what was uploaded")
 
     # ------------------------------------------------------------------ the store
@@ -319,17 +355,9 @@ class Mirror:
             kind = "" if isinstance(error, MirrorError) else f"{type(error).__name__}: "
             raise MirrorError(f"{self.url}: {kind}{said}") from error
 
-    def _path(self, *names: str) -> str:
-        return posixpath.join(self._root, *names)
-
     def _list(self, folder: str) -> set[str]:
         """Names of ours: whatever else lies there is left alone."""
-        self._store.invalidate_cache()
-        try:
-            paths = self._store.ls(self._path(folder), detail=False)
-        except FileNotFoundError:
-            return set()
-        return {name for p in paths if re.fullmatch(_NAMES[folder], name := posixpath.basename(p))}
+        return {name for name in self._store.names(folder) if re.fullmatch(_NAMES[folder], name)}
 
     def _read_all(
         self, folder: str, kind: type[T], known: dict[str, T] | None = None
@@ -339,7 +367,7 @@ class Mirror:
         for name in sorted(self._list(folder), reverse=True):
             with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
                 found[name] = (known or {}).get(name) or msgspec.json.decode(
-                    self._store.cat_file(self._path(folder, name)), type=kind
+                    self._store.read(folder, name), type=kind
                 )
         return found
 
@@ -347,30 +375,6 @@ class Mirror:
         found = self._read_all(COPIES, Copy, self._copies)
         self._copies = {name: copy for name, copy in found.items() if _is_sound(copy)}
         return dict(self._copies)
-
-    def _put(self, folder: str, name: str, blocks: Iterable[bytes], num_bytes: int = 0) -> None:
-        if self._has_folders:  # else it would make a bucket of a mistyped name
-            self._store.makedirs(self._path(folder), exist_ok=True)
-        block_size = max(BLOCK_BYTES, num_bytes // MOST_BLOCKS)
-        with self._store.open(self._path(folder, name), "wb", block_size=block_size) as file:
-            for block in blocks:
-                file.write(block)
-            if isinstance(self._store, LocalFileSystem):
-                file.flush()
-                os.fsync(file.fileno())
-
-    def _remove(self, folder: str, names: Iterable[str]) -> bool:
-        """Returns whether all are gone. A store that refuses it costs space, not the copy."""
-        try:
-            for name in names:
-                with contextlib.suppress(FileNotFoundError):
-                    self._store.rm_file(self._path(folder, name))
-        except Exception as error:
-            if not self._has_warned:
-                log.warning("old files stay in %s, which grows meanwhile: %s", self.url, error)
-            self._has_warned = True
-            return False
-        return True
 
 
 def set_tape_aside(run_dir: Path) -> None:
@@ -381,8 +385,15 @@ def set_tape_aside(run_dir: Path) -> None:
 
 
 def _is_sound(copy: Copy) -> bool:
-    has_all = {copy.checkpoint, TAPE} <= copy.files.keys() and "/step-" in copy.checkpoint
+    named = {copy.checkpoint, TAPE, *(f"syncer/{one.file}" for one in copy.history)}
+    has_all = named <= copy.files.keys() and "/step-" in copy.checkpoint
     return has_all and all(_PATH.fullmatch(path) for path in copy.files)
+
+
+def _not_undone(copies: Iterable[Copy], run_dir: Path) -> list[CheckpointInfo]:
+    """Their checkpoints, without those that a rollback has left behind since."""
+    undone = {path.name for path in (run_dir / "syncer" / UNDONE).rglob("*.ckpt")}
+    return [one for copy in copies for one in copy.history if one.file not in undone]
 
 
 def _parts_of(copies: Iterable[Copy]) -> set[str]:
@@ -398,12 +409,6 @@ def _spans(file: IO[bytes], name: str) -> Iterator[tuple[tuple[Any, ...], str, i
     for index, begin in enumerate(range(0, stat.st_size, TAPE_PART_BYTES)):
         end = min(begin + TAPE_PART_BYTES, stat.st_size)  # it is only ever appended to
         yield (name, stat.st_ino, begin, end), f"tape-{index:06d}.jsonl", begin, end
-
-
-def _blocks(file: IO[bytes], begin: int, end: int) -> Iterator[bytes]:
-    file.seek(begin)
-    for at in range(begin, end, READ_BYTES):
-        yield file.read(min(READ_BYTES, end - at))
 
 
 def _digest(blocks: Iterable[bytes]) -> str:

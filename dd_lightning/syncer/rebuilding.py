@@ -29,7 +29,8 @@ LIVING, RESTARTED = "self", "checkpoint"  # `Join.state_from`
 WAITING = "the syncer has no checkpoint, and waits for a learner that holds the run's weights"
 # what a learner may tell; not how the syncer listens, or which part it has
 TOLD = ("algorithm", "timeouts", "learners", "max_steps", "budget_tokens", "seed",
-        "checkpoint_every_s", "checkpoint_keep")  # fmt: skip
+        "checkpoint_every_s", "checkpoint_keep", "checkpoint_history", "keep_every_tokens",
+        "mirror_every_s")  # fmt: skip
 
 
 def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> SyncerSettings:

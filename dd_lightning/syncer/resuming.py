@@ -26,6 +26,7 @@ from dd_lightning.syncer.mirror import Contents, Mirror, MirrorError, within
 log = logging.getLogger(__name__)
 LOOK_S = 60.0  # for the mirror's answer, where the folder has no run
 GLANCE_S = 5.0  # where the syncer can start without it
+UNTIL_0_2 = {"checkpoint_history": 0, "mirror_every_s": 0.0}  # how runs without these behaved
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +98,7 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
     Raises:
         ValueError: a setting is wrong, or may not change.
     """
-    values, ran_with = overlay(before, given), before["algorithm"]
+    values, ran_with = overlay({**UNTIL_0_2, **before}, given), before["algorithm"]
     preset = ran_with["preset"]
     if isinstance(algorithm := values["algorithm"], dict):
         preset = algorithm["preset"]

@@ -14,6 +14,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -311,7 +312,9 @@ class SyncerRun:
             self._lock.check,
             self.server.deliver,
             self._runtime.disk,
+            self.config.checkpoint_history,
         )
+        self._fetch_history()
         trainer = make_trainer(self._folder, [signals, writer], self._checkpoint_io)
         trainer.fit(self._module, self._stream, ckpt_path=self._resumed_from, weights_only=True)
 
@@ -344,10 +347,18 @@ class SyncerRun:
         if cut is not None and cut not in complete_cuts(self._folder):
             mirror.fetch_cut(past.mirrored.copies[0], cut, self._settings.run_dir)
 
+    def _fetch_history(self) -> None:
+        """In the background: merges do not wait for older checkpoints."""
+        settings, config = self._settings, self.config
+        if settings.mirror is not None and self._resumed_from and settings.past.mirrored.copies:
+            given = (settings.past.mirrored.copies[0], settings.run_dir, config.checkpoint_keep)
+            fetch = partial(settings.mirror.fetch_history, *given, config.checkpoint_history)
+            self._runtime.thread(fetch, "syncer-history").start()
+
     def _copy(self) -> str:
         assert self._settings.mirror is not None  # else the core asks for none
-        keep = self.config.checkpoint_keep
-        return self._settings.mirror.copy(self._settings.run_dir, self._began, keep)
+        keep, older = self.config.checkpoint_keep, self.config.checkpoint_history
+        return self._settings.mirror.copy(self._settings.run_dir, self._began, keep, older)
 
     def _begin_copy(self) -> None:
         def copy() -> None:
@@ -367,7 +378,8 @@ class SyncerRun:
         timeouts = self._core.config.timeouts
         least_s = timeouts.flush if status == "finished" else timeouts.shutdown
         try:
-            within(self._core.checkpoints.last_copy_s(least_s), self._copy)
+            silent_s = self._core.checkpoints.last_copy_s(least_s)
+            within(silent_s, self._copy, self._settings.mirror.progress)
         except (MirrorError, Replaced) as error:
             log.error("the mirror lacks the last checkpoint (%s): keep the run's folder", error)
 

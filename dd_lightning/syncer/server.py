@@ -49,6 +49,7 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.syncer.checkpoints import Saved, cut_file, cut_of, note_last_cut, write_manifest
+from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError
 from dd_lightning.syncer.module import Merged, RoundStream
 from dd_lightning.syncer.runtime import SyncerRuntime
@@ -166,6 +167,7 @@ class SyncerServer:
             lambda: (self._odd.total, self._operators.refused),
             clock(),
         )
+        self._board.history = read_history(folder)
         self._operators = Operators(
             channel,
             self._board.status,
@@ -378,6 +380,7 @@ class SyncerServer:
             self._core.not_checkpointed(refused, now, saved.is_disk_full)
         else:
             self._board.checkpoint = (saved.file, now)
+            self._board.history = saved.history or self._board.history
             self._core.checkpointed(state, now)
 
     def _mirrored(self, result: Mirrored, now: float) -> None:

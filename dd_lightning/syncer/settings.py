@@ -29,8 +29,8 @@ from dd_lightning.protocol import AUTO, PRESETS, SyncerConfig
 from dd_lightning.records import TAPE
 from dd_lightning.syncer.checkpoints import cut_file, read_manifest
 from dd_lightning.syncer.folder import EPOCH, LOCK, list_checkpoints, newest_checkpoint
-from dd_lightning.syncer.mirror import Mirror
-from dd_lightning.syncer.resuming import Past, continued, find_past, still_given
+from dd_lightning.syncer.mirror import Mirror, within
+from dd_lightning.syncer.resuming import LOOK_S, Past, continued, find_past, still_given
 from dd_lightning.transport import (
     Address,
     SyncerKeys,
@@ -253,10 +253,23 @@ def _check_count(run: Path, count: int) -> None:
 def _find_past(arguments: argparse.Namespace, run_dir: Path, mirror: Mirror | None) -> Past:
     may_resume = arguments.resume or arguments.auto_resume
     past = find_past(run_dir, mirror, needs_mirror=may_resume and not arguments.from_learners)
+    if mirror and past.is_mirror_ahead and arguments.auto_resume and not arguments.resume:
+        _check_not_ended(mirror, past)
     if arguments.from_learners and not past.is_mirror_ahead:
         is_damaged = newest_checkpoint(run_dir / "syncer", verify=True) is None
         return replace(past, config=None) if is_damaged else past
     return past
+
+
+def _check_not_ended(mirror: Mirror, past: Past) -> None:
+    """A scheduler's command may be given again for the next experiment, on a new disk."""
+    if within(LOOK_S, lambda: any(map(mirror.has_ended, past.mirrored.copies[:1]))):
+        allowed = "with --auto-resume, an empty place or a run that has not ended"
+        fix = (
+            f"Its run {past.mirrored.run_id} has ended. Give a new run another --mirror; to train "
+            "that one on, give --resume."
+        )
+        raise refuse("--mirror", mirror.url, allowed, fix)
 
 
 def _check_flags(arguments: argparse.Namespace) -> None:

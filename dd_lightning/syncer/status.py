@@ -14,11 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from dd_lightning.files import write_atomically
 from dd_lightning.protocol import Answer, Query
 from dd_lightning.records import MOST_WAITING_BYTES, TapeError, TapeWriter
 from dd_lightning.records.site_reports import REPORT, SiteReports
 from dd_lightning.syncer.folder import Disk
+from dd_lightning.syncer.history import CheckpointInfo
 from dd_lightning.transport import SyncerChannel
 from dd_lightning.version import __version__
 
@@ -194,6 +197,7 @@ class StatusReport:
         self.checkpoint: tuple[str, float] | None = None  # file and when it was written
         self.mirror: tuple[str, float] | None = None  # likewise, of the one that is mirrored
         self.has_mirror = False
+        self.history: list[CheckpointInfo] = []
         self.merges, self.merged_s = 0, began_s  # in this start, and when the last one was
         self._core_status, self._wire_bytes, self._odd = core_status, wire_bytes, odd
         self._began_s = began_s
@@ -231,6 +235,7 @@ class StatusReport:
             "merges_of_start": self.merges,
             "merge_age_s": now - self.merged_s,
             "checkpoint": _aged(self.checkpoint, now),
+            "checkpoints": msgspec.to_builtins(self.history),
             "mirror": _aged(self.mirror, now) if self.has_mirror else None,
         }
 

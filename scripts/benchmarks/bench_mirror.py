@@ -3,7 +3,7 @@
     python scripts/benchmarks/bench_mirror.py [--parameters 300000000] [--mirror s3://BUCKET/bench]
 
 The syncer merges one of 24 fragments without a pause, while a checkpoint of the whole model
-(8 bytes a parameter) is copied. A run has such a copy once in `checkpoint_every_s` at most.
+(8 bytes a parameter) is copied. A run has such a copy once in `mirror_every_s` at most.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from bench_merge import SyncerSide
 
 from dd_lightning.files import replacing
 from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.checkpoints import mirror_interval_s
 from dd_lightning.syncer import Started
 from dd_lightning.syncer.mirror import Mirror
 from dd_lightning.theta import STATE_KEY
@@ -65,7 +66,7 @@ def measure(side: SyncerSide, mirror: Mirror, run: Path, parameters: int, number
         flush=True,
     )
     checkpoint.unlink()
-    return (1 - beside / alone) * min(1.0, copy_s / SyncerConfig().checkpoint_every_s)
+    return (1 - beside / alone) * min(1.0, copy_s / mirror_interval_s(SyncerConfig()))
 
 
 def main() -> None:

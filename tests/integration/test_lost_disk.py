@@ -34,6 +34,7 @@ def lose_it_twice(run: Unattended, url: str, *learners: str) -> None:
     run.start_syncers("--resume", "--mirror", url)
     assert run.said["resumed"]["checkpoint"].startswith("step-2-")
     run.until_all_are_merged(epoch=3)
+    until(lambda: (run.part() / "syncer" / "step-1-0.ckpt").exists())  # the history comes back
     summaries = run.stop()
     tape = list(read_tape(run.part() / "tape.jsonl"))
     assert [one["epoch"] for one in tape if one["event"] == "syncer_start"] == [1, 2, 3]
@@ -41,7 +42,10 @@ def lose_it_twice(run: Unattended, url: str, *learners: str) -> None:
     state = read_checkpoint(newest_checkpoint(run.part() / "syncer")).state
     assert (state["run_id"], state["config"]["algorithm"]["outer"]["lr"]) == (run_id, 0.6)
     shard = ["--shard", f"0/{run.shards}"] * (run.shards > 1)
-    past = parse(["--run-dir", str(run.folder / "empty"), *mirror, *shard]).past
+    again = ["--run-dir", str(run.folder / "empty"), *mirror, *shard]
+    with pytest.raises(ValueError, match=f"Its run {run_id} has ended"):
+        parse(again)
+    past = parse([*again, "--resume"]).past
     assert past.mirrored.copies[0].checkpoint == f"syncer/step-3-{state['core']['merges']}.ckpt"
 
 

@@ -65,6 +65,8 @@ def test_healthz_fails_only_where_a_restart_helps(monitor, monkeypatch) -> None:
     with pytest.raises(urllib.error.HTTPError, match="503") as raised:
         get(url)
     raised.value.close()
+    monitor.publish(a_status() | {"state": "finished"})  # however long the last copy takes
+    assert json.loads(get(url))["alive"]
 
 
 @pytest.mark.slow

@@ -11,7 +11,9 @@ import torch
 
 from dd_lightning.syncer import Started, parse, read_started
 from dd_lightning.syncer import mirror as module
+from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirror, MirrorError, Replaced, within
+from dd_lightning.syncer.mirror_store import Store
 from dd_lightning.theta import STATE_KEY
 
 pytestmark = pytest.mark.unit
@@ -33,12 +35,12 @@ class Site:
         (self.run / "syncer" / "cuts").mkdir(parents=True)
         (self.empty / "syncer").mkdir(parents=True)
 
-    def write(self, merges: int, started: Started = FIRST) -> str:
-        state = {STATE_KEY: {"core": {"config": {"merges": merges}}}}
+    def write(self, merges: int, started: Started = FIRST, older: int = 0, **core) -> str:
+        state = {STATE_KEY: {"core": {"config": {"merges": merges}, "clock": merges, **core}}}
         torch.save(state, self.run / "syncer" / f"step-1-{merges}.ckpt")
         with open(self.run / "tape.jsonl", "a") as tape:
             tape.write(json.dumps({"event": "note", "t_s": merges, "text": "x" * 50}) + "\n")
-        return self.mirror.copy(self.run, started, keep=2)
+        return self.mirror.copy(self.run, started, keep=2, older=older)
 
     def fetch(self) -> list[str]:
         other = Mirror(self.url)
@@ -77,14 +79,14 @@ def test_only_new_parts_are_uploaded_and_old_copies_are_removed(site) -> None:
 
 def test_an_upload_that_was_cut_off_is_not_taken_and_is_made_again(site, monkeypatch) -> None:
     site.write(1)
-    put = Mirror._put
+    put = Store.write
 
-    def cut_off(self, folder, name, blocks, num_bytes=0):
+    def cut_off(self, folder, name, blocks):
         put(self, folder, name, [next(iter(blocks))[:100]])
         raise ConnectionError("gone")
 
     with monkeypatch.context() as patch, pytest.raises(MirrorError, match="ConnectionError: gone"):
-        patch.setattr(Mirror, "_put", cut_off)
+        patch.setattr(Store, "write", cut_off)
         site.write(2)
     (site.store / "copies" / f"{1000:015d}-{9:09d}.json").write_text('{"run_id": "r", "che')
     assert site.fetch() == ["step-1-1.ckpt"]
@@ -151,7 +153,7 @@ def test_a_store_that_hangs_holds_nobody() -> None:
 def test_of_two_runs_that_begin_at_once_one_gets_the_mirror(site, tmp_path, monkeypatch, moment):
     """The second makes its whole copy just before the first writes into that folder."""
     other, copied = Site(tmp_path / "other", site.url), []
-    makedirs = site.mirror._store.makedirs
+    makedirs = site.mirror._store._fs.makedirs
 
     def attempt(who: Site, merges: int, started: Started) -> None:
         try:
@@ -166,7 +168,7 @@ def test_of_two_runs_that_begin_at_once_one_gets_the_mirror(site, tmp_path, monk
         makedirs(path, exist_ok)
 
     with monkeypatch.context() as patch:
-        patch.setattr(site.mirror._store, "makedirs", meanwhile)
+        patch.setattr(site.mirror._store._fs, "makedirs", meanwhile)
         attempt(site, 1, FIRST)
     assert site.fetch() == copied == ["step-1-2.ckpt" if moment == "starts" else "step-1-1.ckpt"]
     assert len(list((site.store / "starts").iterdir())) == 1
@@ -182,7 +184,64 @@ def test_without_the_right_to_delete_copies_go_on(site, monkeypatch, caplog) -> 
     def refuse(path):
         raise PermissionError("Access Denied")
 
-    monkeypatch.setattr(site.mirror._store, "rm_file", refuse)
+    monkeypatch.setattr(site.mirror._store._fs, "rm_file", refuse)
     for merges in range(1, 5):
         site.write(merges, Started("r", 0.0, began_ms=1000 * merges))
     assert site.fetch() == ["step-1-4.ckpt"] and caplog.text.count("Access Denied") == 1
+
+
+def test_a_slow_copy_is_waited_for_while_it_gets_on() -> None:
+    done, looks = threading.Event(), []
+
+    def progress() -> int:
+        looks.append(None)
+        if len(looks) > 5:
+            done.set()
+        return len(looks)
+
+    assert within(0.001, done.wait, progress)
+
+
+def test_the_history_is_thinned_there_too_and_outlives_the_disk(site) -> None:
+    for step in range(24):
+        site.write(step, older=3, **({"snapshot": True} if step == 5 else {}))
+        assert len(site.files("*.ckpt")) <= 2 + 3 + 1 + (step >= 5)
+    assert site.fetch() == ["step-1-23.ckpt"]
+    site.mirror.copy(site.empty, FIRST, 2, 3)  # from the new disk, which lacks the older ones
+    site.mirror.fetch_history(site.mirror.contents().copies[0], site.empty, 2, 3)
+    assert [one.step for one in read_history(site.empty / "syncer")] == [23, 22, 20, 16, 8, 5, 0]
+
+
+def test_what_a_rollback_has_undone_leaves_the_history(site) -> None:
+    site.write(1), site.write(2, snapshot=True)
+    folder = site.run / "syncer"
+    (folder / "undone").mkdir()
+    (folder / "step-1-2.ckpt").rename(folder / "undone" / "step-1-2.ckpt")
+    (folder / "step-2-1.ckpt").hardlink_to(folder / "step-1-1.ckpt")
+    site.mirror.copy(site.run, FIRST, 2, 3)
+    assert {one.step for one in site.mirror.contents().copies[0].history} == {1}
+    assert site.fetch() == ["step-2-1.ckpt"]
+
+
+def test_a_mirror_of_0_2_0_is_read_and_continued(site) -> None:
+    site.write(1)
+    [start], [listed] = (site.store / "starts").iterdir(), (site.store / "copies").iterdir()
+    start.rename(start.with_name(f"{1000:015d}.json"))
+    copy = json.loads(listed.read_text())
+    del copy["history"]
+    listed.write_text(json.dumps(copy))
+    assert site.fetch() == ["step-1-1.ckpt"]
+    site.mirror = Mirror(site.url)
+    site.write(2, Started("r", 0.0, began_ms=2000))
+    assert len(site.files("*.ckpt")) == 2 and len(list(start.parent.iterdir())) == 1
+
+
+@pytest.mark.parametrize("status", ["finished", "interrupted", "failed"])
+def test_a_run_has_ended_until_it_is_continued(site, status) -> None:
+    site.write(1)
+    with open(site.run / "tape.jsonl", "a") as tape:
+        tape.write(json.dumps({"event": "run_end", "status": status}) + "\n")
+    site.mirror.copy(site.run, FIRST, 2)
+    assert site.mirror.has_ended(site.mirror.contents().copies[0]) == (status != "failed")
+    site.write(2)
+    assert not site.mirror.has_ended(site.mirror.contents().copies[0])

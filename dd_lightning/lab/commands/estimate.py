@@ -22,7 +22,8 @@ from dd_lightning.lab.simulate import (
     simulate_fleet,
 )
 from dd_lightning.lab.simulate.estimate import DEFAULT_GPU_MEMORY_BYTES
-from dd_lightning.protocol import TensorInfo, build_layout
+from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
+from dd_lightning.protocol.checkpoints import mirror_interval_s
 
 CONFIG_MODULE = "dd_lightning.conf"
 ENDLESS = -1  # as trainer.max_steps
@@ -88,12 +89,22 @@ def main(argv: list[str] | None = None) -> int:
         fleet = FleetParameters() if years is None else FleetParameters(mtbi_years=years)
         learners, seed = settings.experiment.learners, settings.experiment.seed
         goodput = simulate_fleet(learners, arguments.chips, True, fleet, seed).goodput
+    stored = _storage(settings.syncer, parameters)
     if arguments.json:
         given_too = {"parameters": int(parameters), "step_s": step_s, "steps": steps}
-        print(json.dumps(asdict(found) | given_too | {"goodput": goodput}))
+        print(json.dumps(asdict(found) | given_too | stored | {"goodput": goodput}))
     else:
         _show(found, int(parameters), step_s, steps, goodput)
+        disk, day = map(_size, stored.values())
+        print(f"checkpoints: up to {disk} without snapshots; to a mirror up to {day} a day")
     return 0
+
+
+def _storage(config: SyncerConfig, parameters: float) -> dict[str, float]:
+    one = 8 * parameters  # weights and outer momentum, in float32
+    files = config.checkpoint_keep + config.checkpoint_history + 2  # the first, and the next
+    copies = 86400 / max(mirror_interval_s(config), config.checkpoint_every_s)
+    return {"checkpoint_bytes": files * one, "mirror_bytes_per_day": copies * one}
 
 
 def _compose(overrides: list[str]) -> dict[str, Any]:

@@ -181,6 +181,20 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
 
     every_s: Positive
     keep: AtLeast1  # files of the syncer
+    history: int | None = None
+    keep_every_tokens: AtLeast1 | None = None
+    mirror_every_s: float | None = None
+
+    def of_syncer(self) -> dict[str, Any]:
+        """Those that are given, under the syncer's names."""
+        named = {
+            "checkpoint_every_s": self.every_s,
+            "checkpoint_keep": self.keep,
+            "checkpoint_history": self.history,
+            "keep_every_tokens": self.keep_every_tokens,
+            "mirror_every_s": self.mirror_every_s,
+        }
+        return {name: value for name, value in named.items() if value is not None}
 
 
 class TrainerArguments(Struct, frozen=True, kw_only=True):
@@ -605,8 +619,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
             "max_steps": experiment.max_steps,
             "budget_tokens": experiment.budget.tokens,
             "seed": experiment.seed,
-            "checkpoint_every_s": experiment.checkpoint.every_s,
-            "checkpoint_keep": experiment.checkpoint.keep,
+            **experiment.checkpoint.of_syncer(),
             "proxied": network.needs_proxy or faults.needs_proxy,
         }
     )

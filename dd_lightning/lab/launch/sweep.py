@@ -130,6 +130,8 @@ def fingerprint(values: Mapping[str, Any]) -> str:
     values = dict(values)
     if isinstance(launcher := values.get("launcher"), Mapping):
         values["launcher"] = {key: one for key, one in launcher.items() if key not in NO_PART}
+    if isinstance(saving := values.get("checkpoint"), Mapping):  # 0.2.0 had none that is null
+        values["checkpoint"] = {key: one for key, one in saving.items() if one is not None}
     return hashlib.sha256(repr(ordered(values)).encode()).hexdigest()
 
 

@@ -1,0 +1,117 @@
+"""A run's checkpoints as a history: what each one holds, and which are kept as they age."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from dd_lightning.errors import SettingError
+from dd_lightning.syncer.folder import list_checkpoints, number_of
+
+UNDONE = "undone"  # in a run's `syncer/`: what rollbacks have left behind; it is never thinned
+
+
+class CheckpointInfo(msgspec.Struct, frozen=True, dict=True, cache_hash=True):
+    """One checkpoint of the syncer."""
+
+    file: str
+    step: int
+    tokens: int = 0  # merged
+    loss: float | None = None  # the learners' mean training loss when it was written
+    is_snapshot: bool = False  # kept for `keep_every_tokens`
+
+    @functools.cached_property
+    def number(self) -> tuple[int, int]:
+        """(epoch, merges), by which checkpoints are ordered."""
+        return number_of(Path(self.file))
+
+    @property
+    def stays(self) -> bool:
+        """Whether it is kept for good: a snapshot, or the initial weights."""
+        return self.is_snapshot or self.number[1] == 0
+
+
+def read_core(checkpoint: Path) -> dict[str, Any]:
+    """The state of the syncer's core in a checkpoint; no tensor is read.
+
+    Raises:
+        ValueError: the file is damaged, or none of a syncer.
+    """
+    import torch
+
+    from dd_lightning.theta import STATE_KEY
+
+    try:
+        found = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)
+        return dict(found[STATE_KEY]["core"])
+    except OSError:
+        raise
+    except Exception as error:  # of zipfile, of torch's reader, of whatever was in it
+        raise SettingError(f"{checkpoint} is damaged, or no checkpoint of a syncer") from error
+
+
+def read_history(folder: Path) -> list[CheckpointInfo]:
+    """The readable checkpoints in a folder, newest first. Raises OSError."""
+    found = []
+    for path in list_checkpoints(folder):
+        with contextlib.suppress(ValueError, FileNotFoundError):
+            stat = path.stat()
+            found.append(_describe(path, (stat.st_ino, stat.st_mtime_ns, stat.st_size)))
+    return found
+
+
+@functools.lru_cache(maxsize=4096)
+def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
+    core = read_core(path)
+    step = next((core[name] for name in ("progress", "furthest", "clock") if name in core), 0)
+    tokens = round(core.get("tokens_merged", 0))
+    return CheckpointInfo(path.name, int(step), tokens, core.get("loss"), "snapshot" in core)
+
+
+def checkpoint_at(folder: Path, step: int) -> Path:
+    """The newest checkpoint at or before a step. Raises SettingError."""
+    history = read_history(folder)
+    for one in history:
+        if one.step <= step:
+            return folder / one.file
+    steps = ", ".join(map(str, sorted({one.step for one in history}))) or "none"
+    raise SettingError(f"{folder} has no checkpoint at or before step {step}; its steps: {steps}.")
+
+
+def thinned(history: Iterable[CheckpointInfo], keep: int, older: int) -> list[CheckpointInfo]:
+    """Those that stay, newest first: the newest `keep`, at most `older` more that lie further
+    apart with age, the initial weights, and all snapshots."""
+    ordered = sorted(history, key=lambda one: one.number, reverse=True)
+    always = {*ordered[:keep], *(one for one in ordered if one.stays)}
+    spaced = [one for one in _at_marks(_ancestors(ordered)) if one not in always]
+    kept = always.union(spaced[:older])
+    return [one for one in ordered if one in kept]
+
+
+def _ancestors(ordered: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
+    """Oldest first, without those that the run has gone back behind."""
+    line, merges = [], math.inf
+    for one in ordered:
+        if one.number[1] <= merges:
+            line.append(one)
+            merges = one.number[1]
+    return line[::-1]
+
+
+def _at_marks(line: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
+    """The Tower of Hanoi rotation of backups, the most valuable first.
+
+    Level k keeps the first checkpoint since the latest step that is an odd multiple of 2**k. These
+    marks depend on the step alone, so the syncers of one run keep parts that fit together. Where
+    not all levels have room, every second one goes first, and the rest still spans the run.
+    """
+    step = line[-1].step if line else 0
+    levels = sorted(range(step.bit_length()), key=lambda k: (k % 2, k % 4 > 0, -k))
+    marks = (step - (step - 2**k) % 2 ** (k + 1) for k in levels)
+    return list(dict.fromkeys(next(one for one in line if one.step >= mark) for mark in marks))
