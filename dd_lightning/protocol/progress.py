@@ -66,6 +66,7 @@ class RunProgress:
         self.run = run
         self.end: End | None = None
         self._step_s = 0.0  # of the learner that sets the pace
+        self._bunch = 0  # by so many steps the reports may be behind
         self._clocks = 0  # sent in this epoch
         self._undone: set[str] = set()  # learners whose position a rollback has made void
 
@@ -135,6 +136,7 @@ class RunProgress:
         member.bound = message.bound or member.bound
         if message.position is None and member.bound:
             return  # it has not begun to train
+        before = pace.position
         pace.position = member.own_steps if message.position is None else message.position
         if pace.position <= self.target(member) + self.slack:
             self._undone.discard(member.learner)
@@ -146,8 +148,10 @@ class RunProgress:
         else:
             pace.lead += steps
         if steps:
-            self._advance(now)
-        if self.follows(member) and (steps or is_undone):
+            pace.bunch = steps - 1
+            self._advance(member, now)
+        waits = before == pace.position > self.target(member)  # for the run, as it was told to
+        if self.follows(member) and ((steps and not waits) or is_undone):
             self._correct(member, message, now)
 
     def taken(self, member: Member, message: ClockTaken, _: Any, now: float) -> None:
@@ -173,19 +177,21 @@ class RunProgress:
         ]
         return [one for one in found if self.follows(one)] or found
 
-    def _advance(self, now: float) -> None:
+    def _advance(self, member: Member, now: float) -> None:
         """The run is as far as the learners are that bring most of the tokens."""
         run = self.run
         if not (voters := [one for one in self._voters(now) if not self.ends(one)]):
             return
+        self._bunch = max(one.pace.bunch for one in voters)
         self._step_s = -_reached_by_most(voters, lambda one: -(one.steps.value or 0.0))
         if run.config.budget_tokens is not None and self.follows(voters[0]):
             run.progress = self.target(voters[0])
             return
         reached = int(_reached_by_most(voters, lambda one: one.pace.lead or 0))
-        run.progress, slack = max(run.progress, reached), self.slack
-        for one in voters:  # whoever sets the pace next goes on from here
-            one.pace.lead = min(max(one.pace.lead or 0, run.progress - slack), run.progress + slack)
+        run.progress = max(run.progress, reached)
+        # should it come to set the pace, it goes on from where the run is
+        least, most = run.progress - self.slack, run.progress + self.slack + self._bunch
+        member.pace.lead = min(max(member.pace.lead or 0, least), most)
 
     def is_ahead(self, member: Member) -> bool:
         """Whether the learner steps faster than the run moves. Rounds do not follow it."""
@@ -208,7 +214,8 @@ class RunProgress:
             overtime = math.ceil(OVERTIME * length + 2 * run.config.algorithm.sync_every * scale)
         target = self.target(member)
         error, slack = pace.position - target, self.slack * max(1.0, scale)
-        if abs(error) > slack or (overtime and message.clock is None):
+        slack *= 2 if overtime else 1  # merged tokens come in lumps
+        if not -slack <= error <= slack + self._bunch or (overtime and message.clock is None):
             self._send(member, now, target, ratio * scale, error > 3 * slack, overtime)
             if ratio == 1:
                 pace.lead = run.progress

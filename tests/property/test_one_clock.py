@@ -7,9 +7,11 @@ from collections import Counter
 
 import pytest
 
+from dd_lightning.protocol import Progress
 from tests.fleet import Fleet, Spec, of_a_large_model
 from tests.fleet_clock import ClockFleet
 from tests.fleet_plans import draw_plan, strike
+from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.property
 STEPS, H = 120, 12
@@ -83,6 +85,16 @@ def test_any_fleet_ends_with_an_exact_account_whatever_goes_wrong(seed, monkeypa
 def test_equal_learners_are_never_corrected():
     fleet = fleet_of(*[spec(jitter=0.1)] * 3).run()
     assert fleet.counts["Clock"] == 0 and [life.steps for life in fleet.lives] == [STEPS] * 3
+
+
+@pytest.mark.parametrize("learners", [2, 3])
+def test_reports_that_come_in_bunches_do_not_change_the_pace(learners):
+    names = list(map(str, range(learners)))
+    core = ScriptedCore(learners).started(*names)
+    for step in range(20, 200, 20):
+        for name in names:
+            core.receive(name, Progress(1, step, 10 * step, step_seconds=(1.0,) * 20))
+    assert core.core.run.progress == 180
 
 
 def test_the_last_merge_is_everybodys():
