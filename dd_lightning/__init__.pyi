@@ -1,6 +1,8 @@
 from .algorithm.inner import MuonWithAdamW as MuonWithAdamW
 from .algorithm.inner import muon as muon
 from .errors import SettingError as SettingError
+from .learner.data.sharding import DataSlot as DataSlot
+from .learner.data.slots import data_slot as data_slot
 from .learner.fabric import FabricStrategy as FabricStrategy
 from .learner.huggingface import DecoupledDiLoCoCallback as DecoupledDiLoCoCallback
 from .learner.learner import Learner as Learner

@@ -45,10 +45,15 @@ def describe(model: Any) -> dict[str, Any]:
     class_ = _library_class(model)
     assert class_ is not None  # `find_pretrained` has found it
     found: dict[str, Any] = {"library": _library(class_), "class": class_.__name__}
+    adapters = getattr(model, "peft_config", {}) if found["library"] != "diffusers" else {}
+    if adapters:
+        fields = {name: config.to_dict() for name, config in adapters.items()}
+        found["adapters"] = json.loads(json.dumps(fields, default=plain))
+    saved = (one for one in model.parameters() if one.requires_grad or not adapters)
+    dtypes = {str(one.dtype).removeprefix("torch.") for one in saved if one.is_floating_point()}
+    found["dtype"] = dtypes.pop() if len(dtypes) == 1 else "float32"
     if found["library"] == "peft":
         base = model.get_base_model()
-        adapters = {name: config.to_dict() for name, config in model.peft_config.items()}
-        found["adapters"] = json.loads(json.dumps(adapters, default=_plain))
         found["base"] = describe(base) if _library_class(base) else None
     elif found["library"] == "diffusers":
         found["config"] = json.loads(model.to_json_string())
@@ -60,7 +65,10 @@ def describe(model: Any) -> dict[str, Any]:
     return found
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
+    """A value that JSON has no type for, as one that it has."""
+    if hasattr(value, "tolist"):
+        return value.tolist()
     return sorted(value) if isinstance(value, set) else str(value)
 
 
@@ -73,7 +81,7 @@ def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
     Raises:
         ValueError: the library is missing, or the class is not one of its own.
     """
-    name = described["library"]
+    name = "peft" if described.get("adapters") else described["library"]
     try:
         library = importlib.import_module(LIBRARIES[LIBRARIES.index(name)])
     except ImportError as error:
@@ -88,7 +96,9 @@ def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
         return class_.from_config(described["config"])
     config = class_.config_class.from_dict(described["config"])
     if from_source and described["source"]:
-        model = class_.from_pretrained(described["source"], config=config)
+        model = class_.from_pretrained(
+            described["source"], config=config, dtype=dtype_in(described)
+        )
     else:
         model = class_(config)
         model.name_or_path = described["source"]
@@ -97,16 +107,24 @@ def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
     return model
 
 
+def dtype_in(described: Mapping[str, Any]) -> torch.dtype:
+    """The dtype of the weights that a model saves: float32, unless all have the same 16 bits."""
+    short = {"bfloat16": torch.bfloat16, "float16": torch.float16}
+    return short.get(described.get("dtype", ""), torch.float32)
+
+
 def _rebuild_adapters(peft: Any, described: Mapping[str, Any]) -> Any:
-    """The base takes no memory: an adapter's files have nothing of it."""
-    if described["base"] is None:
+    """The base takes no memory. Adapters that were added in place get peft's plainest wrapper."""
+    base = described.get("base", described)
+    if base is None:
         raise _own_class()
+    wrap = peft.get_peft_model if described["library"] == "peft" else peft.PeftModel
     with torch.device("meta"):
-        model = rebuild(described["base"])
+        model = rebuild({**base, "adapters": None})
         for number, (name, fields) in enumerate(described["adapters"].items()):
             config = peft.PeftConfig.from_peft_type(**fields)
             if number == 0:
-                model = peft.get_peft_model(model, config, adapter_name=name)
+                model = wrap(model, config, adapter_name=name)
             else:
                 model.add_adapter(name, config)
     return model

@@ -71,12 +71,12 @@ class Flag(Part):
 
 class Ring(Part):
     def build(self, seed):
-        self.register_buffer("keys", nn.functional.normalize(random(seed, 64, WIDTH)))
+        self.register_buffer("queue", nn.functional.normalize(random(seed, 64, WIDTH)))
         self.at = 0
 
     def forward(self, x):
-        self.keys[self.at : self.at + len(x)] = nn.functional.normalize(x.detach())
-        self.at = (self.at + len(x)) % len(self.keys)
+        self.queue[self.at : self.at + len(x)] = nn.functional.normalize(x.detach())
+        self.at = (self.at + len(x)) % len(self.queue)
         return self.net(x)
 
 

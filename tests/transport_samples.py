@@ -55,6 +55,7 @@ from dd_lightning.protocol import (
     Welcome,
     checksum,
 )
+from dd_lightning.protocol.messages import FilesPart, FilesWanted, SlotGiven
 from dd_lightning.transport import (
     KeptPayloads,
     LearnerChannel,
@@ -129,6 +130,7 @@ def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
         (Goodbye(reason="done", **generation), None),
         (FirstBatches(digest="d", **generation), None),
         (Remark(text="t", **generation), None),
+        (FilesPart(offset=0, total=2, data=b"PK", **generation), None),
         (UnsavedBuffers(buffers=(("b", "(2,)", "7"),), **generation), None),
         (CutRecorded(cut="c1", step=1, odometer=2, **generation), None),
         (CutTaken(cut="c1", file="c1.ckpt", **generation), None),
@@ -175,6 +177,8 @@ def from_syncer(data: bytes) -> list[tuple[Message, bytes | None]]:
         (FinishNow(reason="budget", **generation), None),
         (Released(**generation), None),
         (RoomUpTo(round=3, **generation), None),
+        (SlotGiven(run_id="run", index=1, count=2, seed=0), None),
+        (FilesWanted(offset=0, **generation), None),
         (Stay(**generation), None),
         (Pong(ping=1, **generation), None),
         (TakeCut(cut="c1", **generation), None),

@@ -25,7 +25,7 @@ from dd_lightning.algorithm import canonical_name, import_class, split_name
 from dd_lightning.commands.export_folder import save_as_described, save_from_module
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.commands.parsing import OneLineParser
-from dd_lightning.errors import SettingError
+from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
 from dd_lightning.syncer.history import checkpoint_at
@@ -243,6 +243,25 @@ def _build_module(path: str) -> Any:
     return cls()
 
 
+def _task_module_here(config: Path, state: TrainedState, form: str) -> Any:
+    """The task's module; None where it needs files of the sites, and the learners' will do."""
+    try:
+        return task_module(config)
+    except Exception as error:
+        cause = error.__cause__ or error  # Hydra wraps it
+        if (
+            form != "hf"
+            or not state.files
+            or not isinstance(cause, OSError | SettingError | OutageError)
+        ):
+            raise
+        state.warnings.append(
+            f"the task's module cannot be built here ({cause}), so the model is exported as the "
+            "learners described it."
+        )
+        return None
+
+
 def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out: Path) -> int:
     """The export; how many tensors the model has. Raises ValueError."""
     form, prefix = arguments.format, arguments.strip_prefix.rstrip(".")
@@ -256,7 +275,7 @@ def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out
     elif arguments.module is not None:
         module = _build_module(arguments.module)
     else:
-        module = task_module(config)
+        module = _task_module_here(config, state, form)
     if module is not None:
         unplaced = state.into_module(module)
         has_own = hasattr(module, "export_state_dict") and form != "lightning" and not prefix

@@ -8,9 +8,18 @@ from typing import Any
 
 from torch import Tensor
 
+from dd_lightning.algorithm import canonical_name
+from dd_lightning.commands.export_adapter import save_adapter
 from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import SettingError
-from dd_lightning.pretrained import find_pretrained, rebuild
+from dd_lightning.pretrained import describe, dtype_in, find_pretrained, rebuild
+from dd_lightning.pretrained_files import ModelFiles
+
+NO_TOKENIZER = (
+    "the folder has no tokenizer or processor (and of a sentence model no pooling), since no "
+    "learner has sent one: save yours into it with `save_pretrained`. Learners send what they are "
+    "given as tokenizer=..., or as the Trainer's processing_class."
+)
 
 
 def save_from_module(module: Any, state: TrainedState, out: Path, form: str, prefix: str) -> None:
@@ -24,11 +33,20 @@ def save_from_module(module: Any, state: TrainedState, out: Path, form: str, pre
         out.mkdir(parents=True, exist_ok=True)
         getattr(module, f"export_{form}")(out)
         return
+    files = ModelFiles(state.files)
+    if files.folders:
+        own = {canonical_name(name): one for name, one in module.state_dict().items()}
+        save_as_described(state, own, out, form, prefix)
+        return
     models = find_pretrained(module)
-    models[_choose(models, state, form, prefix)].save_pretrained(out)
-    for name in ("tokenizer", "processor"):
-        if hasattr(getattr(module, name, None), "save_pretrained"):
-            getattr(module, name).save_pretrained(out)
+    model = models[_choose(models, state, form, prefix)]
+    model.save_pretrained(out)
+    held = (getattr(module, name, None) for name in ("tokenizer", "processor"))
+    savers: list[Any] = [one for one in held if hasattr(one, "save_pretrained")]
+    for one in savers:
+        one.save_pretrained(out)
+    if not savers:
+        _write_files(files, state, describe(model), out)
 
 
 def save_as_described(
@@ -42,15 +60,57 @@ def save_as_described(
     Raises:
         ValueError: the run has no such model, or it cannot be built.
     """
-    prefix = _choose(state.described, state, form, prefix)
-    described = state.described[prefix]
+    files, models = ModelFiles(state.files), state.described
+    folders = files.folders
+    if form == "hf" and folders and all(one.startswith(prefix) for one in folders):
+        outside = [name for name in state.required if not name.startswith(tuple(folders))]
+        state.warn(outside, "trained, but left out, since the model does not save them")
+    else:
+        files = ModelFiles(b"") if folders else files  # those are of the whole, not of this part
+        folders = {_choose(models, state, form, prefix): "."}
     state.tensors |= learners
-    inner = state.below(prefix)
-    is_adapter = described["library"] == "peft"
-    model = rebuild(described, from_source=bool(inner.lacking - inner.tensors.keys()))
-    unplaced = inner.into_module(model, is_partial=is_adapter)
-    inner.warn(unplaced, f"left out, since {described['class']} has no such tensors")
+    for part, folder in folders.items():
+        (out / folder).mkdir(parents=True, exist_ok=True)
+        rows = {n.removeprefix(part): one for n, one in files.rows.items() if n.startswith(part)}
+        if part not in models:
+            _save_layer(state.below(part), out / folder)
+        elif models[part].get("adapters"):
+            save_adapter(models[part], state.below(part), rows, out / folder)
+        else:
+            _save_model(models[part], state.below(part), out / folder)
+    _write_files(files, state, models.get(next(iter(folders)), {}), out)
+
+
+def _save_model(described: Mapping[str, Any], state: TrainedState, out: Path) -> None:
+    try:
+        model = rebuild(described, from_source=bool(state.lacking - state.tensors.keys()))
+    except OSError as error:
+        raise SettingError(
+            f"the frozen part of the model is in {described.get('source')!r}, which cannot be "
+            "loaded here; export where it can, or give --learner FILE, a learner's checkpoint."
+        ) from error
+    for parameter in model.parameters():
+        if parameter.is_floating_point():
+            parameter.data = parameter.data.to(dtype_in(described))
+    unplaced = state.into_module(model)
+    state.warn(unplaced, f"left out, since {described['class']} has no such tensors")
     model.save_pretrained(out)
+
+
+def _save_layer(state: TrainedState, out: Path) -> None:
+    """Save the weights of a layer of sentence-transformers, such as `Dense`."""
+    from safetensors.torch import save_file
+
+    tensors = {name: one.clone() for name, one in state.alone().items()}
+    save_file(tensors, out / "model.safetensors")
+
+
+def _write_files(
+    files: ModelFiles, state: TrainedState, described: Mapping[str, Any], out: Path
+) -> None:
+    state.warn(files.left_out, "left out, since such files do not travel; copy them from a learner")
+    if not files.write(out) and (described.get("base") or described).get("library") != "diffusers":
+        state.warnings.append(NO_TOKENIZER)
 
 
 def _choose(prefixes: Collection[str], state: TrainedState, form: str, given: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -27,6 +28,7 @@ class TrainedState:
         required: parameters of the layout, without which a module is not the learners'.
         lacking: entries of the learners' `state_dict` whose values the run does not have.
         warnings: one sentence for each way in which the export is not the learners' model.
+        files: the archive of the model's other files, such as its tokenizer.
     """
 
     tensors: dict[str, Tensor]
@@ -34,6 +36,7 @@ class TrainedState:
     required: set[str]
     lacking: set[str]
     warnings: list[str] = field(default_factory=list)
+    files: bytes = b""
 
     @classmethod
     def of(cls, theta: SyncerCheckpoint) -> TrainedState:
@@ -60,7 +63,9 @@ class TrainedState:
                 if one.why == Why.RENAMED:
                     required.discard(one.same_as)
         absent = {name for name, one in records.items() if one.fate in (Fate.GONE, Fate.DESCRIBED)}
-        return cls(tensors, records, required, {*kinds, *records} - absent - tensors.keys())
+        files = base64.b64decode(theta.state["core"].get("meaning", {}).get("files", ""))
+        lacking = {*kinds, *records} - absent - tensors.keys()
+        return cls(tensors, records, required, lacking, files=files)
 
     @property
     def described(self) -> dict[str, dict[str, Any]]:

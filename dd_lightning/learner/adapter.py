@@ -42,6 +42,7 @@ class Adapter:
     |---|---|
     | a checkpoint was loaded | `load_state_dict` |
     | model and optimizer exist | `join` |
+    | a training loader is made | `prepare` |
     | right before the first forward pass | `start` |
     | for each micro-batch | `saw` |
     | after each optimizer step | `boundary`, then read `done` |
@@ -64,6 +65,7 @@ class Adapter:
         keeps_global: the newest global weights stay in host memory, for validations.
         most_skipped: so many boundaries in a row without an optimizer step are an error.
         sees_every_batch: if False, a step without a call of `saw` counts as one token.
+        companions: modules beside the model. Copies of it among them get the run's first weights.
     """
 
     options: Options
@@ -78,6 +80,7 @@ class Adapter:
     keeps_global: bool = False
     most_skipped: int | None = None
     sees_every_batch: bool = False
+    companions: Sequence[nn.Module] = ()
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:
@@ -86,7 +89,14 @@ class Adapter:
         is_group = has_ranks and (
             dist.get_world_size() > 1 or any(map(is_dtensor, model.parameters()))
         )
-        return cls(options, name, is_group, root=model, most_skipped=MOST_WITHOUT_STEP)
+        return cls(
+            options,
+            name,
+            is_group,
+            root=model,
+            counts_tokens=not _shares_batches(model),
+            most_skipped=MOST_WITHOUT_STEP,
+        )
 
     def hook_steps(
         self, optimizers: Sequence[Optimizer], before_step: BeforeStep
@@ -138,3 +148,14 @@ class TrainerAdapter(Adapter):
 
     def must_exit(self) -> bool:
         return False
+
+
+def _shares_batches(model: nn.Module) -> bool:
+    """Whether this rank is not the first of a tensor-parallel group, by the names in its mesh."""
+    meshes: set[Any] = {getattr(one, "device_mesh", None) for one in model.parameters()} - {None}
+    return any(
+        mesh.get_local_rank(name)
+        for mesh in meshes
+        for name in mesh.mesh_dim_names or ()
+        if name in ("tp", "tensor_parallel")
+    )

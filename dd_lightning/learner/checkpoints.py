@@ -237,6 +237,12 @@ def _inside(folder: Path, learner: str) -> Path:
     return folder / f"learner-{folder_name(learner)}"
 
 
+def own_folder(folder: Path, learner: str) -> Path:
+    """The folder, which is marked as this learner's; or one inside it, if it is another's."""
+    is_own = _owner(folder / OWNER_FILE, learner) in ("", learner)
+    return folder if is_own else _inside(folder, learner)
+
+
 def _writes(callback: Any) -> bool:
     return getattr(callback, "save_top_k", 0) != 0 or bool(getattr(callback, "save_last", False))
 

@@ -8,6 +8,7 @@ packages, and imports neither unless a strategy is asked for by name.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import importlib
@@ -16,6 +17,7 @@ import sys
 import types
 import warnings
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -25,8 +27,9 @@ from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, own_folder
 from dd_lightning.learner.counting import batch_of
+from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.learner import Learner, unwrapped
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
@@ -105,6 +108,7 @@ class FabricStrategy:
         self._batch: Any = None  # inputs of the first forward pass since the last backward pass
         self._passes_in_step: int | None = None  # backward passes, while a closure may run
         self._evaluations = 0
+        self._shards = self.options.data == "shard"
 
     def __reduce__(self) -> tuple[Any, ...]:
         """For spawned ranks. The class is made at runtime: pickle keeps the two it is made of."""
@@ -134,6 +138,15 @@ class FabricStrategy:
     def load_global(self, module: nn.Module | None = None) -> None:
         """Upload the last work, and put the global weights into the model. All ranks call it."""
         self.learner.load_global(module)
+
+    @contextlib.contextmanager
+    def unsharded(self) -> Iterator[None]:
+        """Loaders that are set up in this block stay whole under `data="shard"`: for validation."""
+        before, self._shards = self._shards, False
+        try:
+            yield
+        finally:
+            self._shards = before
 
     # ------------------------------------------------------------------ setting up
 
@@ -184,6 +197,9 @@ class FabricStrategy:
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """The learner joins when the loader is first iterated, and gives it an order of its own."""
+        if self._shards:
+            slot = ask_slot(self.options) if self._learner is None else self._learner.slot
+            dataloader = slot.shard(dataloader)
         loader = self._inner.process_dataloader(dataloader)
         kind = type(loader)
 
@@ -224,6 +240,7 @@ class FabricStrategy:
             timeout=getattr(self, "_timeout", None),
             counts_tokens=mesh is None or mesh["tensor_parallel"].get_local_rank() == 0,
             most_skipped=None if scaler is None else MOST_SKIPPED,
+            companions=[one for one in self._modules if one not in trained],
         )
         learner = Learner(
             model,
@@ -340,6 +357,14 @@ class FabricStrategy:
         learner = self._learner
         if learner is not None and _has_optimizer(state):
             state = state | {CHECKPOINT_KEY: learner.state_dict()}
+        folder, name = Path(path).parent, self.options.identity.learner
+        is_local = "://" not in str(path)
+        if is_local and self._inner.is_global_zero and own_folder(folder, name) != folder:
+            warnings.warn(
+                f"another learner saves into the folder {folder} too, and files of one name "
+                "overwrite each other: give each learner its own, by os.environ['DD_LEARNER'].",
+                stacklevel=2,
+            )
         self._inner.save_checkpoint(path, state, *args, **kwargs)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> Any:

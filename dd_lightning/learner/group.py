@@ -13,14 +13,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.interfaces import gloo_group
+from dd_lightning.learner.stopping import SignalStop
 
 MOST_ERROR_BYTES = 4000
 KNOWN_S = 2.0  # how long rank 0 waits until the others know its error
@@ -61,6 +63,7 @@ class Op(IntEnum):
     COPY = 10  # copy this rank's slices, and tell rank 0 what there is
     GIVE = 11  # hand an entry of the copy to rank 0: the rank that has it; the entry
     FORGET = 12  # the copy
+    VALUE = 20  # the result of `shared`
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,16 @@ class Order:
 def _integers(numbers: Sequence[int]) -> Tensor:
     """On the CPU, whatever the user has made torch's default device."""
     return torch.tensor(numbers, dtype=torch.int64, device="cpu")
+
+
+T = TypeVar("T")
+
+
+def of_rank_zero(compute: Callable[[], T], kind: type[T]) -> T:
+    """What rank 0 computes or raises, on all ranks. For the time before a learner has its Group."""
+    if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
+        return compute()
+    return Group(None, SignalStop()).shared(compute, kind)
 
 
 class Group:
@@ -145,6 +158,17 @@ class Group:
         for rank in range(1, self.size):
             self.receive(torch.frombuffer(found[rank], dtype=torch.uint8), rank)
         return found
+
+    def shared(self, compute: Callable[[], T], kind: type[T]) -> T:
+        """What rank 0 computes or raises, on all ranks; each calls it at the same point."""
+        if self.leads:
+            with self.section(lambda: (0, 0)):
+                value = compute()
+                self.order(Op.VALUE, data=msgspec.msgpack.encode(value))
+            return value
+        orders: list[Order] = []
+        self.follow(orders.append)
+        return msgspec.msgpack.decode(orders[0].data, type=kind)
 
     def another(self) -> dist.ProcessGroup:
         """A process group of the same ranks for another thread; every rank calls it."""

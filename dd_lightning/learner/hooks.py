@@ -8,7 +8,6 @@ Searches of the `Tuner` run the same loops without the Trainer's callbacks, and 
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import math
 from collections.abc import Callable, Sequence
@@ -19,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader, IterableDataset
 
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
@@ -27,7 +27,9 @@ from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import MOST_SKIPPED, TrainerAdapter
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
-from dd_lightning.learner.data.samplers import keep_order, sampler_kwargs, with_own_sampler
+from dd_lightning.learner.data.samplers import keep_order, sampler_kwargs, with_own_order
+from dd_lightning.learner.data.sharding import DataSlot, is_shard, shard_loader
+from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.joining import Session
 from dd_lightning.learner.learner import Learner
@@ -38,6 +40,7 @@ from dd_lightning.learner.lightning import (
     TorchCheckpointIO,
     TrainerFn,
 )
+from dd_lightning.learner.meaning import with_datamodule
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.schedules import schedules_of
 from dd_lightning.learner.shards import local_part
@@ -92,6 +95,7 @@ class LearnerHooks(Strategy):
     _cuts: CutRecorder | None = None
     _taken_over: Sequence[tuple[Tensor, Tensor]] = ()  # weights, and copies of them
     _max_steps: int | None = None  # the Trainer's own limit, while it is raised
+    _divides_streams = True  # under data="shard"
     _is_counted = False  # this batch; a closure may be called several times
 
     # ------------------------------------------------------------------ what others may ask
@@ -113,13 +117,17 @@ class LearnerHooks(Strategy):
 
     @property
     def given_slot(self) -> int:
-        """The part of the data that the syncer gives this learner; 0 in a search of the `Tuner`."""
-        return 0 if self._only_searches else self._joined_early().data_slot
+        """The part of the data that the syncer gives this learner; 0 in a search of the `Tuner`.
+
+        A script that reads it splits its streams itself, so `data="shard"` leaves those alone.
+        """
+        self._divides_streams = False
+        return self._slot.index
 
     @property
     def num_data_slots(self) -> int:
         """Into how many parts the data is to be divided; 1 in a search of the `Tuner`."""
-        return 1 if self._only_searches else self._joined_early().num_data_slots
+        return self._slot.count
 
     @property
     def boundary_s(self) -> float | None:
@@ -186,14 +194,16 @@ class LearnerHooks(Strategy):
             self._join()
             self._take_over_loops()
 
-    def _joined_early(self) -> Learner:
+    @property
+    def _slot(self) -> DataSlot:
+        if self._only_searches:
+            return DataSlot(0, 1)
         if self._session is None and not (self._may_join and self._is_fitting):
-            raise RuntimeError(
-                "the data slot is asked for outside a fit, or before the learner can join; "
-                "allowed: in `train_dataloader` and the hooks after it."
-            )
+            if self._learner is not None and self._learner.has_finished:
+                return self._learner.slot
+            return ask_slot(self.options, self.runtime)
         self._join()
-        return self._joined
+        return self._joined.slot
 
     def _join(self) -> None:
         if self._session is not None:
@@ -202,7 +212,7 @@ class LearnerHooks(Strategy):
         checkpoints.claim(trainer, self.identity.learner, self._without_folder)
         scaler = getattr(self.precision_plugin, "scaler", None)
         adapter = TrainerAdapter(
-            dataclasses.replace(self.options, skip_to=getattr(trainer.datamodule, "skip_to", None)),
+            with_datamodule(self.options, module, trainer.datamodule),
             self.inner_name,
             self._is_group,
             root=self.model,
@@ -269,12 +279,27 @@ class LearnerHooks(Strategy):
         if self._differs_in_data and self._trainer._accelerator_connector.use_distributed_sampler:
             if self._is_group:
                 keep_order(dataloader)
-            elif self._replaces_samplers:
-                kwargs = self.distributed_sampler_kwargs
-                dataloader = with_own_sampler(dataloader, self.data, kwargs)
+            if self.data == "shard":
+                dataloader = self._shard(dataloader)
+            elif self._replaces_samplers and not self._is_group:
+                dataloader = with_own_order(dataloader, self.distributed_sampler_kwargs)
         if self._is_training and self._trainer.training:
             self._joined.reseed(dataloader)
         return super().process_dataloader(dataloader)
+
+    def _shard(self, loader: object) -> object:
+        if not isinstance(loader, DataLoader):
+            return loader
+        if isinstance(loader.dataset, IterableDataset) and not self._divides_streams:
+            return loader
+        slot = self._joined.slot
+        ranks = self.distributed_sampler_kwargs["num_replicas"] // slot.count
+        if is_shard(loader) and getattr(loader.sampler, "num_replicas", 0) > ranks:
+            raise SettingError(
+                'the training data is this learner\'s part already, and data="shard" would divide '
+                'it again; allowed here: data="seed".'
+            )
+        return shard_loader(loader, slot, ranks)
 
     @property
     def _differs_in_data(self) -> bool:

@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
+import inspect
+import logging
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
-from transformers import TrainerCallback
+from transformers import Trainer, TrainerCallback
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, OWNER_FILE, own_folder
 from dd_lightning.learner.counting import batch_of
+from dd_lightning.learner.data.sharding import is_shard, shard_dataset
+from dd_lightning.learner.data.slots import ask_slot
+from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
+
+log = logging.getLogger(__name__)
 
 
 class DecoupledDiLoCoCallback(TrainerCallback):
@@ -38,26 +49,83 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     ) -> None:
         self.options = Options.of(syncer, learner, **options)
         self._learner: Learner | None = None
+        self._is_divided = False  # the training data
         self._hook: RemovableHandle | None = None
 
     @property
     def learner(self) -> Learner:
         """For `data_slot` and `steps`, from the beginning of `train` on."""
         if self._learner is None:
-            raise RuntimeError("the learner is asked for before `trainer.train()` has begun.")
+            raise RuntimeError(
+                "the learner is asked for before `trainer.train()` has begun; its part of the data "
+                "is known sooner, by `dd_lightning.data_slot()`."
+            )
         return self._learner
 
     def load_global(self, module: nn.Module | None = None) -> None:
         """After `train`: put the global weights into the model. All ranks call it."""
         self.learner.load_global(module)
 
+    def on_init_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Choose the folder before a checkpoint is looked for, and divide the data before the
+        Trainer counts its steps."""
+        self._choose_folder(args)
+        if self.options.data == "shard":
+            trainer = _calling_trainer()
+            make = trainer.get_train_dataloader
+            trainer.get_train_dataloader = functools.partial(self._divided_loader, trainer, make)
+
+    def _choose_folder(self, args: Any) -> None:
+        given, name = Path(args.output_dir), self.options.identity.learner
+        own = of_rank_zero(lambda: str(own_folder(given, name)), str)
+        if own != str(given):
+            args.output_dir = own
+            log.warning(
+                "output_dir is %s, the folder of another learner, so this one saves into %s. If "
+                "that learner is gone for good, delete %s.",
+                given,
+                own,
+                given / OWNER_FILE,
+            )
+
+    def _divided_loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
+        """The data set is divided, not the loader: any sampler then works as on the whole."""
+        whole, learner = trainer.train_dataset, self._learner
+        has_joined = learner is not None and learner.session is not None
+        slot = self.learner.slot if has_joined else ask_slot(self.options)
+        trainer.train_dataset = shard_dataset(whole, slot)
+        try:
+            loader = make()
+        finally:
+            trainer.train_dataset = whole
+        self._is_divided = (
+            slot.count == 1 or is_shard(whole) or getattr(loader, "dataset", None) is not whole
+        )
+        return loader
+
+    def _adapter(self, args: Any, parts: dict[str, Any]) -> Adapter:
+        options, model = self.options, parts["model"]
+        if options.data == "shard" and not self._is_divided:
+            raise SettingError(
+                'data="shard" needs the callback in `Trainer(callbacks=[...])`, and a loader that '
+                'is made of `trainer.train_dataset`. Else use data="seed" with '
+                "`dd_lightning.data_slot().shard(dataset)`."
+            )
+        if options.tokenizer is None:
+            options = dataclasses.replace(options, tokenizer=parts.get("processing_class"))
+        adapter = Adapter.of(model, options, "Hugging Face Trainer")
+        # neighbouring ranks share a batch, as accelerate deals them
+        adapter.counts_tokens &= args.process_index % (getattr(model, "_tp_size", None) or 1) == 0
+        return adapter
+
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Join, from the Trainer's checkpoint if it has loaded one."""
         if args.deepspeed:
             raise SettingError(
                 "DeepSpeed cannot be a learner: it steps on copies of the parameters that it keeps "
-                "to itself, which would overwrite every merge. Use FSDP."
+                "to itself, which would overwrite every merge. Use DDP, or FSDP under Fabric."
             )
+        self._choose_folder(args)  # of a callback that was added later
         model, former = parts["model"], self._learner
         learner = self._learner = Learner(
             model,
@@ -65,7 +133,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             scheduler=parts["lr_scheduler"],
             max_steps=state.max_steps,
             scaler=getattr(parts["optimizer"], "scaler", None),
-            adapter=Adapter.of(model, self.options, "Hugging Face Trainer"),
+            adapter=self._adapter(args, parts),
         )
         if args.max_steps <= 0:
             learner.count_own_steps()
@@ -80,6 +148,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             # the Trainer restores the random states that go with this seed
             learner.streams.keep(own.get("seed"))
         at_end_of_script(learner.leave)  # the Trainer tells its callbacks of no exception
+        learner.has_own_part = self._is_divided
         learner.reseed(parts["train_dataloader"])
         self._stop_watching()
 
@@ -150,3 +219,13 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if self._hook is not None:
             self._hook.remove()
         self._hook = None
+
+
+def _calling_trainer() -> Any:
+    """The Trainer whose event this is: callbacks are given its parts, but not itself."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
+            return trainer
+        frame = frame.f_back
+    raise SettingError('data="shard" needs a transformers.Trainer to call this callback.')

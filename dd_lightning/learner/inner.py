@@ -136,17 +136,6 @@ class OverSingleDevice(LearnerHooks, SingleDeviceStrategy):
             )
         self._root_device = devices[0]
 
-    def _join(self) -> None:
-        super()._join()
-        assert self._session is not None
-        has_others = self._session.config.learners != 1
-        if self.data == "shard" and has_others and not self._replaces_samplers:
-            warnings.warn(
-                'data="shard" has no effect under inner="single_device", where Lightning replaces '
-                'no sampler: use inner="auto", or give each learner its own part of the data.',
-                stacklevel=2,
-            )
-
 
 class OverFSDP(LearnerHooks, FSDPStrategy):
     """`inner="fsdp"`: FSDP1. Two things work here that Lightning refuses with it: CPUs, for trying

@@ -14,13 +14,18 @@ from torch import nn
 
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.attachment import Attachment
+from dd_lightning.learner.checks.ranks import require_same_tensors
 from dd_lightning.learner.comm import Runtime, SocketRuntime
+from dd_lightning.learner.data.slots import check_promise, wanted_slot
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.group_session import FollowingSession, LeadingSession
+from dd_lightning.learner.meaning import meaning_of, tokenizer_of
 from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.values import GroupValues, ModelValues
+from dd_lightning.pretrained_files import pack
 from dd_lightning.protocol import CutLink, Join, LearnerLink, StateLink, join_of_cut
+from dd_lightning.protocol.model_files import FilesLink
 from dd_lightning.transport import each_syncer
 from dd_lightning.version import __version__
 
@@ -47,6 +52,7 @@ class Joining:
     takeover: bool
     optimizers: Sequence[Any] = ()
     bound: str = ""
+    _files: bytes = b""  # of the model, on rank 0
 
     def open(self) -> Session:
         """A session that the syncer has admitted.
@@ -57,13 +63,16 @@ class Joining:
         session = self._make_session()
         try:
             session.open()
+            assert session.welcome is not None  # it is admitted
+            check_promise(self.adapter.options, session.welcome)
         except BaseException as error:
             session.close(f"{type(error).__name__} while joining")
             run_id = self.restored.get("run_id")
             if isinstance(error, ConnectionError) and run_id and run_id in str(error):
                 raise CannotTakePart(
-                    f"{error}. Its checkpoint is of run {run_id}: to take part in another one, fit "
-                    "without ckpt_path (or load the weights alone), or join the run it is of."
+                    f"{error}. Its checkpoint is of run {run_id}: to take part in another one, "
+                    "load the weights alone (without ckpt_path, resume_from_checkpoint or "
+                    "load_state_dict of the learner), or join the run it is of."
                 ) from error
             raise
         return session
@@ -74,9 +83,12 @@ class Joining:
 
     def _make_session(self) -> Session:
         group, values = self.group, self._make_values()
+        if group is not None:
+            require_same_tensors(values.infos, group)
         if group is not None and not group.leads:
             position = int(self.restored.get("data_position", 0))
             return FollowingSession(values, group, self._runtime.now, position)
+        self._files = pack(self.module, tokenizer_of(self.adapter.options, self.module))
         join = self._join_message(values)
         part = self.restored["cut"] if join.cut else None
         address = self.adapter.options.identity.syncer.partition(",")[0]
@@ -102,7 +114,7 @@ class Joining:
             address=address,
             connect_timeout_s=options.connect_timeout_s,
             via=options.identity.via,
-            plugins=(states, CutLink()),
+            plugins=(states, CutLink(), FilesLink(self._files)),
         )
         comm = self._runtime.make_comm(link, values.infos)
         comm.traffic.keeps_theta = self.adapter.keeps_global
@@ -129,6 +141,8 @@ class Joining:
             first_run=welcome.run_id,
             data_slot=welcome.data_slot,
             wants_state=False,
+            meaning={},
+            has_files=False,
         )
         parts = self.restored["cut"].get("others", ()) if join.cut else ()
         attached = []
@@ -161,7 +175,10 @@ class Joining:
             wants_state=self.wants_state,
             data_position=int(restored.get("data_position", 0)),
             skips=options.skip_to is not None,
-            data_slot=options.data_slot,
+            data_slot=wanted_slot(options),
+            meaning=meaning_of(self.module, options),
+            may_differ=options.may_differ,
+            has_files=bool(self._files),
             strategy=self.adapter.name,
             ranks=1 if self.group is None else self.group.size,
             max_steps=self.max_steps,

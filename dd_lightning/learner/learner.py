@@ -26,10 +26,13 @@ from dd_lightning.learner.checks.base import Check, Closure, Training, warn
 from dd_lightning.learner.checks.first_pass import FirstPass
 from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
 from dd_lightning.learner.checks.outsiders import Outsiders
+from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, NEW_MODEL, Finished
 from dd_lightning.learner.checks.unsaved import Unsaved
 from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
+from dd_lightning.learner.data.epochs import epoch_remark
 from dd_lightning.learner.data.randomness import RandomStreams
+from dd_lightning.learner.data.sharding import DataSlot, is_shard
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
@@ -38,7 +41,8 @@ from dd_lightning.learner.options import Options
 from dd_lightning.learner.rates import StepRates
 from dd_lightning.learner.schedules import Schedule, Schedules
 from dd_lightning.learner.shards import reshard
-from dd_lightning.learner.state.entries import stepped_by
+from dd_lightning.learner.state.copies import following
+from dd_lightning.learner.state.entries import stepped_by, stepping
 from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated
 from dd_lightning.protocol import (
@@ -102,13 +106,16 @@ class Learner:
             key: path of this learner's key file (`dd-lightning keys new`); default: DD_KEY.
             tokens: function that counts the tokens of a batch.
             own_randomness: False leaves the global random generators as the script seeded them.
-            data: "none" leaves the seeds of samplers alone.
+            data: what `prepare` gives: "seed" an order of its own, "shard" a part, "none" neither.
             data_slot: the part of the data to ask for; default: the syncer's choice.
             skip_to: is called with the number of batches that this learner has drawn before.
             prefix: put before the names of the model's tensors, to share a run with learners whose
                 model is an attribute of that name, as in a LightningModule.
             connect_timeout: bound on the first connection, seconds or a timedelta.
             takeover: join although a living learner holds the id.
+            tokenizer: a tokenizer or processor of transformers, to be compared and exported.
+            meaning: further values by name in which all learners must agree, such as labels.
+            may_differ: fields in which this one may differ from the run; default: DD_MAY_DIFFER.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -150,6 +157,8 @@ class Learner:
         self.schedulers, self._scaler = _several(scheduler), scaler
         self._earlier: Finished | None = None  # a training of this process in the same run
         self._digest = BatchDigest()
+        self.has_own_part: bool | None = None  # of the data; None: no training loader was seen
+        self._has_told_epoch = False
         self._checks: list[Check] = []  # from `start` to `leave`
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
@@ -199,6 +208,11 @@ class Learner:
         """Into how many parts the data is to be divided."""
         return self.welcome.num_data_slots
 
+    @property
+    def slot(self) -> DataSlot:
+        """This learner's part of the data."""
+        return DataSlot(self.data_slot, self.num_data_slots, self.welcome.config["seed"])
+
     def step(
         self,
         tokens: int | Tensor | None = None,
@@ -236,11 +250,22 @@ class Learner:
         finally:
             self.resume()
 
+    def prepare(self, loader: Any) -> Any:
+        """Return the training loader to iterate over: under `data="shard"` this learner's part of
+        it, under `data="seed"` the loader itself, with an order of this learner's own."""
+        if self.adapter.options.data == "shard" and self.welcome.config["learners"] != 1:
+            loader = self.slot.shard(loader)
+        self.reseed(loader)
+        return loader
+
     def reseed(self, loader: Any) -> None:
         """Give this learner an order of its own in a loader whose sampler has its own seed or
         generator, as `DistributedSampler` has. Call it before iterating."""
         self.join()
         self.streams.make_own()
+        self.has_own_part = self.has_own_part or is_shard(loader)
+        if self._is_plain and self.adapter.options.data == "shard":
+            self.has_own_part = self.has_own_part or None  # `prepare` may have been forgotten
         if self.adapter.options.data == "seed":
             self.streams.reseed(loader, 1 if self.group is None else self.group.size)
 
@@ -395,9 +420,13 @@ class Learner:
         self.join()
         session, adapter, module = self._joined, self.adapter, self._module
         self._refuse_new_model()
-        optimizers = [getattr(one, "optimizer", one) for one in self.optimizers]  # of wrappers
+        optimizers = [stepping(one) for one in self.optimizers]
         adapter.stop.listen()
-        session.load(optimizers)
+        if self.group is not None:
+            self._checks = [RanksAgree(module, optimizers, session.config.algorithm, self.group)]
+        others = () if self.has_checkpoint else adapter.companions
+        with following(self._bare, others, session.syncers, self.group, self._warn):
+            session.load(optimizers)
         if self.group is None:
             session.exchange(InnerState(module, optimizers))
         else:
@@ -431,7 +460,7 @@ class Learner:
     def _begin_checks(self, optimizers: Sequence[Optimizer]) -> None:
         session, module = self._joined, self._module
         self.trail = Trail(stepped_by(optimizers, module))
-        self._checks = [self.trail]
+        self._checks.append(self.trail)
         if session.syncers:
             tensors, algorithm = session.syncers[0].join.tensors, session.config.algorithm
             is_first = self._earlier is None
@@ -567,6 +596,11 @@ class Learner:
             observer()
 
     def _report_batches(self) -> None:
+        if not self._has_told_epoch:
+            self._has_told_epoch, mode = True, self.adapter.options.data
+            if remark := epoch_remark(mode, self.has_own_part, self._joined.config):
+                log.log(logging.INFO if remark.is_note else logging.WARNING, "%s", remark.text)
+                self._say(remark)
         if digest := self._digest.take():
             self._say(FirstBatches(generation=0, digest=digest))
         if self._digest.is_over and self._watch is not None:

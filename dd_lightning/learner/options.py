@@ -7,7 +7,7 @@ import os
 import re
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -44,6 +44,9 @@ class Options:
     own_randomness: bool = True
     prefix: str = ""
     skip_to: Callable[[int], None] | None = None
+    tokenizer: Any = None
+    meaning: Mapping[str, Any] | None = None
+    may_differ: tuple[str, ...] = ()
 
     @classmethod
     def of(
@@ -54,13 +57,10 @@ class Options:
         key: str | None = None,
         data: str = "seed",
         connect_timeout: float | timedelta = 60.0,
-        can_shard: bool = False,
+        may_differ: str | Sequence[str] = (),
         **others: Any,
     ) -> Options:
         """From a user's arguments and the environment.
-
-        Args:
-            can_shard: whether the loop knows which of its loaders are for training.
 
         Raises:
             ValueError: an argument that is not allowed.
@@ -76,11 +76,7 @@ class Options:
                 f"data is {data!r}; allowed: {' | '.join(DATA_MODES)}. Use seed for an order of "
                 "its own per learner, shard for disjoint parts, none to leave the sampler alone."
             )
-        if data == "shard" and not can_shard:
-            raise SettingError(
-                'data is "shard", which needs Lightning\'s Trainer; allowed here: seed | none. '
-                "Divide the data set by the learner's data_slot and num_data_slots."
-            )
+        others["may_differ"] = _patterns(may_differ or os.environ.get("DD_MAY_DIFFER", ""))
         return cls(identity, data, connect_timeout_s=float(seconds), **others)
 
 
@@ -93,6 +89,18 @@ def check_codec(codec: object) -> None:
             f"the syncer's algorithm.codec is {codec!r}; allowed: {expected}, as in this site's "
             "file. Copy that file again."
         )
+
+
+def _patterns(given: str | Sequence[str]) -> tuple[str, ...]:
+    parts = given.split(",") if isinstance(given, str) else given
+    if not isinstance(parts, Sequence) or not all(
+        isinstance(one, str) and len(one) <= 200 for one in parts
+    ):
+        raise SettingError(
+            f"may_differ is {given!r:.100}; allowed: names of fields or patterns, as "
+            '"config.rope_theta,tokenizer.*".'
+        )
+    return tuple(one.strip() for one in parts if one.strip())
 
 
 def identify(syncer: str | None, learner: str | int | None, key: str | None) -> Identity:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Self
 
@@ -94,6 +94,11 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
             hyperparameters), so only files you trust. Default: what Lightning was told.
         own_randomness: False leaves the global random generators as the script has seeded them, so
             that learners with one seed draw the same noise and dropout masks.
+        tokenizer: a tokenizer or processor of transformers, to be compared and exported; default:
+            the attribute `processor` or `tokenizer` of the module or the datamodule.
+        meaning: further values by name in which all learners must agree, beside those that a
+            method `weights_meaning()` of the module or the datamodule returns.
+        may_differ: fields in which this learner may differ from the run; default: DD_MAY_DIFFER.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -114,6 +119,9 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
         validate_global: bool = False,
         ckpt_weights_only: bool | None = None,
         own_randomness: bool = True,
+        tokenizer: Any = None,
+        meaning: Mapping[str, Any] | None = None,
+        may_differ: str | Sequence[str] = (),
     ) -> None:
         self.options = Options.of(
             syncer,
@@ -125,7 +133,9 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
             takeover=takeover,
             data_slot=data_slot,
             own_randomness=own_randomness,
-            can_shard=True,
+            tokenizer=tokenizer,
+            meaning=meaning,
+            may_differ=may_differ,
         )
         self.validate_global, self.ckpt_weights_only = validate_global, ckpt_weights_only
 

@@ -10,6 +10,7 @@ for (`transfers.py`).
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import re
 from collections import Counter
@@ -58,6 +59,8 @@ from dd_lightning.learner.transfers import (
 )
 from dd_lightning.protocol import TensorInfo, Why, checksum, some_names
 from dd_lightning.transport import as_real
+
+log = logging.getLogger(__name__)
 
 SAMPLE = 16  # elements of a frozen parameter that are compared
 _FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
@@ -512,8 +515,20 @@ class ModelValues:
             self._changed[name] = asked  # it travels the next time
         elif how := asked.value:
             del self._original[name]
-            if (how == _AS_QUEUE or _QUEUE_NAME.search(name)) and not self._always_averaged(name):
+            if self._always_averaged(name):
+                return
+            if _QUEUE_NAME.search(name):
                 self.left[name] = Why.QUEUE
+            elif how == _AS_QUEUE:  # it depends on the batch, so it must not decide
+                log.warning(
+                    "one block of rows of the buffer %s has changed, and it is averaged between "
+                    "learners. If it is a queue, name it in algorithm.local_tensors.",
+                    name,
+                )
+
+    def keep_queues(self, names: Collection[str]) -> None:
+        """The run has taken these buffers for queues, perhaps in an earlier version."""
+        self.left |= dict.fromkeys(self.buffers.intersection(names), Why.QUEUE)
 
 
 def _how_changed(before: Tensor, now: Tensor) -> Tensor:

@@ -14,7 +14,14 @@ from dd_lightning.protocol.config import OF_LEARNERS
 from dd_lightning.protocol.layout import Layout, build_layout, first_transfer_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
-from dd_lightning.protocol.messages import PROTOCOL_VERSION, Join, Refused, SendInitial, Welcome
+from dd_lightning.protocol.messages import (
+    PROTOCOL_VERSION,
+    Join,
+    Refused,
+    SendInitial,
+    SlotGiven,
+    Welcome,
+)
 from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
@@ -36,10 +43,14 @@ class Admission:
         self.progress = progress or RunProgress(run)
         self.run, self.rounds = run, rounds
         self.refused = RefusalRows(run, most=1)
+        self._promised: dict[str, int] = {}  # data slots of learners that have not joined yet
         self._layout: Layout | None = None  # of the first join; of many tensors it takes seconds
 
     def join(self, session: str, message: Join, now: float, peer_address: str) -> Member | None:
         """Admit, repeat the answer, or refuse. The member, if this is a new one."""
+        if message.asks_slot:
+            self._promise_slot(session, message, now)
+            return None
         holder = self.run.members.get(message.learner)
         same_process = holder is not None and holder.join.incarnation == message.incarnation
         if holder is not None and same_process and message.number <= holder.join.number:
@@ -154,7 +165,19 @@ class Admission:
             difference = run.layout.difference(message.tensors, bool(message.run_id))
             if difference is not None:
                 return f"its model is not the run's: {difference}"
-        return None
+        return run.meaning.objection(message)
+
+    def _promise_slot(self, session: str, message: Join, now: float) -> None:
+        """Tell a learner its data slot before it joins. Others get that slot last."""
+        run, count = self.run, self.run.config.num_data_slots
+        slot = run.slots.get(message.learner)
+        if slot is None:
+            self._free_a_slot(range(count), now)
+            slot = self._choose_slot(message)
+            others = {name: one for name, one in self._promised.items() if one != slot}
+            self._promised = others | {message.learner: slot}
+        given = SlotGiven(run_id=run.run_id, index=slot % count, count=count, seed=run.config.seed)
+        run.say(session, given)
 
     def _give_slot(self, session: str, message: Join, now: float) -> bool:
         """Give a newcomer a data slot, or refuse it. In this order: a free one; that of a learner
@@ -176,6 +199,7 @@ class Admission:
                 self._refuse(session, message, reason, now, retry_s=3 * rejoin_s * may_free)
                 return False
         run.slots[message.learner] = slot
+        self._promised.pop(message.learner, None)
         if slot >= count:
             run.warn_once(
                 f"shares {slot}",
@@ -205,7 +229,12 @@ class Admission:
         Slot n + k of a run with n has the data of slot k, and a position of its own in it."""
         taken = set(self.run.slots.values())
         count = self.run.config.num_data_slots
+        promised = {slot for name, slot in self._promised.items() if name != message.learner}
+        if not message.continues and not (taken | promised).issuperset(range(count)):
+            taken |= promised
         wanted = message.data_slot
+        if wanted is None:
+            wanted = self._promised.get(message.learner)
         if wanted is None and message.learner.isdecimal():
             wanted = int(message.learner)
         slots = itertools.count()
@@ -279,6 +308,8 @@ class Admission:
             assert self._layout is not None  # there was no objection
             run.set_layout(self._layout)
         run.first_run = message.first_run
+        if allowed := run.meaning.admit(message):
+            run.warn_once(f"meaning {learner}", allowed)
         resumptions = (plugin.resume(message, now) for plugin in run.plugins)
         resume = next((found for found in resumptions if found is not None), None)
         # A process that was restored from its part of a consistent cut holds something to build on

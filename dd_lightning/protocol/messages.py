@@ -202,6 +202,10 @@ class Join(Message):
     pid: int = 0
     release: OptionalName = ""  # of dd_lightning
     bound: OptionalName = ""  # `BY_STEPS`, `BY_ITSELF`, or unknown
+    asks_slot: bool = False  # it does not join yet, and is answered by `SlotGiven`
+    meaning: dict[str, Text] = {}  # what gives its weights their meaning, by field
+    may_differ: tuple[Name, ...] = ()  # patterns of those fields in which learners may differ
+    has_files: bool = False  # such as a tokenizer's: it answers `FilesWanted`
 
 
 class Initial(OfGeneration):
@@ -319,6 +323,15 @@ class Remark(OfGeneration):
     """A learner's warning about its model, for the operator, who may never read its log."""
 
     text: Annotated[str, msgspec.Meta(max_length=MOST_REMARK_CHARACTERS)]
+    is_note: bool = False  # no reason to worry
+
+
+class FilesPart(OfGeneration):
+    """Answer to `FilesWanted`: bytes of a zip archive that is `total` bytes long."""
+
+    offset: Count
+    total: Count
+    data: bytes
 
 
 class UnsavedBuffers(OfGeneration):
@@ -422,6 +435,21 @@ class Refused(Message):
     reason: str
     fatal: bool = True
     retry_s: Seconds = 0.0  # the lease of the id's holder, whose close we may not have seen yet
+
+
+class SlotGiven(Message):
+    """Answer to `Join.asks_slot`: the data slot that is kept for this learner."""
+
+    run_id: str
+    index: Count
+    count: Count
+    seed: int
+
+
+class FilesWanted(OfGeneration):
+    """Send the part of your model's files that begins at this byte."""
+
+    offset: Count
 
 
 class Rejoin(OfGeneration):
@@ -688,6 +716,7 @@ TO_SYNCER = (
     | Checkpointed
     | FirstBatches
     | Remark
+    | FilesPart
     | UnsavedBuffers
     | ClockTaken
     | Finish
@@ -703,6 +732,8 @@ TO_SYNCER = (
 TO_LEARNER = (
     Welcome
     | Refused
+    | SlotGiven
+    | FilesWanted
     | Rejoin
     | SendInitial
     | Fragment

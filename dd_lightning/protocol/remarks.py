@@ -24,7 +24,11 @@ class Remarks(SyncerPlugin):
     def _remark(self, member: Member, message: Remark, _: Any, now: float) -> None:
         text = "".join(one if one.isprintable() else " " for one in message.text)
         key = f"remark {text}"
-        if key not in self.run.warned and self._said[member.learner] < MOST_REMARKS:
+        if message.is_note:
+            if text not in self.run.notes and self._said[member.learner] < MOST_REMARKS:
+                self._said[member.learner] += 1
+                self.run.note(text)
+        elif key not in self.run.warned and self._said[member.learner] < MOST_REMARKS:
             self._said[member.learner] += 1
             self.run.warn_once(key, f"learner {member.learner}: {text}")
 

@@ -29,6 +29,7 @@ from dd_lightning.protocol.health import Health
 from dd_lightning.protocol.layout import Layout, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.loss_watch import LossWatch
+from dd_lightning.protocol.meaning import Meaning
 from dd_lightning.protocol.members import (
     FINISHING,
     JOINING,
@@ -360,6 +361,7 @@ class RunState:
         self.sessions: dict[str, tuple[str, int]] = {}  # to learner and generation
         self.generations: dict[str, int] = {}
         self.slots: dict[str, int] = {}
+        self.meaning = Meaning()
         self.positions = DataPositions()
         self.ever_joined = False
         self.lost_at: dict[str, float] = {}  # learner id to when its generation ended unplanned
@@ -647,6 +649,7 @@ class RunState:
             "training": len(self.live) - len(self.handed_in),  # who is to come back
             "generations": dict(self.generations),
             "slots": dict(self.slots),
+            "meaning": asdict(self.meaning),
             "positions": self.positions.state(),
             "accounts": [account.state() for account in self.accounts.values()],
             "past": {learner: asdict(past) for learner, past in self.past.items()},
@@ -682,6 +685,7 @@ class RunState:
         self.merges = state["merges"]
         self.generations = dict(state["generations"])
         self.slots = dict(state["slots"])
+        self.meaning = Meaning(**state.get("meaning", {}))  # absent in older ones
         self.positions = DataPositions(state.get("positions", ()))  # absent in older ones
         accounts = [Account.restore(row) for row in state["accounts"]]
         self.accounts = {account.incarnation: account for account in accounts}

@@ -45,6 +45,7 @@ from dd_lightning.protocol.messages import (
     Stay,
     TensorInfo,
 )
+from dd_lightning.protocol.model_files import FilesCollector
 from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.remarks import Remarks
 from dd_lightning.protocol.rounds import Rounds
@@ -113,7 +114,7 @@ class SyncerCore:
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
         self.fates = FateReport()
-        for plugin in (*plugins, self.fates, self.ending.last, Remarks()):
+        for plugin in (*plugins, self.fates, self.ending.last, FilesCollector(), Remarks()):
             self.run.plugins.append(plugin)
             plugin.attach(self)
             self._handlers |= plugin.handlers
@@ -367,8 +368,8 @@ class SyncerCore:
                     "same batches",
                     f"learners {other.learner} and {member.learner} train on the same batches, so "
                     "one of them adds nothing. Shuffle the data, give each a part of it "
-                    '(data="shard"), or split a stream by the data slot (strategy.given_slot, '
-                    "learner.data_slot)",
+                    '(data="shard", or by dd_lightning.data_slot()), and in a plain loop use '
+                    "learner.prepare(loader)",
                 )
 
     def _finish(self, member: Member, message: Finish, _: Any, now: float) -> None:

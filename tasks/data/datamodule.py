@@ -178,6 +178,13 @@ class ShardDataModule(pl.LightningDataModule):
         """Manifest of the prepared folder."""
         return read_manifest(self.folder)
 
+    def weights_meaning(self) -> dict[str, Any]:
+        """What the numbers in a batch stand for; all learners must agree in it."""
+        manifest = self.manifest()
+        found = {name: manifest.info.get(name) for name in ("classes", "words")}
+        found["tokenizer"] = manifest.files.get("tokenizer.json")
+        return {name: value for name, value in found.items() if value is not None}
+
     def groups(self) -> Groups | None:
         """Groups of the prepared folder's samples, where its source has any."""
         return read_groups(self.folder, self.manifest())

@@ -104,6 +104,10 @@ class ClassifierModule(PretrainingModule):
         if names := getattr(self.trainer.datamodule, "classes", None):  # type: ignore[attr-defined]
             self._set_classes(len(names), "the data has")
 
+    def weights_meaning(self) -> dict[str, Any]:
+        """All learners must number the classes alike."""
+        return {"classes": getattr(self.trainer.datamodule, "classes", None)}  # type: ignore[attr-defined]
+
     def configure_for(self, weights: Mapping[str, Tensor]) -> None:
         """Build the network for these trained weights without the data, by their head's size."""
         if not hasattr(self, "model"):

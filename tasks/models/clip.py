@@ -212,6 +212,11 @@ class CLIPModule(PretrainingModule):
         self._pairs = []
         return means | recalls(*map(torch.cat, zip(*batches, strict=True))) if batches else means
 
+    def weights_meaning(self) -> dict[str, Any]:
+        """All learners must have the same configuration, which names the tokenizer."""
+        config = {"quick_gelu": False} | self.config
+        return {f"config.{name}": value for name, value in config.items()}
+
     def export_open_clip(self, folder: Path) -> None:
         """Write what `open_clip.create_model_and_transforms(f"local-dir:{folder}")` loads."""
         from open_clip.push_to_hf_hub import save_for_hf

@@ -37,8 +37,13 @@ class GPTModule(pl.LightningModule):
         super().__init__()
         gpt, optimizer = dict(gpt or {}), dict(optimizer or {})
         self.save_hyperparameters()  # plain dicts by now: checkpoints load with weights_only=True
-        self.model = self.build_model(build_config(GPTConfig, "gpt", gpt))
+        self._gpt = build_config(GPTConfig, "gpt", gpt)
+        self.model = self.build_model(self._gpt)
         self.optimizer_config = build_config(OptimizerConfig, "optimizer", optimizer)
+
+    def weights_meaning(self) -> dict[str, Any]:
+        """All learners must agree in the number of heads, which no shape shows."""
+        return {"gpt.heads": self._gpt.heads}
 
     def build_model(self, config: GPTConfig) -> GPT:
         """The network that is trained; a variant replaces it."""

@@ -20,9 +20,9 @@ INNER = ("auto", "single_device", "ddp", "ddp_spawn", "fsdp", "fsdp2")
 """Columns. Of the groups learner 0 is one of two ranks, and learner 1 a single process."""
 PICKLED = "What spawned ranks get is pickled, which cannot be done to a compiled LightningModule."
 IN_THE_RANKS = (
-    "What the test looks at stays in spawned ranks, which are `ddp`'s once they have started."
+    "Not tested: the result stays in the spawned processes, which run the same code as `ddp`."
 )
-WRAPPED = "A module that FSDP1 has wrapped before is refused by a learner, in words."
+WRAPPED = "A learner raises an error for a module that FSDP1 has already wrapped."
 IN_FORWARD = (
     "Lightning runs `training_step` within FSDP1's forward pass, where torch has no backward pass."
 )

@@ -214,7 +214,7 @@ def test_sigterm_ends_the_loop_after_its_step_with_a_code_to_restart_on(syncer, 
 
 
 @pytest.mark.parametrize(
-    ("options", "said"), [({"max_steps": 0}, "above 0"), ({"data": "shard"}, "data_slot")]
+    ("options", "said"), [({"max_steps": 0}, "above 0"), ({"may_differ": 5}, "patterns")]
 )
 def test_wrong_arguments_are_refused(options, said):
     with pytest.raises(ValueError, match=said):

@@ -49,11 +49,11 @@ def test_flags_queues_and_counters_are_one_learners(tmp_path):
     got, warned = result.export()
     assert got.keys() == models[0].state_dict().keys() and not warned
     assert got["0.ready"].item() is True and got["0.seen"].item() == s.STEPS
-    for keys in (got["1.keys"], models[0][1].keys, models[1][1].keys):
+    for keys in (got["1.queue"], models[0][1].queue, models[1][1].queue):
         torch.testing.assert_close(keys.norm(dim=1), torch.ones(64))
-    assert not torch.equal(models[0][1].keys, models[1][1].keys)
-    assert result.fates["1.keys"] == result.fates["2.norm.num_batches_tracked"] == "own"
-    assert "2.norm.running_mean" not in result.fates and result.said.count("1.keys") == 1
+    assert not torch.equal(models[0][1].queue, models[1][1].queue)
+    assert result.fates["1.queue"] == result.fates["2.norm.num_batches_tracked"] == "own"
+    assert "2.norm.running_mean" not in result.fates and result.said.count("1.queue") == 1
 
 
 def test_what_appears_or_changes_its_shape_reaches_a_new_module(tmp_path):

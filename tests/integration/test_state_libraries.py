@@ -76,7 +76,10 @@ def test_a_language_model_has_the_loss_of_the_global_weights(tmp_path, capsys):
     loaded = AutoModelForCausalLM.from_pretrained(folder)
     assert loss(loaded, HELD_OUT).item() == pytest.approx(loss(module.model, HELD_OUT).item())
     assert loss(loaded, HELD_OUT) < loss(start, HELD_OUT) - 0.5
-    assert loaded.generation_config.max_length == 77 and "warning:" not in warned
+    assert (
+        loaded.generation_config.max_length == 77
+        and warned.count("warning:") == warned.count("no tokenizer") == 1
+    )
 
 
 def test_lora_comes_home_as_an_adapter(tmp_path, capsys):
@@ -92,7 +95,7 @@ def test_lora_comes_home_as_an_adapter(tmp_path, capsys):
     before = loss(base, TEXTS[0]).item()
     after = loss(PeftModel.from_pretrained(base, folder), TEXTS[0]).item()
     assert after == pytest.approx(loss(module.model, TEXTS[0]).item()) and after < 0.9 * before
-    assert "warning:" not in warned
+    assert warned.count("warning:") == warned.count("no tokenizer") == 1
 
 
 def test_the_ema_of_a_unet_is_trained(tmp_path, capsys):

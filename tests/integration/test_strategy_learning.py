@@ -226,13 +226,6 @@ def test_a_checkpoint_under_manual_optimization_counts_the_step_before_it(syncer
     assert (state["step"], state["data_position"]) == (5, 5)
 
 
-def test_shards_need_a_sampler_of_lightning(syncer):
-    syncer(config(2, algorithm={"min_learners": 1}))
-    strategy = DecoupledDiLoCoStrategy(ADDRESS, learner="0", inner="single_device", data="shard")
-    with pytest.warns(UserWarning, match="has no effect"):
-        trainer(3, strategy=strategy).fit(Regression(), loader())
-
-
 def test_tokens_of_all_micro_batches_count_with_their_step(syncer):
     running = syncer(config())
     strategy = DecoupledDiLoCoStrategy(ADDRESS, learner="0", tokens=lambda batch: 100)

@@ -161,7 +161,7 @@ def test_sampler_kwargs():
     assert sampler_kwargs(inner, "none", slot=1, **options) == inner
     assert sampler_kwargs(inner, "shard", slot=2, **options | {"training": False}) == inner
     shards = [sampler_kwargs(inner, "shard", slot=slot, **options) for slot in range(3)]
-    assert [(s["num_replicas"], s["rank"]) for s in shards] == [(6, 1), (6, 3), (6, 5)]
+    assert [(s["num_replicas"], s["rank"]) for s in shards] == [(6, 3), (6, 4), (6, 5)]
     assert {s["seed"] for s in shards} == {5}
     seeds = [sampler_kwargs(inner, "seed", slot=slot, **options) for slot in range(3)]
     assert len({s["seed"] for s in seeds}) == 3

@@ -97,6 +97,9 @@ class RandomStreams:
                 part.initial_seed = mixed(seed, self._loader_salt)
             if isinstance(generator := getattr(part, "generator", None), torch.Generator):
                 generators.add(generator)
+                # such a sampler seeds its generator anew in each epoch
+                if isinstance(vars(part).get("seed"), int) and not hasattr(part, "rank"):
+                    part.seed = mixed(part.seed, self._loader_salt)
         for generator in generators:
             generator.manual_seed(mixed(generator.initial_seed(), self._loader_salt))
 
@@ -109,6 +112,7 @@ def parts_of(loader: Any) -> Iterator[Any]:
         inner = [getattr(part, name, None) for name in _INNER]
         if isinstance(part, DistributedSampler):  # Lightning's wrapper of another sampler
             inner.append(getattr(part.dataset, "_sampler", None))
+        inner += getattr(part, "batch_samplers", ())  # of sentence-transformers
         for one in inner:
             if id(one) not in seen:
                 seen.add(id(one))

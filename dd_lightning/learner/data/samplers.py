@@ -9,16 +9,12 @@ from __future__ import annotations
 from typing import Any
 
 from torch.utils.data import (
-    BatchSampler,
     DataLoader,
     DistributedSampler,
-    IterableDataset,
-    RandomSampler,
-    SequentialSampler,
 )
 
-from dd_lightning.errors import SettingError
 from dd_lightning.learner.data.randomness import parts_of
+from dd_lightning.learner.data.sharding import shuffles
 from dd_lightning.learner.lightning import DistributedSamplerWrapper, _update_dataloader
 
 
@@ -39,7 +35,7 @@ def sampler_kwargs(
         return {
             **inner,
             "num_replicas": ranks * slots,
-            "rank": slot * ranks + inner["rank"],
+            "rank": inner["rank"] * slots + slot,  # disjoint whatever ranks the others have
             "seed": seed,
         }
     # slots are far fewer than the stride, so no two learners of neighbouring seeds share an order
@@ -51,41 +47,15 @@ def keep_order(loader: Any) -> None:
     parts = list(parts_of(loader))
     for part in parts:
         if isinstance(part, DistributedSamplerWrapper):
-            part.shuffle = part.shuffle and any(map(_shuffles, parts))
+            part.shuffle = part.shuffle and any(map(shuffles, parts))
 
 
-def with_own_sampler(loader: Any, mode: str, kwargs: dict[str, Any]) -> Any:
-    """The training loader of a learner of one process.
+def with_own_order(loader: Any, kwargs: dict[str, Any]) -> Any:
+    """The training loader of a learner of one process, shuffled as a group's would be.
 
     Args:
-        mode: "seed" or "shard".
         kwargs: of its `DistributedSampler`.
-
-    Raises:
-        ValueError: shards of a batch sampler that cannot be made anew.
     """
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+    if not isinstance(loader, DataLoader) or not shuffles(loader.sampler):
         return loader
-    parts = list(parts_of(loader))
-    if any(isinstance(part, DistributedSampler) for part in parts):
-        return loader
-    if mode == "seed" and not _shuffles(loader.sampler):
-        return loader
-    batches = loader.batch_sampler
-    if not isinstance(batches, BatchSampler | None):
-        raise SettingError(
-            f'data="shard" cannot divide the batch sampler {type(batches).__name__}: use '
-            'data="seed", or divide the data set by strategy.given_slot.'
-        )
-    sampler: Any = loader.sampler if batches is None else batches.sampler
-    if _shuffles(sampler) or type(sampler) is SequentialSampler:
-        own = DistributedSampler[Any](loader.dataset, shuffle=_shuffles(sampler), **kwargs)
-    else:
-        own = DistributedSamplerWrapper(sampler, shuffle=False, **kwargs)
-    return _update_dataloader(loader, own)
-
-
-def _shuffles(sampler: Any) -> bool:
-    """Whether it is what `shuffle=True` makes: every sample once."""
-    is_random = type(sampler) is RandomSampler and not sampler.replacement
-    return is_random and sampler.num_samples == len(sampler.data_source)
+    return _update_dataloader(loader, DistributedSampler[Any](loader.dataset, **kwargs))

@@ -10,9 +10,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.errors import SettingError
 from dd_lightning.learner.shards import is_sharded, place_of
 
 _VALUES = operator.methodcaller("values")
@@ -109,6 +111,26 @@ class Entries:
                         continue
                     is_pinned = is_sharded(tensor) or hasattr(tensor, "_fsdp_flattened")
                     yield name, Entry(table, key, table is owner._parameters, tensor, is_pinned)
+
+
+def stepping(given: Any) -> Optimizer:
+    """The optimizer whose steps can be followed, inside wrappers such as accelerate's or Opacus'.
+
+    Raises:
+        SettingError: there is none, or several.
+    """
+    found: Optimizer = getattr(given, "optimizer", given)
+    while not hasattr(found, "_optimizer_step_post_hooks"):  # `Optimizer.__init__` makes them
+        inner = {
+            one for one in getattr(found, "__dict__", {}).values() if isinstance(one, Optimizer)
+        }
+        if len(inner) != 1:
+            raise SettingError(
+                f"optimizer is a {type(given).__name__}; allowed: a torch.optim.Optimizer, or a "
+                "wrapper of one. Give the optimizers inside it, as a list."
+            )
+        (found,) = inner
+    return found
 
 
 def stepped_by(optimizers: Iterable[Any], module: nn.Module) -> list[Tensor]:

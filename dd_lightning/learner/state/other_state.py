@@ -127,10 +127,26 @@ class OtherState:
         self._digests |= {n: self._digest(n) for n in self._constants if n not in self._digests}
         came = {name for part in self._parts() for name in part.came}
         mine = {name for name in self._constants if name not in came and not self._is_local(name)}
-        taken = {} if has_own else self._constants_of(theirs, mine) | self._state_of(theirs, mine)
+        if has_own:
+            taken = self._constants_of(theirs, mine & self._frozen_bases())
+        else:
+            taken = self._constants_of(theirs, mine) | self._state_of(theirs, mine)
+        for part in self._parts():
+            part.keep_queues([name for name, one in theirs.items() if one.why == Why.QUEUE])
         self._values.write_named(taken)
         self._digests |= {name: self._digest(name) for name in taken}
         self._watch = Watch(self._entries.find, self._digests)
+
+    def _frozen_bases(self) -> set[str]:
+        """The parameters below adapters, which a learner's checkpoint need not hold."""
+        return {
+            name
+            for prefix, model in find_pretrained(self._entries.module).items()
+            if (adapters := getattr(model, "peft_config", None))
+            for name, entry in self._entries.by_name.items()
+            if entry.is_parameter and name.startswith(prefix)
+            if adapters.keys().isdisjoint(name.split("."))
+        }
 
     def _constants_of(self, theirs: Mapping[str, Extra], mine: set[str]) -> dict[str, Tensor]:
         taken, differing = {}, []

@@ -1,0 +1,100 @@
+"""Refuses a learner whose ranks hold different models.
+
+A merge is written into all ranks alike, so it would destroy a pipeline stage, or experts that each
+rank has for itself. Shards of FSDP and DTensors are known as such, and are merged.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import msgspec
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from dd_lightning.algorithm import canonical_name
+from dd_lightning.errors import SettingError
+from dd_lightning.learner.checks.base import Check
+from dd_lightning.learner.errors import PrintedAlone
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.state.entries import Entries, is_plain, stepped_by
+from dd_lightning.learner.state.sample import rounded_sample
+from dd_lightning.protocol import AlgorithmConfig, TensorInfo, some_names
+from dd_lightning.transport import digest_of
+
+STEPS = 3  # after which parameters are compared again; a warm-up begins with a rate of 0
+
+
+class RanksDiffer(PrintedAlone, SettingError):
+    """The ranks of one learner do not train the same parameters."""
+
+
+def require_same_tensors(tensors: Sequence[TensorInfo], group: Group) -> None:
+    """Before the join, on all ranks. Raises RanksDiffer for other names or shapes of parameters."""
+    own = [(one.name, str(one.shape)) for one in tensors if one.kind != "buffer"]
+    collected = group.collect(msgspec.msgpack.encode(own))
+
+    def differing() -> str:
+        each = [msgspec.msgpack.decode(one, type=set[tuple[str, str]]) for one in collected]
+        return some_names({name for name, _ in set.union(*each) - set.intersection(*each)})
+
+    if names := group.shared(differing, str):
+        raise RanksDiffer(
+            f"the ranks of this learner have different parameters ({names}), as pipeline stages "
+            "do; allowed: the same model on every rank, whole or sharded by FSDP or as DTensors."
+        )
+
+
+class RanksAgree(Check):
+    """Made on all ranks before the global weights are loaded. Raises RanksDiffer for parameters
+    that DDP is told to ignore, and for those that differ by rank both now and after a first step.
+    Only where some differ now do those steps wait for the device."""
+
+    def __init__(
+        self,
+        module: nn.Module,
+        optimizers: Sequence[Optimizer],
+        algorithm: AlgorithmConfig,
+        group: Group,
+    ) -> None:
+        self._group, self._steps = group, 0
+        trained, local = set(map(id, stepped_by(optimizers, module))), algorithm.local_tensors
+        whole = {
+            name: entry.tensor
+            for name, entry in sorted(Entries(module).by_name.items())
+            if id(entry.tensor) in trained and is_plain(entry.tensor) and not entry.is_pinned
+            if not (local and re.search(local, name))
+        }
+        ignored = {
+            canonical_name(f"{path}.{name}".lstrip("."))
+            for path, child in module.named_modules()
+            for name in vars(child).get("_ddp_params_and_buffers_to_ignore", ())
+        }
+        if group.size > 1:
+            _refuse(sorted(ignored & whole.keys()))
+        self._suspects = self._differing(whole)
+
+    def after_step(self) -> None:
+        self._steps += 1
+        if self._suspects and self._steps <= STEPS:
+            _refuse(list(self._differing(self._suspects)))
+
+    def _differing(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        own = {name: int(digest_of(rounded_sample(one))) for name, one in tensors.items()}
+        first = self._group.shared(lambda: own, dict[str, int])
+        rows = self._group.all_gather(
+            [0, *(own.get(name, its) != its for name, its in first.items())]
+        )
+        return {
+            name: tensors[name] for at, name in enumerate(first, 1) if any(row[at] for row in rows)
+        }
+
+
+def _refuse(names: Sequence[str]) -> None:
+    if names:
+        raise RanksDiffer(
+            f"each rank trains its own values of {some_names(names)}, which a merge "
+            "would overwrite with rank 0's. Average their gradients (DDP), make them DTensors, or "
+            "name them in algorithm.local_tensors to keep them out of the merges."
+        )

@@ -1,0 +1,240 @@
+"""`data="shard"`: M learners pass over the data once, in an M-th of the steps.
+
+Data is divided by samples, first among learners and then among a learner's ranks. So the parts are
+disjoint whatever batch size and number of ranks each learner has.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import sys
+from collections.abc import Iterator, Mapping, Sized
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    Sampler,
+    SequentialSampler,
+    Subset,
+)
+
+from dd_lightning.errors import SettingError
+from dd_lightning.learner.checkpoints import restore_rng, rng_states
+from dd_lightning.learner.data.randomness import mixed, parts_of
+
+_MARK = "_dd_lightning_slot"  # attribute of a data set that is a learner's part
+
+
+@dataclass(frozen=True, slots=True)
+class DataSlot:
+    """A learner's part of the data: number `index` of `count`. `seed` is the run's."""
+
+    index: int
+    count: int
+    seed: int = 0
+
+    def shard(self, data: Any) -> Any:
+        """Return this learner's part of a `DataLoader`, a data set or a stream.
+
+        A loader that shuffles is divided anew in each epoch, and a data set once. As under DDP, up
+        to `count - 1` samples are repeated to make the parts equally long. A stream must have the
+        same order at all learners. `data` itself stays whole, and a part is not divided again.
+
+        Raises:
+            SettingError: a loader with a batch sampler of its own, or another kind of object.
+        """
+        if isinstance(data, DataLoader):
+            ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+            return shard_loader(data, self, ranks)
+        return shard_dataset(data, self)
+
+
+def is_shard(data: Any) -> bool:
+    """Whether a loader or data set is a learner's part already."""
+    if isinstance(data, DataLoader):
+        return is_shard(data.dataset) or any(isinstance(p, ShardSampler) for p in parts_of(data))
+    return _MARK in getattr(data, "__dict__", ())
+
+
+def shuffles(sampler: Any) -> bool:
+    """Whether it is what `shuffle=True` makes: every sample once."""
+    is_random = type(sampler) is RandomSampler and not sampler.replacement
+    return is_random and sampler.num_samples == len(sampler.data_source)
+
+
+# --------------------------------------------------------------------- data sets and streams
+
+
+def shard_dataset(data: Any, slot: DataSlot) -> Any:
+    """A learner's part. One of the `datasets` library stays of its class."""
+    if slot.count == 1 or is_shard(data):
+        return data
+    datasets: Any = sys.modules.get("datasets")
+    part: Any
+    if isinstance(data, Mapping) and all(isinstance(name, str) for name in data):
+        kind: Any = type(data)
+        return kind({name: shard_dataset(one, slot) for name, one in data.items()})
+    if hasattr(datasets, "IterableDataset") and isinstance(data, datasets.IterableDataset):
+        from datasets.distributed import split_dataset_by_node
+
+        part = split_dataset_by_node(data, slot.index, slot.count)
+        part._epoch = data._epoch  # a tensor: `set_epoch` of the whole reaches the part
+    elif isinstance(data, IterableDataset):
+        part = (SizedStreamShard if isinstance(data, Sized) else StreamShard)(data, slot)
+    elif hasattr(data, "__len__") and hasattr(data, "__getitem__"):
+        rows = sorted(DistributedSampler[int](data, slot.count, slot.index, seed=slot.seed))
+        is_arrow = isinstance(data, getattr(datasets, "Dataset", ()))
+        part = data.select(rows) if is_arrow else Subset(data, rows)
+    else:
+        raise SettingError(
+            f'data="shard" cannot divide a {type(data).__name__}; allowed: a DataLoader, a Dataset '
+            "or an IterableDataset. Divide other data by `dd_lightning.data_slot()`."
+        )
+    vars(part)[_MARK] = slot
+    return part
+
+
+class StreamShard(IterableDataset[Any]):
+    """Every M-th sample of a stream. Attributes are read from the stream and set on it."""
+
+    def __init__(self, stream: Any, slot: DataSlot) -> None:
+        vars(self).update(_stream=stream, _slot=slot)
+
+    def __iter__(self) -> Iterator[Any]:
+        samples, index = iter(self._stream), self._slot.index
+        # whole rounds, so that a position which the stream saves is that of all learners
+        while dealt := list(itertools.islice(samples, self._slot.count)):
+            yield from dealt[index : index + 1]
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_stream" or name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self._stream, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._stream, name, value)
+
+
+class SizedStreamShard(StreamShard):
+    """The part of a stream that knows its length."""
+
+    def __len__(self) -> int:
+        return len(range(self._slot.index, len(self._stream), self._slot.count))
+
+
+# --------------------------------------------------------------------- loaders
+
+
+def shard_loader(loader: Any, slot: DataSlot, ranks: int) -> Any:
+    """A copy of a loader that draws a learner's part.
+
+    Args:
+        ranks: of this learner. A `DistributedSampler` over more replicas divides among learners
+            already, and keeps its numbers.
+    """
+    if slot.count == 1 or is_shard(loader):
+        return loader
+    if "base_dataloader" in vars(loader):  # accelerate's
+        return _with(loader, base_dataloader=shard_loader(loader.base_dataloader, slot, ranks))
+    if isinstance(loader.dataset, IterableDataset):
+        return _with(loader, dataset=shard_dataset(loader.dataset, slot), _iterator=None)
+    if loader.batch_sampler is None:
+        return _with(loader, sampler=ShardSampler(loader.sampler, slot, ranks), _iterator=None)
+    batches = _shard_batches(loader.batch_sampler, slot, ranks)
+    sampler = next(one for one in parts_of(batches) if isinstance(one, ShardSampler))
+    return _with(loader, batch_sampler=batches, sampler=sampler, _iterator=None)
+
+
+def _shard_batches(batches: Any, slot: DataSlot, ranks: int) -> Any:
+    if isinstance(batches, BatchSampler):
+        if inner := vars(batches).get("batch_sampler"):  # accelerate's, which deals to ranks
+            return _with(batches, batch_sampler=_shard_batches(inner, slot, ranks))
+        if hasattr(batches, "sampler"):
+            part = _with(batches, sampler=ShardSampler(batches.sampler, slot, ranks))
+            if type(batches) is BatchSampler or len(part) < len(batches):
+                return part
+    raise SettingError(
+        f'data="shard" cannot divide the batch sampler {type(batches).__name__}: use data="seed", '
+        "or build it on `dd_lightning.data_slot().shard(dataset)`."
+    )
+
+
+def _with(original: Any, **attributes: Any) -> Any:
+    """A shallow copy with other attributes; constructors of subclasses cannot be called again."""
+    other = object.__new__(type(original))
+    vars(other).update(vars(original) | attributes)
+    return other
+
+
+class ShardSampler(Sampler[Any]):
+    """A learner's part of what another sampler draws, in an order on which all learners agree.
+
+    Each pass is a new epoch, unless `set_epoch` is called on this sampler or on the other.
+    """
+
+    def __init__(self, source: Any, slot: DataSlot, ranks: int) -> None:
+        if not hasattr(source, "__len__"):
+            raise SettingError(
+                f'data="shard" cannot divide the sampler {type(source).__name__}, which has no '
+                "length: build it on `dd_lightning.data_slot().shard(dataset)`."
+            )
+        self._source: Any = source
+        self._epoch = self._sources_epoch = 0
+        self._drawn: Any = source  # the sampler whose order is divided; None: the indices are
+        size, shuffle, drop_last = len(source), shuffles(source), False
+        count, index, seed = slot.count, slot.index, slot.seed
+        wrapped = getattr(getattr(source, "dataset", None), "_sampler", None)  # by Lightning
+        if type(source) is DistributedSampler or wrapped is not None:
+            own = self._source
+            size, shuffle, drop_last = len(own.dataset), own.shuffle, own.drop_last
+            count, index = own.num_replicas * count, own.rank * count + index
+            if own.num_replicas > ranks:
+                count, index, seed = own.num_replicas, own.rank, own.seed
+            self._drawn = wrapped
+        elif shuffle or type(source) is SequentialSampler:
+            self._drawn = None
+        places: Any = range(size)
+        self._places = DistributedSampler[int](places, count, index, shuffle, seed, drop_last)
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Choose the order of the next pass."""
+        self._epoch = epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        if getattr(self._source, "epoch", 0) != self._sources_epoch:
+            self._epoch = self._source.epoch
+        self._places.set_epoch(self._epoch)
+        order = None if self._drawn is None else self._common_order()
+        self._epoch, self._sources_epoch = self._epoch + 1, getattr(self._source, "epoch", 0)
+        for place in self._places:
+            yield place if order is None else order[place]
+
+    def _common_order(self) -> list[Any]:
+        """One pass of the sampler, with the run's random numbers in place of this learner's."""
+        seed, own = mixed(self._places.seed, f"epoch {self._epoch}"), rng_states()
+        for part in parts_of(self._drawn):
+            if hasattr(part, "set_epoch"):
+                part.set_epoch(self._epoch)
+            if isinstance(getattr(part, "initial_seed", None), int):  # of accelerate
+                part.initial_seed = seed
+            if isinstance(getattr(part, "generator", None), torch.Generator):
+                part.generator.manual_seed(seed)
+        torch.default_generator.manual_seed(seed)
+        random.seed(seed)
+        np.random.seed(seed)
+        try:
+            return list(self._drawn)
+        finally:
+            restore_rng(own)

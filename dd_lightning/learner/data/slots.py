@@ -1,0 +1,83 @@
+"""A learner's data slot, asked of the syncer before there is a model to join with."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dd_lightning.learner.comm import Runtime, SocketRuntime
+from dd_lightning.learner.data.sharding import DataSlot
+from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.group import of_rank_zero
+from dd_lightning.learner.options import Identity, Options
+from dd_lightning.protocol import Join, Welcome
+from dd_lightning.protocol.messages import SlotGiven
+from dd_lightning.protocol.slot_link import SlotLink
+
+POLL_S = 0.2
+_PROMISED: dict[Identity, SlotGiven] = {}  # to this process's learners, until they join
+
+
+def data_slot(
+    syncer: str | None = None, learner: str | int | None = None, **options: Any
+) -> DataSlot:
+    """Ask the syncer which part of the data is this learner's, before anything is built::
+
+        slot = dd_lightning.data_slot()
+        files = files[slot.index :: slot.count]   # or: loader = slot.shard(loader)
+
+    The learner does not join by that, and no seed changes. Where `torch.distributed` is
+    initialized, all ranks call it. The arguments are those of `Learner`.
+
+    Raises:
+        CannotTakePart: no syncer was reached in time.
+    """
+    return ask_slot(Options.of(syncer, learner, **options))
+
+
+def ask_slot(options: Options, runtime: Runtime | None = None) -> DataSlot:
+    """`data_slot` for a learner with these options."""
+    given = of_rank_zero(
+        lambda: _ask(options, runtime or SocketRuntime(options.identity.key)), SlotGiven
+    )
+    _PROMISED[options.identity] = given
+    return DataSlot(given.index, given.count, given.seed)
+
+
+def _ask(options: Options, runtime: Runtime) -> SlotGiven:
+    name, address = options.identity.learner, options.identity.syncer.partition(",")[0]
+    join = Join(
+        learner=name,
+        incarnation=runtime.incarnation(),
+        number=0,
+        data_slot=wanted_slot(options),
+        asks_slot=True,
+    )
+    link = SlotLink(
+        join, now=runtime.now(), address=address, connect_timeout_s=options.connect_timeout_s
+    )
+    comm = runtime.make_comm(link, ())
+    comm.start()
+    try:
+        while (answer := comm.next(POLL_S)) is None:  # the link bounds the wait
+            pass
+    finally:
+        comm.stop(link.config.timeouts.shutdown)
+    assert isinstance(answer.message, SlotGiven)  # nothing else is delivered without a join
+    return answer.message
+
+
+def wanted_slot(options: Options) -> int | None:
+    """The slot to ask for. A syncer that has restarted has forgotten what it promised."""
+    promised = _PROMISED.get(options.identity)
+    return options.data_slot if promised is None else promised.index
+
+
+def check_promise(options: Options, welcome: Welcome) -> None:
+    """Raises CannotTakePart if the data was divided by another slot than the join has given."""
+    given = _PROMISED.pop(options.identity, None)
+    if given is not None and given.run_id == welcome.run_id and given.index != welcome.data_slot:
+        raise CannotTakePart(
+            f"this process was told data slot {given.index}, but its learner has got slot "
+            f"{welcome.data_slot}, since another one was faster: start it again, with the same "
+            "DD_LEARNER on all its ranks."
+        )
