@@ -57,6 +57,33 @@ def write_texts(path: Path, texts, field: str = "text") -> Path:
     return put(path, pack(content))
 
 
+def write_rows(path: Path, rows, group: int | None = None) -> Path:
+    """As Parquet, an Arrow stream, an indented JSON array or JSON lines, by the name."""
+    rows = list(rows)
+    if path.suffix == ".parquet":
+        pq.write_table(pa.Table.from_pylist(rows), put(path, ""), row_group_size=group)
+    elif path.suffix == ".arrow":
+        table = pa.Table.from_pylist(rows)
+        with pa.ipc.new_stream(put(path, ""), table.schema) as writer:
+            writer.write_table(table, group)
+    elif path.suffix == ".json":
+        put(path, json.dumps(rows, indent=1))
+    else:
+        lines = "".join(json.dumps(row) + "\n" for row in rows).encode()
+        put(path, gzip.compress(lines) if path.suffix == ".gz" else lines)
+    return path
+
+
+def swatch(number: int) -> bytes:
+    """An image of one colour, which `swatches_in` tells again."""
+    return encoded(Image.new("RGB", (2, 2), (number % 256, number // 256, 0)), "BMP")
+
+
+def swatches_in(batch) -> list[int]:
+    red, green, blue = batch.get("pixel_values", torch.empty(0, 3, 1, 1))[:, :, 0, 0].T * 255
+    return ((red - blue).round() + 256 * (green - blue).round()).int().tolist()
+
+
 def photo(seed: int, size=(12, 8)) -> Image.Image:
     pixels = np.random.default_rng(seed).integers(0, 256, (2, 3, 3), dtype=np.uint8)
     return Image.fromarray(pixels).resize(size, Image.Resampling.BICUBIC)
@@ -101,6 +128,15 @@ class Model:
     def encode_caption(self, text: str):
         ids = self.tokenizer.encode(text).ids
         return torch.tensor((ids + [END] * 16)[:16]), len(ids) > 16
+
+    def encode_conversation(self, messages):
+        """An image is the id 1, and an answer ends in the end mark."""
+        ids, labels = [], []
+        for one in messages:
+            own = self.tokenizer.encode(" ".join(p.get("text", "?") for p in one["content"])).ids
+            ids += own + [END] if one["role"] == "assistant" else own
+            labels += own + [END] if one["role"] == "assistant" else [-100] * len(own)
+        return ids, labels, ids.count(1), False
 
 
 def attached(data, folder: Path, rank: int = 0, ranks: int = 1):

@@ -1,10 +1,11 @@
-"""The streaming loaders on small and large data, and beside the bare tokenizer and webdataset.
+"""What the streaming loaders cost: their start, the bytes fetched, their rate and their memory.
 
-python bench_data.py [--megabytes 100 1000] [--images 1000 10000] [--tokenizer gpt2]
+Text is the documentation of the installed packages, repeated; images are JPEGs of 256 pixels. A
+start is measured in a process of its own, after its imports. The server is on the loopback. Rates
+are by the CPU time of one thread, batch by batch in turns with the bare library.
 
-Text is the documentation of the installed packages, repeated, in one parquet and one jsonl file;
-images are JPEGs of 256 pixels in tars of 1,000. Each start is measured in a process of its own,
-after its imports. Rates are by the CPU time of one thread, batch by batch in turns with the peer.
+Example:
+  python scripts/benchmarks/bench_data.py --only shards bytes
 """
 
 from __future__ import annotations
@@ -18,8 +19,12 @@ import os
 import re
 import statistics
 import tempfile
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -34,11 +39,11 @@ from tokenizers import Tokenizer
 from torchvision.transforms import v2
 
 from dd_lightning.tasks.streaming import CaptionStreamDataModule, TextStreamDataModule
+from dd_lightning.tasks.streaming.stream import LANES, Mixing, Position, RecordStream
 from dd_lightning.tasks.text import TextData
 
 LENGTH, SEQUENCES, IMAGES = 1024, 8, 32  # of a batch
 DOCUMENT_BYTES = 4000  # about FineWeb's mean
-WARM_BATCHES = 30  # before the peak of memory is read
 PRELOADED = [
     *("pyarrow.parquet", "tokenizers", "webdataset", "torchvision.transforms.v2"),
     *("dd_lightning.tasks.streaming.images", "dd_lightning.tasks.text.prepare"),
@@ -49,7 +54,7 @@ class Model:
     """What the DataModules ask of a LightningModule; captions cost nothing here."""
 
     def __init__(self, tokenizer: Path) -> None:
-        self.tokenizer = Tokenizer.from_file(str(tokenizer))
+        self.tokenizer, self.folder = Tokenizer.from_file(str(tokenizer)), tokenizer.parent
 
     def image_transform(self, train: bool) -> Callable[[Any], torch.Tensor]:
         steps = [v2.RandomResizedCrop(224), v2.ToImage(), v2.ToDtype(torch.float32, scale=True)]
@@ -82,33 +87,101 @@ def write_text(path: Path, texts: list[str], megabytes: int) -> Path:
     return path
 
 
-def write_tars(folder: Path, count: int) -> Path:
+def jpegs(count: int, size: tuple[int, int] = (256, 256), kinds: int = 50) -> Iterator[bytes]:
+    """Blurred noise, about 0.3 bytes a pixel as in photos. No two have the same bytes."""
+    draw, images = np.random.default_rng(0), []
+    for _ in range(kinds):
+        noise = draw.integers(0, 256, (size[1] // 8, size[0] // 8, 3), dtype=np.uint8)
+        Image.fromarray(noise).resize(size).save(encoded := io.BytesIO(), "JPEG", quality=80)
+        images.append(encoded.getvalue())
+    return (images[n % kinds] + n.to_bytes(4) for n in range(count))
+
+
+def write_tars(folder: Path, images: Iterator[bytes], each: int = 1000) -> Path:
     """In img2dataset's layout."""
     folder.mkdir()
-    draw, images = np.random.default_rng(0), []
-    for _ in range(50):
-        noise = Image.fromarray(draw.integers(0, 256, (32, 32, 3), dtype=np.uint8))
-        noise.resize((256, 256)).save(encoded := io.BytesIO(), "JPEG", quality=95)
-        images.append(encoded.getvalue())
-    with wds.ShardWriter(f"{folder}/%05d.tar", maxcount=1000, verbose=0) as writer:
-        for n in range(count):
-            writer.write({"__key__": f"{n:09d}", "jpg": images[n % 50], "txt": "a", "json": {}})
+    with wds.ShardWriter(f"{folder}/%05d.tar", maxcount=each, verbose=0) as writer:
+        for n, image in enumerate(images):
+            writer.write({"__key__": f"{n:09d}", "jpg": image, "txt": "a", "json": {}})
     return folder
 
 
-def our_batches(source: Path, model: Model) -> Iterator[Any]:
-    """As a Trainer draws them."""
-    data: Any = (
-        CaptionStreamDataModule(source, batch_size=IMAGES)
-        if source.is_dir()
-        else TextStreamDataModule(source, batch_size=SEQUENCES, sequence_length=LENGTH)
-    )
+def write_image_parquet(folder: Path, images: Iterator[bytes], group: int = 100) -> Path:
+    """Files of eight row groups, with the columns that `datasets` gives an image."""
+    folder.mkdir()
+    rows = ({"image": {"bytes": image, "path": ""}, "caption": "a"} for image in images)
+    for number, some in enumerate(iter(lambda: list(itertools.islice(rows, 8 * group)), [])):
+        pq.write_table(pa.Table.from_pylist(some), folder / f"{number:05}.parquet", group)
+    return folder
+
+
+@contextmanager
+def served(folder: Path) -> Iterator[tuple[str, list[int]]]:
+    """The URL of a folder, and the bytes that each request has asked for."""
+    asked: list[int] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            size = (path := folder / self.path[1:]).stat().st_size
+            first, last = self.headers.get("Range", "bytes=0-")[6:].split("-")
+            own = range(size)[int(first) : int(last or size) + 1]
+            asked.append(count := len(own) if self.command == "GET" else 0)
+            self.send_response(206)
+            self.send_header("Content-Range", f"bytes {own.start}-{own.stop - 1}/{size}")
+            self.send_header("Content-Length", str(len(own)))
+            self.end_headers()
+            with path.open("rb") as file, suppress(ConnectionError):
+                self.wfile.write(os.pread(file.fileno(), count, own.start))
+
+        do_HEAD = do_GET
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    class Server(ThreadingHTTPServer):
+        request_queue_size = 128
+
+    with Server(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}", asked
+        finally:
+            server.shutdown()
+
+
+def data_of(source: Path | str) -> Any:
+    """The DataModule, by the name that this script gives to text."""
+    if Path(source).name.startswith("text"):
+        return TextStreamDataModule(source, batch_size=SEQUENCES, sequence_length=LENGTH)
+    return CaptionStreamDataModule(source, batch_size=IMAGES)
+
+
+def our_batches(source: Path | str, model: Model) -> Iterator[int]:
+    """Counts of images or tokens, as a Trainer draws them."""
+    data = data_of(source)
     data.trainer = SimpleNamespace(
         lightning_module=model, global_rank=0, world_size=1, training=True,
-        default_root_dir=source.parent,
+        default_root_dir=model.folder,
     )  # fmt: skip
     data.prepare_data()
-    return (data.on_after_batch_transfer(batch, 0) for batch in data.train_dataloader())
+    for batch in data.train_dataloader():
+        data.on_after_batch_transfer(batch, 0)
+        yield IMAGES if "pixel_values" in batch else SEQUENCES * LENGTH
+
+
+def plain_datasets(folder: Path, model: Model) -> Iterator[int]:
+    """Counts of images, streamed and shuffled by `datasets`."""
+    import datasets
+
+    rows = datasets.load_dataset(
+        str(folder), split="train", streaming=True, cache_dir=str(model.folder)
+    )
+    rows = iter(
+        rows.cast_column("image", datasets.Image()).shuffle(0, buffer_size=1000).repeat(None)
+    )
+    transform = model.image_transform(True)
+    while True:
+        yield len(torch.stack([transform(row["image"]) for row in itertools.islice(rows, IMAGES)]))
 
 
 def bare_tokenizer(texts: list[str], model: Model) -> Iterator[int]:
@@ -128,37 +201,38 @@ def plain_webdataset(folder: Path, model: Model) -> Iterator[int]:
     return (len(pixels) for pixels, _ in batches)
 
 
-def start(source: Path, tokenizer: Path, more_batches: int) -> dict[str, float]:
-    """Run in a new process."""
+def start(source: Path | str, tokenizer: Path, more_batches: int) -> tuple[float, float, float]:
+    """In a new process: seconds and CPU seconds to the first batch, and the MB it adds."""
     model = Model(tokenizer)
-    began_s, began_cpu_s = time.monotonic(), time.process_time()
-    batches = our_batches(source, model)
-    next(batches)
-    first = {
-        "first_s": time.monotonic() - began_s,
-        "first_cpu_s": time.process_time() - began_cpu_s,
-    }
+    began_s, began_cpu_s, began_mb = time.monotonic(), time.process_time(), memory_mb("VmRSS")
+    next(batches := our_batches(source, model))
+    first = time.monotonic() - began_s, time.process_time() - began_cpu_s
     for _ in range(more_batches):
         next(batches)
-    peak_kb = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]
-    return {**first, "peak_mb": int(peak_kb) / 1000}
+    return *first, memory_mb("VmHWM") - began_mb
 
 
-def compare_starts(sources: list[Path], tokenizer: Path, count: int) -> None:
+def memory_mb(name: str) -> float:
+    """A line of this process's status."""
+    return int(re.findall(rf"{name}:\s*(\d+)", Path("/proc/self/status").read_text())[0]) / 1000
+
+
+def compare_starts(
+    sources: Sequence[Path | str], tokenizer: Path, count: int, more: int = 0
+) -> None:
     """Print the median time to the first batch of each, measured in turns, and its peak memory."""
     processes = multiprocessing.get_context("forkserver")
     processes.set_forkserver_preload(PRELOADED)
     with processes.Pool(1, maxtasksperchild=1) as pool:
         turns = [
-            [pool.apply(start, (one, tokenizer, 0 if turn else WARM_BATCHES)) for one in sources]
-            for turn in range(count)
+            [pool.apply(start, (one, tokenizer, more)) for one in sources] for _ in range(count)
         ]
     for source, found in zip(sources, zip(*turns, strict=True), strict=True):
-        seconds, cpu = ([one[key] for one in found] for key in ("first_s", "first_cpu_s"))
+        seconds, cpu, memory = zip(*found, strict=True)
         print(
-            f"{source.name}: first batch after {statistics.median(seconds):.2f} s, "
+            f"{Path(source).name}: first batch after {statistics.median(seconds):.2f} s, "
             f"{statistics.median(cpu):.2f} CPU s ({min(cpu):.2f} to {max(cpu):.2f}); "
-            f"peak {found[0]['peak_mb']:.0f} MB"
+            f"the reader takes {max(memory):.0f} MB"
         )
 
 
@@ -185,8 +259,85 @@ def compare(name: str, ours: Iterator[int], peer: Iterator[int], options: Any) -
     )
 
 
+def bench_sizes(folder: Path, tokenizer: Path, options: Any) -> None:
+    """The start on small and on large data."""
+    texts = documents()
+    for kind in ("parquet", "jsonl"):
+        files = [write_text(folder / f"text{n}.{kind}", texts, n) for n in options.megabytes]
+        compare_starts(files, tokenizer, options.starts)
+    tars = [write_tars(folder / f"{n}.tars", jpegs(n)) for n in options.images]
+    compare_starts(tars, tokenizer, options.starts)
+
+
+def bench_shards(folder: Path, tokenizer: Path, options: Any) -> None:
+    """The start on 100 and on 10,000 tars of a server."""
+    shard = write_tars(folder / "one", jpegs(1000)) / "00000.tar"
+    for number in range(10_000):
+        (folder / f"{number:05}.tar").symlink_to(shard)
+    with served(folder) as (url, asked):
+        lists = [f"{url}/{{00000..{count - 1:05}}}.tar" for count in (100, 10_000)]
+        compare_starts(lists, tokenizer, options.starts)
+    print(f"requests before a first batch: {len(asked) / 2 / options.starts:.0f}")
+
+
+def bench_bytes(folder: Path, tokenizer: Path, options: Any) -> None:
+    """What three readers ask of a server for one epoch, over the size of the files."""
+    texts = documents()
+    for number, kind in itertools.product(range(4), ("parquet", "jsonl")):
+        write_text(folder / f"text{number}.{kind}", texts, 40)
+    write_tars(folder / "tars", jpegs(4000), 125)
+    write_image_parquet(folder / "images", jpegs(4000))
+    names = (
+        "text{0..3}.parquet text{0..3}.jsonl tars/{00000..00031}.tar images/{00000..00004}.parquet"
+    )
+    for name in names.split():
+        with served(folder) as (url, asked):
+            for slot in range(3):
+                data = data_of(f"{url}/{name}")
+                (source,) = data.sources.train
+                part, mixing = source.share(source.part, slot, 3), Mixing(LANES, is_thorough=True)
+                stream = RecordStream(source, part, data.formats, 0, 1000, mixing, source.held_out)
+                deque(stream.items(Position(), epochs=1), maxlen=0)
+        print(
+            f"{name}: {sum(asked) / source.borders[-1]:.3f} times the bytes, {len(asked)} requests"
+        )
+
+
+def bench_rates(folder: Path, tokenizer: Path, options: Any) -> None:
+    """Beside the bare tokenizer, webdataset and `datasets`."""
+    texts, model, count = documents(), Model(tokenizer), max(options.images)
+    for kind in ("parquet", "jsonl"):
+        file = write_text(folder / f"text.{kind}", texts, min(options.megabytes))
+        compare(
+            f"tokens of {kind}", our_batches(file, model), bare_tokenizer(texts, model), options
+        )
+    tars = write_tars(folder / "tars", jpegs(count))
+    compare("images of tars", our_batches(tars, model), plain_webdataset(tars, model), options)
+    rows = write_image_parquet(folder / "images", jpegs(count))
+    compare("images of parquet", our_batches(rows, model), plain_datasets(rows, model), options)
+
+
+def bench_photos(folder: Path, tokenizer: Path, options: Any) -> None:
+    """A reader's memory for photos of 12 megapixels; row groups of 100 MB are `datasets`' own."""
+    tars = write_tars(folder / "photos in tars", jpegs(160, (4000, 3000), 1), 10)
+    rows = write_image_parquet(folder / "photos in parquet", jpegs(160, (4000, 3000), 1), 25)
+    compare_starts([tars, rows], tokenizer, 1, more=1)
+
+
+BENCHMARKS = {
+    "sizes": bench_sizes,
+    "shards": bench_shards,
+    "bytes": bench_bytes,
+    "rates": bench_rates,
+    "photos": bench_photos,
+}
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--only", nargs="+", choices=BENCHMARKS, default=list(BENCHMARKS))
     parser.add_argument("--megabytes", type=int, nargs="+", default=[100, 1000])
     parser.add_argument("--images", type=int, nargs="+", default=[1000, 10_000])
     parser.add_argument("--tokenizer", default="openai-community/gpt2", help="name or .json")
@@ -194,25 +345,13 @@ def main() -> None:
     parser.add_argument("--starts", type=int, default=7, help="of each size; the median counts")
     options = parser.parse_args()
     os.environ |= {"TOKENIZERS_PARALLELISM": "false", "OMP_NUM_THREADS": "1"}
+    os.environ["HF_UPDATE_DOWNLOAD_COUNTS"] = "0"
     torch.set_num_threads(1)
     load = Tokenizer.from_file if options.tokenizer.endswith(".json") else Tokenizer.from_pretrained
-    with tempfile.TemporaryDirectory() as name:
-        folder, texts = Path(name), documents()
-        load(options.tokenizer).save(str(tokenizer := folder / "tokenizer.json"))
-        for kind in ("parquet", "jsonl", "tars"):
-            if kind == "tars":
-                sources = [write_tars(folder / f"{size}.tars", size) for size in options.images]
-            else:
-                sources = [write_text(folder / f"{n}.{kind}", texts, n) for n in options.megabytes]
-            compare_starts(sources, tokenizer, options.starts)
-            source = sources[-1]
-            model = Model(tokenizer)
-            each = IMAGES if kind == "tars" else SEQUENCES * LENGTH
-            ours = (each for _ in our_batches(source, model))
-            if kind == "tars":
-                compare("images", ours, plain_webdataset(source, model), options)
-            else:
-                compare(f"tokens of {kind}", ours, bare_tokenizer(texts, model), options)
+    for benchmark in options.only:
+        with tempfile.TemporaryDirectory() as name:
+            load(options.tokenizer).save(str(tokenizer := Path(name, "tokenizer.json")))
+            BENCHMARKS[benchmark](Path(name), tokenizer, options)
 
 
 if __name__ == "__main__":

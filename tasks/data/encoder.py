@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 import os
+import re
+from collections.abc import Iterator
 from typing import Any
+
+import numpy as np
 
 from dd_lightning.errors import SettingError
 
 # What ends a document, for a bare tokenizer.json that does not say it.
 END_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]", "\0")
+PIECE = 2**17  # characters that are tokenized at once: a tokenizer takes 100 bytes for each
+CONTEXT = 256  # characters before a piece, with which it is tokenized as within its text
+_WORD_END = re.compile(r"(?<=\w)(?=\W)")
 
 
 class DocumentEncoder:
@@ -41,6 +49,10 @@ class DocumentEncoder:
             )
         self.end: int = end
         self.vocabulary: int = backend.get_vocab_size() if self._is_fast else len(backend)
+        unknown = getattr(tokenizer, "unk_token_id", None)
+        if unknown is None and self._is_fast:
+            unknown = backend.token_to_id(getattr(backend.model, "unk_token", None) or "<unk>")
+        self.unknown: int | None = None if unknown == end else unknown
 
     def __call__(self, texts: list[str]) -> list[list[int]]:
         if self._is_fast:
@@ -52,6 +64,39 @@ class DocumentEncoder:
                 ids.append(self.end)
         return rows
 
+    def arrays(self, texts: list[str]) -> list[np.ndarray]:
+        """The same ids as arrays; a long text is tokenized in pieces."""
+        short = [text for text in texts if len(text) <= 2 * PIECE]
+        rows = (np.array(ids, np.int32) for ids in (self(short) if short else ()))
+        return [next(rows) if len(text) <= 2 * PIECE else self._long(text) for text in texts]
+
+    def _long(self, text: str) -> np.ndarray:
+        bare, marked = self._bare("a"), self(["a"])[0]
+        at = next(at for at in range(len(marked)) if marked[at : at + len(bare)] == bare)
+        parts = itertools.chain([marked[:at]], self._pieces(text), [marked[at + len(bare) :]])
+        return np.concatenate([np.array(ids, np.int32) for ids in parts])
+
+    def _pieces(self, text: str) -> Iterator[list[int]]:
+        """Cuts lie where no token spans them, so that the ids are those of the whole text."""
+        start, context = 0, ""
+        while start < len(text):
+            near = start + PIECE
+            words = (found.start() for found in _WORD_END.finditer(text, near, near + PIECE))
+            places = (*itertools.islice(words, 8), *range(near, near + 32))
+            cut = next((at for at in places if self._is_border(text, at)), None)
+            end = near if cut is None else cut
+            yield self._bare(context + text[start:end])[len(self._bare(context)) :]
+            start, context = end, "" if cut is None else text[end - CONTEXT : end]
+
+    def _is_border(self, text: str, at: int) -> bool:
+        before = self._bare(text[at - CONTEXT : at])
+        return self._bare(text[at - CONTEXT : at + CONTEXT])[: len(before)] == before
+
+    def _bare(self, text: str) -> list[int]:
+        if self._is_fast:
+            return list(self.backend.encode_batch_fast([text], add_special_tokens=False)[0].ids)
+        return list(self.backend(text, add_special_tokens=False, verbose=False)["input_ids"])
+
 
 def _load(name: str) -> Any:
     try:
@@ -61,7 +106,7 @@ def _load(name: str) -> Any:
             return Tokenizer.from_file(name)
         from transformers import AutoTokenizer
 
-        return AutoTokenizer.from_pretrained(name)
+        return AutoTokenizer.from_pretrained(name, trust_remote_code=False)
     except ImportError as error:
         raise SettingError(
             f"task.data.tokenizer={name} needs the package {error.name}, which is missing: "

@@ -6,14 +6,17 @@ sets.
 
 from __future__ import annotations
 
+import functools
 import glob
 import itertools
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TypeVar
 from urllib.parse import unquote
 
 from braceexpand import braceexpand
@@ -41,7 +44,10 @@ IMAGE_SUFFIXES = (
 MAX_NAMES = 1_000_000  # of a brace list
 MAX_HTTP_DEPTH = 8  # a server may link a folder into itself
 PARALLEL_REQUESTS = 16
+MAX_ASKED = 32  # of more files than this, a server is not asked for each one's size
+T = TypeVar("T")
 _JUNK = re.compile(r"(^|/)(\.|__MACOSX/)")
+_SHARD = re.compile(r"((?!file:|local:)\w+://[^*?\[]+)/([^/*?\[]+\.[a-zA-Z]\w*)")
 _PROSE = (".txt", ".md")
 
 
@@ -57,6 +63,8 @@ class File:
         real: where it is, if links lead to it.
         splits: the role of each folder in its name; empty where none has one.
         only_train: rows that a column `split` holds out are not to be used.
+        pieces: it is cut into at least so many chunks, where it can be cut anywhere. 0 in the
+            sequential order.
     """
 
     url: str
@@ -66,6 +74,7 @@ class File:
     real: str = ""
     splits: tuple[str | None, ...] = ()
     only_train: bool = False
+    pieces: int = 0
 
     @property
     def identity(self) -> str:
@@ -83,6 +92,7 @@ class Roles:
 
     train: list[File]
     validation: list[File]
+    test: list[File] = field(default_factory=list)
 
 
 def list_files(paths: str | Sequence[str], setting: str, account: Account) -> list[File]:
@@ -97,9 +107,10 @@ def list_files(paths: str | Sequence[str], setting: str, account: Account) -> li
     """
     found: dict[str, File] = {}
     progress = ProgressLog(f"listing {setting}", "files")
-    for pattern in _patterns(paths, setting):
+    patterns = list(_patterns(paths, setting))
+    for pattern in patterns:
         is_empty = True
-        for file in _files_of(pattern, setting):
+        for file in _files_of(pattern, setting, len(patterns) > MAX_ASKED):
             progress.advance()
             is_empty = False
             if not file.named and _JUNK.search(file.name):
@@ -132,12 +143,38 @@ def with_sizes(files: Sequence[File]) -> list[File]:
         if file.size is None
         and not (file.url.startswith(fetch.PIPE) or file.has_suffix(*IMAGE_SUFFIXES))
     ]
+    if not unknown:
+        return list(files)
     sizes, progress = {}, ProgressLog("asking for sizes", "files", len(unknown))
     with ThreadPoolExecutor(PARALLEL_REQUESTS) as pool:
         for url, info in zip(unknown, pool.map(fetch.file_info, unknown), strict=True):
             sizes[url] = info["size"]
             progress.advance()
     return [replace(file, size=sizes[file.url]) if file.url in sizes else file for file in files]
+
+
+def spread(items: Sequence[T], count: int) -> list[T]:
+    """At most `count` items, evenly spaced from the first to the last."""
+    if len(items) <= count:
+        return list(items)
+    return [items[index * (len(items) - 1) // (count - 1)] for index in range(count)]
+
+
+def estimate_bytes(files: Sequence[File]) -> int:
+    """The size of all files; where no listing has told it, by a few files of each suffix."""
+    total, unknown = sum(file.size or 0 for file in files), defaultdict(list)
+    for file in files:
+        if file.size is None and not file.url.startswith(fetch.PIPE):
+            unknown[os.path.splitext(file.name)[1]].append(file.url)
+    for urls in unknown.values():
+        if fetch.is_url(urls[0]):
+            sizes = [fetch.file_info(url)["size"] or 0 for url in spread(urls, 4)]
+        else:
+            sizes = [
+                os.path.getsize(url) if os.path.exists(url) else 0 for url in spread(urls, 256)
+            ]
+        total += sum(sizes) * len(urls) // len(sizes)
+    return total
 
 
 def by_role(files: Sequence[File], account: Account) -> Roles:
@@ -156,7 +193,7 @@ def by_role(files: Sequence[File], account: Account) -> Roles:
         found[role or TRAIN].append(file)
     keep(found[TEST], [], "a test set", account)
     held_out = {file.identity for file in found[TEST] + found[VALIDATION]}
-    roles, seen = Roles([], found[VALIDATION]), set()
+    roles, seen = Roles([], found[VALIDATION], found[TEST]), set()
     for file in found[TRAIN]:
         if file.identity in held_out:
             account.note("left_out", "a link to what is held out", file.name)
@@ -219,15 +256,23 @@ def _patterns(paths: str | Sequence[str], setting: str) -> Iterator[str]:
             yield from names
 
 
-def _files_of(pattern: str, setting: str) -> Iterator[File]:
+def _files_of(pattern: str, setting: str, is_one_of_many: bool) -> Iterator[File]:
     if pattern.startswith(fetch.PIPE):
         yield File(pattern, pattern, None, named=True)
     elif web.is_http(pattern):
         yield from _on_server(pattern)
+    elif is_one_of_many and (shard := _SHARD.fullmatch(pattern)):  # its store is not asked
+        yield File(pattern, shard[2], None, named=True, real=f"{_canonical(shard[1])}/{shard[2]}")
     elif (path := fetch.local_path(pattern)) is not None:
         yield from _on_disk(os.path.abspath(path.expanduser()), setting)
     else:
         yield from _in_store(pattern)
+
+
+@functools.lru_cache
+def _canonical(folder: str) -> str:
+    system, path = fetch.file_system(folder)
+    return str(system.unstrip_protocol(path)).rstrip("/")
 
 
 def _root(pattern: str) -> str:
@@ -236,6 +281,8 @@ def _root(pattern: str) -> str:
 
 
 def _on_disk(path: str, setting: str) -> Iterator[File]:
+    if not os.path.exists(path) and os.path.isfile(f"{path}.idx"):  # Megatron's prefix
+        path += ".bin"
     if os.path.isfile(path):
         real = os.path.realpath(path)
         yield File(path, os.path.basename(path), os.path.getsize(path), named=True, real=real)

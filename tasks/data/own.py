@@ -43,7 +43,9 @@ class OwnFiles:
 
     def __init__(self, path: str, formats: Formats) -> None:
         self.path, self.listed = shown(path), Account()
-        files = formats.select(list_files(path, SETTING, self.listed), SETTING, self.listed)
+        files = formats.select_by_suffix(
+            list_files(path, SETTING, self.listed), SETTING, self.listed
+        )
         roles = by_role(files, self.listed)
         self.train, self.validation = with_sizes(roles.train), with_sizes(roles.validation)
         if not self.train:

@@ -9,12 +9,11 @@ from __future__ import annotations
 import codecs
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
-from functools import partial
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import Any, Literal, NamedTuple, NoReturn, Protocol
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
@@ -45,6 +44,14 @@ class BadSample(Exception):
 
 class BadFile(BadSample):
     """The rest of a chunk cannot be read."""
+
+
+class Unfit(BadSample):
+    """A row is intact, but lacks what the task reads: it is another kind of data."""
+
+
+class UnfitFile(Unfit, BadFile):
+    """All rows of a file are `Unfit`, as its columns show."""
 
 
 class Unused(BadSample):
@@ -86,21 +93,52 @@ class Record(NamedTuple):
     Args:
         size: bytes that it holds in memory.
         done: how much of the part has been read with it, 0..1.
-        load: decodes it; raises BadSample. The sample has `repaired`, a tuple of reasons.
+        value: what `decode` makes the sample of; picklable.
+        number: by which `Part.owns` has dealt it. The captions of one image share theirs.
+        offset: uncompressed bytes before it, in a file that is read as a stream.
     """
 
     name: str
     size: int
     done: float
-    load: Callable[[], Any]
+    value: Any
+    decode: Callable[[Any], Any]
+    number: int = 0
+    offset: int = 0
+
+    def load(self) -> Any:
+        """Decode the sample, which has `repaired`, a tuple of reasons. Raises BadSample."""
+        return self.decode(self.value)
+
+
+class Read(Protocol):
+    """Gives the records of a chunk's part in stored order, and raises BadFile."""
+
+    def __call__(self, chunk: int, part: Part, offset: int = 0) -> Iterator[Record]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Chunks:
-    """An open file: `read(chunk, part)` gives records in stored order, and raises BadFile."""
+    """An open file. Several of its chunks may be read in turns.
+
+    Args:
+        access: "range": a part of a chunk is a range of it, and is read alone. "group": a chunk is
+            read whole, and its records are dealt by number. "stream": so is the whole file.
+        memory_bytes: that reading one chunk takes, roughly.
+        has_paths: its rows are small, and name image files.
+        is_checked: opening it has shown that its rows have what the task reads.
+        can_jump: `read` can begin at a record's `offset`; numbers then count from there.
+        classes: the names that the file gives to the numbers in a column, by column.
+    """
 
     count: int
-    read: Callable[[int, Part], Iterator[Record]]
+    read: Read
+    access: Literal["range", "group", "stream"] = "range"
+    memory_bytes: int = 0
+    has_paths: bool = False
+    is_checked: bool = False
+    can_jump: bool = False
+    classes: Mapping[str, Sequence[str]] | None = None
 
 
 Opener = Callable[[File], AbstractContextManager[Chunks]]
@@ -111,6 +149,10 @@ class Formats(Protocol):
 
     def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
         """Those that hold the data; the others are noted as left out."""
+        ...
+
+    def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
+        """The choice of 0.2.0, on which its positions and the small tasks' shards depend."""
         ...
 
     def __call__(self, file: File) -> AbstractContextManager[Chunks]:
@@ -131,15 +173,15 @@ def open_chunks(opener: Opener, file: File) -> Iterator[Chunks]:
             chunks = stack.enter_context(opener(file))
         except (BadFile, FileNotFoundError, PermissionError) as error:
             record = _damage(file, error)
-            chunks = Chunks(1, lambda chunk, part: iter([record]))
+            chunks = Chunks(1, lambda chunk, part, offset=0: iter([record]))
 
-        def read(chunk: int, part: Part) -> Iterator[Record]:
+        def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
             try:
-                yield from chunks.read(chunk, part)
+                yield from chunks.read(chunk, part, offset)
             except BadFile as error:
                 yield _damage(file, error)
 
-        yield Chunks(chunks.count, read)
+        yield replace(chunks, read=read)
 
 
 @contextmanager
@@ -169,7 +211,7 @@ class Inspector:
         self._seen = {"samples": 0, "files": files}
         self._bad = {"samples": 0, "files": 0}
         self._known: set[int] = set()
-        self._skipped = Account()
+        self._skipped, self._last = Account(), ""
 
     def accept(self, record: Record, loaded: Any, is_first_epoch: bool = True) -> bool:
         """Count what `attempt(record.load)` gave; whether it is a sample.
@@ -189,7 +231,7 @@ class Inspector:
     def nothing_read(self) -> ValueError:
         """The error for a pass over the data that gave no sample."""
         why = "; ".join(self._skipped.lines_of("skipped")) or "it is empty"
-        return SettingError(f"{self.source} has no usable sample: {why}")
+        return SettingError(f"{self.source} has no usable sample: {why}{self._last}")
 
     def _skip(self, name: str, error: BadSample) -> None:
         if (key := hash(name)) in self._known:
@@ -202,6 +244,7 @@ class Inspector:
             return
         if sum(self._bad.values()) < MAX_WARNINGS:
             log.warning("data: skipped %s: %s", name, error)
+        self._last = f"; the last one: {error}"
         unit = "files" if isinstance(error, BadFile) else "samples"
         self._bad[unit] += 1
         bad, seen = self._bad[unit], self._seen[unit]
@@ -209,7 +252,7 @@ class Inspector:
             raise SettingError(
                 f"{self.source}: {bad} of {seen} {unit} are bad, allowed is a share of "
                 f"{self._max_skipped:g} (task.data.max_skipped); "
-                f"{'; '.join(self._skipped.lines_of('skipped'))}; the last one: {error}"
+                f"{'; '.join(self._skipped.lines_of('skipped'))}{self._last}"
             )
 
 
@@ -279,7 +322,7 @@ def check_split(file: File, split: object) -> None:
 
 
 def fail(error: BadSample) -> NoReturn:
-    """The `load` of a record that is known to be bad."""
+    """The `decode` of a record that is known to be bad."""
     raise error
 
 
@@ -292,4 +335,4 @@ def _check_not_pointer(file: File) -> None:
 
 def _damage(file: File, error: Exception) -> Record:
     bad = error if isinstance(error, BadFile) else BadFile("file cannot be opened", error)
-    return Record(file.name, 0, 1.0, partial(fail, bad))
+    return Record(file.name, 0, 1.0, bad, fail)

@@ -7,123 +7,51 @@ its batch has reached the model, so a checkpoint is never ahead of training.
 
 from __future__ import annotations
 
-import itertools
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from contextlib import closing
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
 import torch.distributed as dist
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from lightning.pytorch.utilities import suggested_max_num_workers
+from torch.utils.data import DataLoader
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
 
+from .batches import Batches, Ingredient, Receipt, Recipe
 from .feeds import Feed, Mixture, check_records
-from .prepare import check_settings, whole_number
-from .sources import Source, Sources, find_sources
-from .stream import RecordStream
+from .prepare import AUTO, MIXED, SEQUENTIAL, check_settings, whole_number
+from .shares import Source
+from .sources import Sources, find_sources
+from .stream import LANES, SHUFFLE_BYTES, Mixing, RecordStream
+from .validation import draw_validation
 
 log = logging.getLogger(__name__)
-FORMAT = 2  # of the state in checkpoints; raise when the same position would name another sample
+# Of the state in checkpoints, by order; raise when the same position would name another sample.
+FORMATS = {SEQUENTIAL: 2, MIXED: 3}
 WRITE_EVERY_S = 10.0  # the account
 MAX_CHECKED = 2000  # documents or images for validation that the account looks at
-MakeFeed = Callable[[RecordStream, Inspector, int | None], Feed]
-
-
-@dataclass(frozen=True, slots=True)
-class Ingredient:
-    """Samples of one kind, of which each batch has `count`; picklable."""
-
-    sources: Sequence[Source]
-    formats: Formats
-    make_feed: MakeFeed
-    count: int
-
-
-@dataclass(frozen=True, slots=True)
-class Recipe:
-    """How a training batch is made; picklable.
-
-    Args:
-        collate: of the samples of each ingredient, a key for whatever it draws at random (no other
-            batch of the run has it), and the account.
-    """
-
-    ingredients: Sequence[Ingredient]
-    collate: Callable[[list[list[Any]], tuple[int, ...], Account], Any]
-
-
-class Receipt:
-    """Of one batch. No dataclass and no tuple: the DataLoader passes it on untouched."""
-
-    def __init__(self, reader: int, state: dict[str, Any], account: Account) -> None:
-        self.reader, self.state, self.account = reader, state, account
-
-
-class Batches(IterableDataset[tuple[Any, Receipt]]):
-    """The endless batches of one rank. Batch n is made by reader n modulo their number, as the
-    DataLoader collects them."""
-
-    def __init__(self, recipe: Recipe, plan: StreamPlan, window: int, max_skipped: float) -> None:
-        self._recipe, self._plan = recipe, plan
-        self._window, self._max_skipped = window, max_skipped
-        self.start = 0  # batches before the first
-        self.states: dict[int, dict[str, Any]] = {}  # by reader, from some batch before `start`
-
-    def __iter__(self) -> Iterator[tuple[Any, Receipt]]:
-        process = get_worker_info()
-        turn, readers = (process.id, process.num_workers) if process else (0, 1)
-        reader = (self.start + turn) % readers
-        first = len(range(reader, self.start, readers))  # this reader's batches before the start
-        plan, ingredients = self._plan, self._recipe.ingredients
-        with ExitStack() as stack:
-            mixtures = [
-                stack.enter_context(closing(self._mixture(one, reader, readers)))
-                for one in ingredients
-            ]
-            feeds = [feed for mixture in mixtures for feed in mixture.feeds]
-            state = self.states.get(reader, {"batches": 0, "feeds": []})
-            for feed, stored in zip(feeds, state["feeds"], strict=False):
-                feed.restore(stored)
-            for mixture, one in zip(mixtures, ingredients, strict=True):
-                mixture.skip((first - state["batches"]) * one.count)
-            for number in itertools.count(first):
-                account = Account()
-                for feed in feeds:
-                    feed.inspector.account = account
-                samples = [m.take(one.count) for m, one in zip(mixtures, ingredients, strict=True)]
-                key = (plan.seed, plan.data_slot, plan.rank, reader, number)
-                batch = self._recipe.collate(samples, key, account)
-                account.epochs = max(feed.progress for feed in feeds)
-                state = {"batches": number + 1, "feeds": [feed.state() for feed in feeds]}
-                yield batch, Receipt(reader, state, account)
-
-    def _mixture(self, ingredient: Ingredient, reader: int, readers: int) -> Mixture:
-        plan, feeds = self._plan, []
-        for source in ingredient.sources:
-            # slots first: they stay disjoint whatever ranks and loader processes each learner has
-            part = source.part.share(plan.data_slot, plan.num_data_slots)
-            part = part.share(plan.rank, plan.num_ranks).share(reader, readers)
-            stream = RecordStream(source, part, ingredient.formats, plan.seed, self._window)
-            inspector = Inspector(source.name, len(stream.files), Account(), self._max_skipped)
-            feeds.append(ingredient.make_feed(stream, inspector, None))
-        return Mixture(feeds)
 
 
 class _Loader(DataLoader[Any]):
     """Begins where training is, and hands the receipts to its DataModule."""
 
     def __init__(self, batches: Batches, data: StreamDataModule) -> None:
-        super().__init__(batches, batch_size=None, num_workers=data.num_workers, collate_fn=_same)
+        super().__init__(
+            batches,
+            batch_size=None,
+            num_workers=data.num_workers,
+            collate_fn=_same,
+            pin_memory=data.feeds_gpu if data.pin_memory is None else data.pin_memory,
+        )
         self._batches, self._data = batches, data
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
@@ -142,35 +70,48 @@ class StreamDataModule(pl.LightningDataModule):
 
     Args:
         train: a file, folder, glob, brace list or URL, a list of these, or a mixture:
-            `{PATH: WEIGHT}` or `[{"path": ..., "weight": ...}]`.
+            `{PATH: WEIGHT}` or `[{"path": ..., "weight": ...}]`. A data set on the hub is
+            `{"path": "OWNER/NAME", "subset": ..., "split": ...}`. False: it only validates.
         validation: the same. None: the `val` files below `train`, else a held-out part of it.
+            False: nothing validates, and nothing is held out.
         batch_size: samples a step and rank.
-        num_workers: loader processes of a rank.
+        num_workers: loader processes of a rank. "auto": none on a CPU; on a GPU `auto_workers`, or
+            as many as the rank has CPUs to spare.
         seed: of the order only.
         data_slot, num_data_slots: this learner's fixed, disjoint share of `train`.
-        validation_samples: the same first ones for everyone, at most so many; None: all.
+        validation_samples: the same ones for everyone, at most so many; None: all.
         shuffle_buffer: documents or images that are shuffled together.
         max_skipped: share of bad samples, and of damaged files, above which reading fails.
+        shuffle_bytes: the most memory that `shuffle_buffer` takes in a reader.
+        order: "mixed", or "sequential": the files, order and held-out part of 0.2.0.
+        pin_memory: None: on a GPU.
     """
+
+    auto_workers = 8
 
     def __init__(
         self,
         train: Any = "",
         validation: Any = None,
         batch_size: int = 8,
-        num_workers: int = 0,
+        num_workers: int | str = AUTO,
         seed: int = 0,
         data_slot: int = 0,
         num_data_slots: int = 1,
         validation_samples: int | None = 512,
         shuffle_buffer: int = 1000,
         max_skipped: float = MAX_SKIPPED,
+        shuffle_bytes: int = SHUFFLE_BYTES,
+        order: str = MIXED,
+        pin_memory: bool | None = None,
     ) -> None:
         super().__init__()
-        check_settings(train=train, validation=validation, max_skipped=max_skipped)
+        check_settings(train=train, validation=validation, max_skipped=max_skipped, order=order)
         self.train, self.validation, self.max_skipped = train, validation, max_skipped
         self.batch_size = whole_number("batch_size", batch_size)
-        self.num_workers = whole_number("num_workers", num_workers)
+        self.num_workers = num_workers
+        self.order, self.pin_memory = order, pin_memory
+        self.shuffle_bytes = whole_number("shuffle_bytes", shuffle_bytes)
         self.seed = whole_number("seed", seed)
         self.shuffle_buffer = whole_number("shuffle_buffer", shuffle_buffer)
         self.validation_samples = validation_samples
@@ -183,6 +124,7 @@ class StreamDataModule(pl.LightningDataModule):
         self._read = Account()  # what training has read
         self._states: dict[int, dict[str, Any]] = {}
         self._stored: Mapping[str, Any] | None = None  # a checkpoint's, until the slot is known
+        self._stored_readers: int | None = None  # of this rank, in that checkpoint
         self._floor = 0  # by `skip_to`
         self._receipts: deque[Receipt] = deque()
         self._written_s: float | None = None
@@ -204,7 +146,7 @@ class StreamDataModule(pl.LightningDataModule):
     @cached_property
     def sources(self) -> Sources:
         """The files, listed once. Raises ValueError for a wrong path."""
-        return find_sources(self.train, self.validation, self.formats, self.listed)
+        return find_sources(self.train, self.validation, self.formats, self.listed, self.order)
 
     def prepare_data(self) -> None:
         """List the files and read a sample of each source: wrong settings show before training.
@@ -218,9 +160,7 @@ class StreamDataModule(pl.LightningDataModule):
 
     def probe(self, source: Source, formats: Formats) -> None:
         """Raise ValueError unless the source has a sample that loads."""
-        check_records(
-            RecordStream(source, source.part, formats, 0, 1), 1, Account(), self.max_skipped
-        )
+        check_records(_unshuffled(source, formats, Mixing()), 1, Account(), self.max_skipped)
 
     def account(self) -> Account:
         """The files, what is left out of them, what training has read so far, and the bad ones
@@ -232,7 +172,9 @@ class StreamDataModule(pl.LightningDataModule):
         found = Account()
         for source in self.sources.validation:
             count = min(self.validation_samples or MAX_CHECKED, MAX_CHECKED)
-            stream = RecordStream(source, source.part, self.checking_formats, 0, window=1)
+            if source.held_out and not source.is_small:  # its rows lie far apart
+                count = 1
+            stream = _unshuffled(source, self.checking_formats, Mixing())
             try:
                 check_records(stream, count, found, self.max_skipped)
             except SettingError as error:
@@ -259,20 +201,35 @@ class StreamDataModule(pl.LightningDataModule):
             )
         return getattr(module, name)
 
+    def offered(self, name: str) -> Any:
+        """The same, or None without it."""
+        try:
+            return self.from_module(name)
+        except SettingError:
+            return None
+
     def validation_set(self, ingredient: Ingredient, setting: str = "validation") -> list[Any]:
-        """The first `validation_samples` of one pass over the ingredient's sources.
+        """`validation_samples` of the ingredient's sources.
 
         Raises:
             ValueError: there is none, or too much is bad.
         """
-        feeds, account = [], Account()
-        for source in ingredient.sources:
-            stream = RecordStream(source, source.part, ingredient.formats, 0, window=1)
-            inspector = Inspector(source.name, len(stream.files), account, self.max_skipped)
-            feeds.append(ingredient.make_feed(stream, inspector, 1))
-        with closing(Mixture(feeds)) as mixture:
-            samples = mixture.take(self.validation_samples)
-        if not samples:
+        account, sources = Account(), ingredient.sources
+        inspectors = {
+            one.name: Inspector(one.name, len(one.files), account, self.max_skipped)
+            for one in sources
+        }
+
+        def feed(source: Source, mixing: Mixing) -> Feed:
+            stream = _unshuffled(source, ingredient.formats, mixing)
+            return ingredient.make_feed(stream, inspectors[source.name], 1)
+
+        if self.order == MIXED:
+            samples = draw_validation(sources, feed, self.validation_samples)
+        else:
+            with closing(Mixture([feed(source, Mixing()) for source in sources])) as mixture:
+                samples = mixture.take(self.validation_samples)
+        if sources and not samples:
             why = "; ".join(account.lines_of("skipped")) or self.listed.held_out
             raise SettingError(
                 f"there is no sample to validate on ({why}): give task.data.{setting}"
@@ -280,8 +237,34 @@ class StreamDataModule(pl.LightningDataModule):
         return samples
 
     def train_dataloader(self) -> DataLoader[Any]:
-        batches = Batches(self.recipe(), self._plan(), self.shuffle_buffer, self.max_skipped)
-        return _Loader(batches, self)
+        if self.train is False:
+            raise SettingError("task.data.train is false, which only validates: name the data")
+        is_mixed = self.order == MIXED
+        mixing = Mixing(LANES if is_mixed else 1, self.shuffle_bytes, is_mixed)
+        plan, window = self._plan(), self.shuffle_buffer
+        return _Loader(Batches(self.recipe(), plan, window, self.max_skipped, mixing), self)
+
+    @property
+    def feeds_gpu(self) -> bool:
+        """Whether the Trainer's device is one."""
+        strategy = getattr(self.trainer, "strategy", None)
+        return strategy is not None and strategy.root_device.type == "cuda"
+
+    @property
+    def num_workers(self) -> int:
+        """The loader processes of this rank. For "auto" a checkpoint's number holds, since the
+        position depends on it."""
+        if self._workers != AUTO:
+            return int(self._workers)
+        if self._stored_readers is not None:
+            return self._stored_readers if self._stored_readers > 1 else int(self.feeds_gpu)
+        if self.trainer is None or not self.feeds_gpu:
+            return 0
+        return min(self.auto_workers, suggested_max_num_workers(self.trainer.num_devices))
+
+    @num_workers.setter
+    def num_workers(self, value: int | str) -> None:
+        self._workers = value if value == AUTO else whole_number("num_workers", value)
 
     def begin(self) -> tuple[int, dict[int, dict[str, Any]]]:
         """The loader begins: the batches before its first, and its readers' states."""
@@ -324,19 +307,42 @@ class StreamDataModule(pl.LightningDataModule):
         self._adopt()
         self._write_account()
         plan = self._plan()
-        ranks: list[Any] = [self._states] * plan.num_ranks
+        own = (self._states, max(1, self.num_workers))  # nodes may differ in their CPUs
+        ranks: list[Any] = [own] * plan.num_ranks
         if plan.num_ranks > 1:
-            dist.all_gather_object(ranks, self._states)
+            dist.all_gather_object(ranks, own)
         return {
             "batches": self.batches_consumed,
             "stream": self._stream(),
             "readers": self._readers(),
-            "ranks": [dict(states) for states in ranks],
+            "ranks": [dict(states) for states, _ in ranks],
+            "workers": [workers for _, workers in ranks],
         }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue where `state_dict` stopped; a position in other data is not used."""
-        self._stored = state_dict
+        readers = {"shuffle_bytes": SHUFFLE_BYTES, **state_dict.get("readers", {})}
+        if len(workers := state_dict.get("workers", ())) == self._plan().num_ranks:
+            readers["num_workers"] = workers[self._plan().rank]
+        self._stored = {**state_dict, "readers": readers}
+        files = state_dict.get("stream", {}).get("files", [])
+        if readers.get("format") == FORMATS[SEQUENTIAL] and self.order == MIXED:
+            self._keep_sequential(files)
+        if _are_of(files, self.sources):
+            self._stored_readers = readers.get("num_workers")
+
+    def _keep_sequential(self, files: list[str]) -> None:
+        """Take the order and the held-out part of 0.2.0, if a position of it is in these files."""
+        try:
+            found = find_sources(self.train, self.validation, self.formats, Account(), SEQUENTIAL)
+        except SettingError:  # so it is of other files, which `_adopt` says
+            return
+        if _are_of(files, found):
+            log.info("data: the checkpoint's position is in the sequential order, which goes on")
+            self.order, self.listed = SEQUENTIAL, Account()
+            for name in list(self.__dict__):
+                if isinstance(getattr(type(self), name, None), cached_property):
+                    del self.__dict__[name]
 
     def _adopt(self) -> None:
         """Take over the checkpoint's state, now that the syncer has said which slot is ours."""
@@ -393,12 +399,21 @@ class StreamDataModule(pl.LightningDataModule):
     def _readers(self) -> dict[str, Any]:
         """With any of these changed, a reader's state names another sample."""
         return {
-            "format": FORMAT,
+            "format": FORMATS[self.order],
             "seed": self.seed,
             "ranks": self._plan().num_ranks,
             "num_workers": max(1, self.num_workers),
             "shuffle_buffer": self.shuffle_buffer,
+            "shuffle_bytes": self.shuffle_bytes,
         }
+
+
+def _are_of(identities: list[str], sources: Sources) -> bool:
+    return identities[: len(sources.train)] == [source.identity for source in sources.train]
+
+
+def _unshuffled(source: Source, formats: Formats, mixing: Mixing) -> RecordStream:
+    return RecordStream(source, source.part, formats, 0, 1, mixing, source.held_out)
 
 
 def _differences(stored: Mapping[str, Any], ours: Mapping[str, Any]) -> str:

@@ -1,31 +1,47 @@
-"""From records to samples: packed token sequences, decoded images, and mixtures of sources.
+"""From records to samples: what all feeds share, and mixtures of sources.
 
 A feed's state is a few numbers that name its next sample. What it has read ahead is not in it.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from typing import Any
 
 import numpy as np
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
-from dd_lightning.tasks.data.images import Example, decoded
+from dd_lightning.tasks.data.conversations import Messages
+from dd_lightning.tasks.data.fetch import PIPE
 from dd_lightning.tasks.data.progress import ProgressLog
 from dd_lightning.tasks.data.records import BadSample, Inspector, attempt
+from dd_lightning.tasks.data.texts import IGNORED
 
 from .stream import Item, Position, RecordStream
 
-# Skipping reads through at most so much; the rest of the way is estimated from it.
-EXACT_TOKENS = 2**22
-EXACT_IMAGES = 5000
-ENCODED_BYTES = 2**17  # of text that goes to the tokenizer at once
-Encode = Callable[[list[str]], list[list[int]]]
+# A module's `encode_conversation`: ids, labels, the images that fit, and whether it was cut.
+EncodeConversation = Callable[[Messages], tuple[Sequence[int], Sequence[int], int, bool]]
+
+
+def encode_conversation(
+    encode: EncodeConversation, messages: Messages
+) -> tuple[np.ndarray, int, bool]:
+    """Ids and labels as `[2, length]`, and the rest of what `encode` gives. Raises BadSample."""
+    try:
+        ids, labels, images, was_cut = encode(messages)
+    except SettingError:
+        raise
+    except ValueError as error:
+        raise BadSample("refused by the chat template", error) from None
+    return np.array([ids, labels], dtype=np.int64), images, was_cut
+
+
+def check_answer(labels: np.ndarray) -> None:
+    """Raise BadSample where cutting has left nothing to learn."""
+    if (labels[1:] == IGNORED).all():
+        raise BadSample("no answer within the length of a sequence", "allow more tokens")
 
 
 def check_records(stream: RecordStream, count: int, account: Account, max_skipped: float) -> None:
@@ -52,7 +68,7 @@ class Feed:
         epochs: after which `take` gives None; None: it never does.
     """
 
-    exact_samples: int
+    exact_samples: int  # `skip` reads through at most so many, and estimates the rest of the way
 
     def __init__(self, stream: RecordStream, inspector: Inspector, epochs: int | None) -> None:
         self.stream, self.inspector, self._epochs = stream, inspector, epochs
@@ -61,6 +77,7 @@ class Feed:
         self._position = Position()
         self._items = stream.items(self._position, epochs)
         self._good_at: float | None = None  # progress of the last good record
+        self._paused: dict[str, Any] | None = None
 
     def take(self) -> Any:
         """The next sample. Raises ValueError where too much is bad, or there is nothing."""
@@ -68,7 +85,7 @@ class Feed:
 
     def state(self) -> dict[str, Any]:
         """Plain values for `restore`."""
-        return {"position": list(self._position), "drawn": self.drawn, "progress": self.progress}
+        return {"position": self._position.plain(), "drawn": self.drawn, "progress": self.progress}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Go on with the sample that came after `state`."""
@@ -83,22 +100,37 @@ class Feed:
         for _ in range(exact):
             self._pass_one()
             progress.advance()
-        if count > exact and not self.stream.source.has_sizes:
+        if count > exact and self.stream.source.files[0].url.startswith(PIPE):
             exact += self._pass_file(count - exact)
         if count > exact:
-            self.progress *= (self.drawn + count - exact) / self.drawn
+            self.progress *= (self.drawn + count - exact) / (self.drawn + self._waiting())
             self.drawn += count - exact
             self._move(self.stream.position_at(self.progress))
 
+    @contextmanager
+    def resumed(self) -> Iterator[None]:
+        """Go on where the last such block ended; between them no file is open."""
+        if self._paused is not None:
+            self.restore(self._paused)
+        try:
+            yield
+        finally:
+            self._paused = self.state()
+            self._move(self._position)
+
     def close(self) -> None:
-        """Close the file that is being read."""
+        """Close the files that are being read."""
         self._items.close()
+
+    def _waiting(self) -> int:
+        """Samples that count in `progress`, and have not been drawn."""
+        return 0
 
     def _pass_one(self) -> None:
         self.take()
 
     def _pass_file(self, most: int) -> int:
-        """Pass the rest of a file; how many samples that were. Where sizes are unknown, only whole
+        """Pass the rest of the open files; how many samples that were. Of pipes, only whole
         files tell how far a reader has come."""
         file = self._position[:2]
         for passed in range(most):
@@ -129,117 +161,6 @@ class Feed:
             raise SettingError(
                 f"{self.inspector.source} has too few samples for each rank and loader process of "
                 "each data slot to get one: add data, or lower task.data.num_workers"
-            )
-
-
-class ImageFeed(Feed):
-    """Gives `(Example, its record's name, the epoch)`, with the image decoded."""
-
-    exact_samples = EXACT_IMAGES
-
-    def take(self) -> tuple[Example, str, int] | None:
-        return self._next(decodes=True)
-
-    def _pass_one(self) -> None:
-        self._next(decodes=False)
-
-    def _next(self, decodes: bool) -> tuple[Example, str, int] | None:
-        for item in self._items:
-            example = attempt(partial(decoded, item.record.load) if decodes else item.record.load)
-            if self._accept(item, example):
-                self.drawn += 1
-                read = self.inspector.account.read
-                read["images"] += 1
-                read["bytes"] += 0 if item.record.size else len(example.encoded)  # read only now
-                return example, item.record.name, item.position.epoch
-        self._at_end()
-        return None
-
-
-class TextFeed(Feed):
-    """Gives `[length]` int64: documents back to back, of which no token is dropped. Only the last
-    sequence of a finite feed is shorter.
-
-    Args:
-        encode: the ids of texts, each with its end mark.
-        vocabulary: ids are below it; None: unknown.
-    """
-
-    def __init__(
-        self,
-        stream: RecordStream,
-        inspector: Inspector,
-        epochs: int | None,
-        length: int,
-        encode: Encode,
-        vocabulary: int | None,
-    ) -> None:
-        super().__init__(stream, inspector, epochs)
-        self.exact_samples = max(1, EXACT_TOKENS // length)
-        self._length, self._encode, self._vocabulary = length, encode, vocabulary
-        self._ahead: deque[tuple[Item, Any, np.ndarray]] = deque()
-        self._offset = 0  # tokens that are used of the document at the position
-
-    def take(self) -> np.ndarray | None:
-        parts, missing = [], self._length
-        while missing and (self._ahead or self._read_ahead()):
-            item, loaded, ids = self._ahead[0]
-            if not self._offset:
-                if not self._accept(item, loaded):
-                    self._ahead.popleft()
-                    continue
-                self.inspector.account.read["documents"] += isinstance(loaded.content, str)
-            parts.append(ids[self._offset : self._offset + missing])
-            missing -= len(parts[-1])
-            self._offset += len(parts[-1])
-            is_over = self._offset >= len(ids)
-            self._position = item.position._replace(taken=item.position.taken + is_over)
-            if is_over:
-                self._offset = 0
-                self._ahead.popleft()
-        if missing:
-            self._at_end()
-        if not parts:
-            return None
-        self.drawn += 1
-        self.inspector.account.read["tokens"] += self._length - missing
-        return np.concatenate(parts)
-
-    def state(self) -> dict[str, Any]:
-        return {**super().state(), "offset": self._offset}
-
-    def restore(self, state: Mapping[str, Any]) -> None:
-        super().restore(state)
-        self._offset = state["offset"]
-
-    def _move(self, position: Position) -> None:
-        super()._move(position)
-        self._ahead.clear()
-        self._offset = 0
-
-    def _read_ahead(self) -> bool:
-        loaded, size = [], 0
-        for item in self._items:
-            loaded.append((item, attempt(item.record.load)))
-            if (size := size + item.record.size + 256) >= ENCODED_BYTES:  # empty ones count too
-                break
-        contents = [None if isinstance(one, BadSample) else one.content for _, one in loaded]
-        texts = [content for content in contents if isinstance(content, str)]
-        encoded = iter(self._encode(texts) if texts else ())
-        for (item, one), content in zip(loaded, contents, strict=True):
-            found = next(encoded) if isinstance(content, str) else content
-            ids = np.array(() if found is None else found, dtype=np.int64)
-            self._check(ids, item.record.name)
-            self._ahead.append((item, one, ids))
-        return bool(loaded)
-
-    def _check(self, ids: np.ndarray, name: str) -> None:
-        # as unsigned, a negative id is a large one
-        if self._vocabulary and len(ids) and ids.view(np.uint64).max() >= self._vocabulary:
-            raise SettingError(
-                f"{name} has token ids from {ids.min()} to {ids.max()}, but the model's vocabulary "
-                f"has {self._vocabulary}: use the model's own tokenizer; of token files see also "
-                "task.data.token_dtype"
             )
 
 

@@ -1,81 +1,26 @@
-"""Images with captions or classes from webdataset tars, tables or folders."""
+"""The DataModules of images with classes, captions or conversations."""
 
 from __future__ import annotations
 
 import logging
-import random
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
-import numpy as np
-import torch
-from torch import Tensor
 from torch.utils.data import DataLoader
 
-from dd_lightning.records import Account
-from dd_lightning.tasks.data.images import Example, ImageFormats, decode_image
+from dd_lightning.tasks.data.images import ImageFormats
 from dd_lightning.tasks.data.texts import TextFormats
 
 from .datamodule import Ingredient, Recipe, StreamDataModule
-from .feeds import ImageFeed
+from .image_feed import ImageCollate, ImageFeed, Sample
 from .prepare import check_settings, whole_number
-from .sources import Source, Sources, class_names, find_training, find_validation
-from .text import stack_ids, text_ingredient
+from .shares import Source
+from .sources import Sources, class_names, find_training, find_validation
+from .text import encoder_of, text_ingredient
 
 log = logging.getLogger(__name__)
-Sample = tuple[Example, str, int]  # as `ImageFeed` gives it
-
-
-@dataclass(frozen=True, slots=True)
-class ImageCollate:
-    """Makes `pixel_values`, and `input_ids` of captions or else `labels`; picklable.
-
-    Args:
-        transform: of a PIL image in RGB.
-        encode_caption: gives ids of a fixed length, and whether the caption was cut to it.
-        class_names: also go into each batch, if given.
-    """
-
-    transform: Callable[[Any], Tensor]
-    encode_caption: Callable[[str], tuple[Tensor, bool]] | None = None
-    class_names: tuple[str, ...] = ()
-
-    def __call__(self, samples: Sequence[Sample], account: Account | None = None) -> dict[str, Any]:
-        images = (one.image or decode_image(one.encoded) for one, _, _ in samples)
-        batch: dict[str, Any] = {"pixel_values": torch.stack([self.transform(i) for i in images])}
-        if self.class_names:
-            batch["class_names"] = self.class_names
-        if self.encode_caption is None:
-            return {**batch, "labels": torch.tensor([one.label for one, _, _ in samples])}
-        rows = []
-        for one, name, epoch in samples:
-            ids, was_cut = self.encode_caption(one.captions[epoch % len(one.captions)])
-            rows.append(ids)
-            if account is not None and epoch == 0:
-                if was_cut:
-                    account.note("cut", f"caption of more than {len(ids)} tokens", name)
-                if len(one.captions) > 1:
-                    account.note("cut", "caption of several lines: each epoch takes one", name)
-        return {**batch, "input_ids": torch.stack(rows)}
-
-    def training(
-        self, samples: list[list[Any]], key: tuple[int, ...], account: Account
-    ) -> dict[str, Any]:
-        """Of images and, if there are any, sequences of text. The same key gives the same crops."""
-        with _seeded(key):
-            batch = self(samples[0], account)
-        return {**batch, "text_ids": stack_ids(samples[1])} if samples[1:] else batch
-
-
-class _UndecodedFeed(ImageFeed):
-    """For a validation set, which stays in memory: images are checked, and kept as stored."""
-
-    def take(self) -> Sample | None:
-        sample = super().take()
-        return sample and (sample[0]._replace(image=None), sample[1], sample[2])
 
 
 class _ImageDataModule(StreamDataModule):
@@ -89,8 +34,10 @@ class _ImageDataModule(StreamDataModule):
     def checking_formats(self) -> ImageFormats:
         return replace(self.formats, decodes=True)
 
-    def _images(self) -> Ingredient:
-        return Ingredient(self.sources.train, self.formats, ImageFeed, self.batch_size)
+    def _images(self, sources: Sequence[Source], formats: ImageFormats, train: bool) -> Ingredient:
+        transform = self.from_module("image_transform")(train)
+        feed = partial(ImageFeed, transform=transform, chat=self.offered("encode_conversation"))
+        return Ingredient(sources, formats, feed, self.batch_size)
 
     def _collate(self, train: bool, **more: Any) -> ImageCollate:
         return ImageCollate(self.from_module("image_transform")(train), **more)
@@ -100,16 +47,16 @@ class _ImageDataModule(StreamDataModule):
 
     @cached_property
     def _validation_set(self) -> list[Sample]:
-        found = Ingredient(self.sources.validation, self.formats, _UndecodedFeed, self.batch_size)
+        found = self._images(self.sources.validation, self.formats, train=False)
         return self.validation_set(found)
 
 
 class ClassStreamDataModule(_ImageDataModule):
-    """Batches `{"pixel_values": [B, 3, H, W], "labels": [B]}`, from a folder for each class or from
-    tars with a `cls`.
+    """Batches `{"pixel_values": [B, 3, H, W], "labels": [B]}`, from a folder for each class, from
+    tars with a `cls`, or from Parquet or Arrow with a `label`.
 
     Args:
-        classes: see `class_names`.
+        classes, image_column, label_column: see `class_names`.
         **common: those of `StreamDataModule`.
     """
 
@@ -120,22 +67,26 @@ class ClassStreamDataModule(_ImageDataModule):
         classes: Any = None,
         data_slot: int = 0,
         num_data_slots: int = 1,
+        image_column: str | None = None,
+        label_column: str | None = None,
         **common: Any,
     ) -> None:
         super().__init__(train, data_slot=data_slot, num_data_slots=num_data_slots, **common)
-        self._classes = classes
+        self._classes, self._columns = classes, (image_column, label_column)
 
     @cached_property
     def classes(self) -> tuple[str, ...]:
         """Their names, in the order of their labels."""
-        return class_names(self.train, self._classes)
+        role = "validation" if self.train is False else "train"
+        return class_names(getattr(self, role), self._classes, role, *self._columns)
 
     @property
     def formats(self) -> ImageFormats:
-        return ImageFormats(self.classes)
+        return ImageFormats(self.classes, *self._columns)
 
     def recipe(self) -> Recipe:
-        return Recipe([self._images()], self._collate(train=True).training)
+        images = self._images(self.sources.train, self.formats, train=True)
+        return Recipe([images], self._collate(train=True).training)
 
     def val_dataloader(self) -> DataLoader[Any]:
         return self._loader(self._validation_set, self._collate(train=False))
@@ -143,12 +94,11 @@ class ClassStreamDataModule(_ImageDataModule):
     @cached_property
     def _validation_set(self) -> list[Sample]:
         samples = super()._validation_set
-        labels = [example.label for example, _, _ in samples]
+        labels = [one.label for one in samples]
         seen, is_cut = len(set(labels)), len(samples) == self.validation_samples
-        changes = np.count_nonzero(np.diff(labels))
-        if is_cut and seen < len(self.classes) and changes < min(seen, len(labels) // 8):
+        if is_cut and 2 * seen <= min(len(self.classes), len(labels) // 4):
             log.warning(
-                "data: the validation data is sorted by class, so its first %d images have only %d "
+                "data: the validation data seems sorted by class: its first %d images have only %d "
                 "of %d classes: set task.data.validation_samples=null",
                 *(len(samples), seen, len(self.classes)),
             )
@@ -156,15 +106,18 @@ class ClassStreamDataModule(_ImageDataModule):
 
 
 class CaptionStreamDataModule(_ImageDataModule):
-    """Batches `{"pixel_values": [B, 3, H, W], "input_ids": [B, T]}`, from tars, a table of paths
-    and captions, or images with a .txt beside each.
+    """Batches `{"pixel_values": [B, 3, H, W], "input_ids": [B, T]}`, of images with captions.
 
     The LightningModule also gives `encode_caption(text) -> (ids [T], whether it was cut)`.
 
+    If it has `encode_conversation(messages)`, a batch with conversations has `input_ids`, `labels`
+    and `attention_mask`, all `[B, L]`, and the `pixel_values` of all its images, if it has any.
+
     Args:
-        image_column, caption_column: see `ImageFormats`.
-        zero_shot: a folder for each class. It is a second validation loader, of `pixel_values`,
+        image_column, caption_column, image_folder: see `ImageFormats`.
+        zero_shot: images in classes. They are a second validation loader, of `pixel_values`,
             `labels` and `class_names`.
+        classes: of `zero_shot`; see `class_names`.
         text: plain text, given as `train` is. Each training batch then also has `text_ids`,
             `[text_batch_size, text_length]`, packed by the module's `tokenizer`.
         **common: those of `StreamDataModule`.
@@ -183,14 +136,17 @@ class CaptionStreamDataModule(_ImageDataModule):
         text_field: str = "text",
         data_slot: int = 0,
         num_data_slots: int = 1,
+        image_folder: str | None = None,
+        classes: Any = None,
         **common: Any,
     ) -> None:
         super().__init__(train, data_slot=data_slot, num_data_slots=num_data_slots, **common)
         check_settings(zero_shot=zero_shot, text=text, text_batch_size=text_batch_size)
-        self.zero_shot, self.text = zero_shot, text
+        self.zero_shot = None if self.validation is False else zero_shot
+        self.text, self._classes = None if train is False else text, classes
         self.text_batch_size = whole_number("text_batch_size", text_batch_size)
         self.text_length = whole_number("text_length", text_length)
-        self._formats = ImageFormats(None, image_column, caption_column)
+        self._formats = ImageFormats(None, image_column, caption_column, image_folder=image_folder)
         self._text_formats = TextFormats(text_field)
         self._text_sources: list[Source] = []
         self._zero_shot_sources: list[Source] = []
@@ -198,7 +154,7 @@ class CaptionStreamDataModule(_ImageDataModule):
     @cached_property
     def classes(self) -> tuple[str, ...]:
         """The names of those of `zero_shot`, in the order of their labels."""
-        return class_names(self.zero_shot, role="zero_shot") if self.zero_shot else ()
+        return class_names(self.zero_shot, self._classes, "zero_shot") if self.zero_shot else ()
 
     @property
     def formats(self) -> ImageFormats:
@@ -208,18 +164,21 @@ class CaptionStreamDataModule(_ImageDataModule):
     def sources(self) -> Sources:
         found = super().sources
         if self.text:
-            self._text_sources = find_training(self.text, "text", self._text_formats, self.listed)
+            self._text_sources = find_training(
+                self.text, "text", self._text_formats, self.listed, self.order
+            )
             for source in self._text_sources:
                 self.probe(source, self._text_formats)
         if self.zero_shot:
             classes = ImageFormats(self.classes)
             self._zero_shot_sources = find_validation(
-                self.zero_shot, "zero_shot", classes, self.listed
+                self.zero_shot, "zero_shot", classes, self.listed, self.order
             )
         return found
 
     def recipe(self) -> Recipe:
-        return Recipe([self._images(), *self._text], self._captioned(train=True).training)
+        images = self._images(self.sources.train, self.formats, train=True)
+        return Recipe([images, *self._text], self._captioned(train=True).training)
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
         captions = self._loader(self._validation_set, self._captioned(train=False))
@@ -229,31 +188,16 @@ class CaptionStreamDataModule(_ImageDataModule):
         return [captions, self._loader(self._zero_shot_set, collate)]
 
     def _captioned(self, train: bool) -> ImageCollate:
-        return self._collate(train, encode_caption=self.from_module("encode_caption"))
+        encode, chat = self.from_module("encode_caption"), self.offered("encode_conversation")
+        return self._collate(train, encode_caption=encode, chat=chat)
 
     @cached_property
     def _text(self) -> list[Ingredient]:
         make = partial(text_ingredient, self, self._text_sources, self._text_formats)
-        return [make(self.text_length, self.text_batch_size)] if self.text else []
+        return [make(self.text_length, self.text_batch_size, encoder_of(self))] if self.text else []
 
     @cached_property
     def _zero_shot_set(self) -> list[Sample]:
         formats = ImageFormats(self.classes)
-        found = Ingredient(self._zero_shot_sources, formats, _UndecodedFeed, self.batch_size)
+        found = self._images(self._zero_shot_sources, formats, train=False)
         return self.validation_set(found, "zero_shot")
-
-
-@contextmanager
-def _seeded(key: tuple[int, ...]) -> Iterator[None]:
-    """Transforms take no generator: seed the global ones, and leave them as they were."""
-    before = torch.default_generator.get_state(), random.getstate(), np.random.get_state()
-    seed = int(np.random.SeedSequence(key).generate_state(1)[0])
-    torch.default_generator.manual_seed(seed)
-    random.seed(seed)
-    np.random.seed(seed)
-    try:
-        yield
-    finally:
-        torch.default_generator.set_state(before[0])
-        random.setstate(before[1])
-        np.random.set_state(before[2])

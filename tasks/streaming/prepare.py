@@ -5,25 +5,35 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from dd_lightning.errors import SettingError
 
+MIXED, SEQUENTIAL = ORDERS = ("mixed", "sequential")
+AUTO = "auto"  # as `num_workers`
 TOKEN_DTYPES = ("uint8", "uint16", "uint32", "int32", "int64")
 LEAST = {
     **dict.fromkeys(("batch_size", "validation_samples", "shuffle_buffer", "num_data_slots"), 1),
     **dict.fromkeys(("num_workers", "seed", "data_slot", "text_batch_size"), 0),
     **dict.fromkeys(("sequence_length", "text_length"), 2),
+    "shuffle_bytes": 1,
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Component:
-    """Paths that are read as one source, and its share of a mixture's samples."""
+    """Paths that are read as one source, and its share of a mixture's samples.
+
+    Args:
+        subsets, split, revision: of a data set of `datasets`; see `dataset_files`.
+    """
 
     paths: tuple[str, ...]
     weight: float = 1.0
+    subsets: tuple[str, ...] = ()
+    split: str | None = None
+    revision: str | None = None
 
 
 def read_mixture(value: Any, setting: str) -> list[Component]:
@@ -43,18 +53,30 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
         path, weight = entry.get("path"), entry.get("weight", 1)
         paths = list(path) if _is_list(path) else [path]  # type: ignore[arg-type]
         are_paths = all(isinstance(one, str | os.PathLike) and str(one) for one in paths)
-        if not (paths and are_paths) or set(entry) - {"path", "weight"}:
+        if not (paths and are_paths) or set(entry) - {
+            "path",
+            "weight",
+            "subset",
+            "split",
+            "revision",
+        }:
             raise SettingError(
                 f"{setting} is {value!r}; allowed: a file, folder, glob, brace list or URL, a list "
                 f"of these, or a mixture as '{setting}=[{{path:a,weight:3}},{{path:b,weight:1}}]'"
+                "; or a data set as {path:OWNER/NAME,subset:...,split:...,revision:...}"
             )
         if not (_is_number(weight) and 0 < weight < math.inf):
             raise SettingError(
                 f"{setting} gives {path} the weight {weight!r}; allowed: numbers > 0"
             )
-        found.append((tuple(map(str, paths)), weight))
-    total = sum(weight for _, weight in found)
-    return [Component(paths, weight / total) for paths, weight in found]
+        subset: Any = entry.get("subset")
+        subsets = subset if _is_list(subset) else [] if subset is None else [subset]
+        split, revision = (str(entry.get(key) or "") or None for key in ("split", "revision"))
+        found.append(
+            Component(tuple(map(str, paths)), weight, tuple(map(str, subsets)), split, revision)
+        )
+    total = sum(one.weight for one in found)
+    return [replace(one, weight=one.weight / total) for one in found]
 
 
 def whole_number(name: str, value: Any) -> int:
@@ -67,7 +89,11 @@ def whole_number(name: str, value: Any) -> int:
 def check_settings(**settings: Any) -> None:
     """Check those of a streaming DataModule's arguments that are given. Raises ValueError."""
     for name, value in settings.items():
-        if name in LEAST and (value is not None or name != "validation_samples"):
+        if (name, value) in (("validation_samples", None), ("num_workers", AUTO)):
+            continue
+        if name == "train" and value is False and settings.get("validation"):
+            continue
+        if name in LEAST:
             whole_number(name, value)
         elif name == "train" or (name in ("validation", "text", "zero_shot") and value):
             read_mixture(value, f"task.data.{name}")
@@ -75,6 +101,8 @@ def check_settings(**settings: Any) -> None:
         raise SettingError(f"task.data.max_skipped is {share!r}, allowed is a share from 0 to 1")
     if (dtype := settings.get("token_dtype")) not in (None, *TOKEN_DTYPES):
         raise SettingError(f"task.data.token_dtype is {dtype!r}, allowed are {TOKEN_DTYPES}")
+    if (order := settings.get("order", MIXED)) not in ORDERS:
+        raise SettingError(f"task.data.order is {order!r}, allowed are {ORDERS}")
     text, rows = settings.get("text"), settings.get("text_batch_size", 0)
     if text and not rows:
         raise SettingError(

@@ -1,38 +1,83 @@
-"""One reader's records of a source: shuffled, endless, and resumable from five numbers.
+"""One reader's records of a source: mixed, endless, and resumable from a few numbers.
 
-Each epoch reads the reader's files in a new order, and the chunks of each file in a new order.
-Records are then shuffled in windows. The order depends on the files, the part and the seed alone.
-To go on at a position, its window is read again, and its chunk from the beginning; nothing earlier.
+Each epoch takes the reader's files in a new order, in groups. The files of a group are read side by
+side, in lanes that all end together; where files are few, each has several lanes. The records are
+then shuffled in windows. The order depends on the files, the part and the settings alone. To go on
+at a position, its window is read again, and each lane's chunk up to there.
+
+With one lane this is the sequential order of 0.2.0.
 """
 
 from __future__ import annotations
 
+import heapq
 import itertools
+import logging
 import math
-from collections.abc import Generator, Iterator
-from contextlib import closing
-from fractions import Fraction
-from typing import NamedTuple
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from dd_lightning.tasks.data.records import Opener, Part, Record, open_chunks
+from dd_lightning.tasks.data.files import (
+    with_sizes,
+)
+from dd_lightning.tasks.data.records import (
+    Opener,
+    Part,
+    Record,
+    open_chunks,
+)
 
-from .sources import Source
+from .held_out import HeldOut
+from .lanes import Cursor, Lane, pieces_of, shuffled_on_disk
+from .shares import Source
 
-WINDOW_BYTES = 2**27  # a window ends at this size, however few records it has
-_FILES, _CHUNKS, _RECORDS = range(3)  # separate random streams
+log = logging.getLogger(__name__)
+LANES = 16
+FEW_LANES = 8  # fewer mix too little, so that a small source is shuffled on disk
+SHUFFLE_BYTES = 2**27
+LANES_MEMORY = 3  # times `Mixing.memory_bytes`, for all open lanes
+DISK_BYTES = 2**31  # of the temporary files of a group
+_FILES, _CHUNKS, _RECORDS, _ON_DISK = range(4)  # separate random streams
+
+
+class Mixing(NamedTuple):
+    """How far a stream goes to mix its records.
+
+    Args:
+        lanes: places that are read in turns.
+        memory_bytes: a window ends at this size, however few records it has.
+        is_thorough: tables of paths and small sources are shuffled whole, through a temporary
+            file, and the sequences of long documents are spread.
+    """
+
+    lanes: int = 1
+    memory_bytes: int = SHUFFLE_BYTES
+    is_thorough: bool = False
 
 
 class Position(NamedTuple):
-    """Where a window begins (file and chunk count in the epoch's order), and how many of its
-    records have been taken."""
+    """Where a window begins, and how many of its records have been taken.
+
+    Args:
+        file: the number of the group of files, in the epoch's order.
+        chunk, record: of the window's first record, in its lane.
+        lanes: the `Cursor` of each lane; empty at a group's start, and in states of 0.2.0.
+    """
 
     epoch: int = 0
     file: int = 0
     chunk: int = 0
     record: int = 0
     taken: int = 0
+    lanes: Sequence[Sequence[int]] = ()
+
+    def plain(self) -> list[Any]:
+        """The arguments of an equal position, for a checkpoint."""
+        return [*self[:5], [list(cursor) for cursor in self.lanes]]
 
 
 class Item(NamedTuple):
@@ -53,99 +98,159 @@ class RecordStream:
     Args:
         part: of the source's line; within `source.part`.
         window: records that are shuffled together.
+        held_out: the source's; None reads the rows on both its sides.
     """
 
-    def __init__(self, source: Source, part: Part, opener: Opener, seed: int, window: int) -> None:
-        self.source, self._opener, self._window = source, opener, window
+    def __init__(
+        self,
+        source: Source,
+        part: Part,
+        opener: Opener,
+        seed: int,
+        window: int,
+        mixing: Mixing = Mixing(),  # noqa: B008 (a tuple)
+        held_out: HeldOut | None = None,
+    ) -> None:
+        self.source, self.mixing, self._part, self._held_out = source, mixing, part, held_out
+        self._opener, self._window = opener, window
         self._seed = [seed, int(part.start * 2**62)]  # no two readers shuffle alike
-        borders, length = source.borders, int(source.borders[-1])
-        self._part = Part(part.start * length, part.end * length)
-        start, end = self._part
-        first = int(np.searchsorted(borders, math.floor(start), "right")) - 1
-        self.files = np.arange(first, int(np.searchsorted(borders, math.ceil(end))))
-        own = np.diff(
-            borders[first : self.files[-1] + 2].astype(float).clip(float(start), float(end))
-        )
-        self._shares = own / own.sum()
+        self.files, self._shares = source.files_in(part)
+        self._groups = math.ceil(len(self.files) / mixing.lanes)
+        self._warned: set[str] = set()
 
     def items(self, start: Position, epochs: int | None = None) -> Generator[Item, None, None]:
         """From `start` on, without end or until `epochs` are read; or until one has no record."""
         while epochs is None or start.epoch < epochs:
             is_whole, is_empty, before = not any(start[1:]), True, None
             with closing(self._stored(start)) as stored:
-                while window := _take(stored, self._window):
+                while window := self._take(stored):
                     is_empty = False
                     at, last = window[0].position, window[-1].progress
                     before = window[0].progress if before is None else before
                     order = self._order(len(window), _RECORDS, *at[:4])
                     for taken in range(start.taken, len(window)):
                         progress = before + (last - before) * (taken + 1) / len(window)
-                        yield Item(window[order[taken]].record, Position(*at[:4], taken), progress)
+                        position = Position(*at[:4], taken, at.lanes)
+                        yield Item(window[order[taken]].record, position, progress)
                     start, before = start._replace(taken=0), last
+                    window.clear()  # before the next one is read
             if is_whole and is_empty:
                 return
             start = Position(start.epoch + 1)
 
     def position_at(self, progress: float) -> Position:
-        """Where so many epochs have been read. Only the chunk in which that lies is read."""
+        """Where so many epochs have been read. Only the chunks in which that lies are read."""
         epoch, rest = int(progress), progress % 1
         order = self._order(len(self.files), _FILES, epoch)
-        ends = np.cumsum(self._shares[order])
-        file = min(int(np.searchsorted(ends, rest, "right")), len(order) - 1)
-        with closing(self._stored(Position(epoch, file), progress)) as stored:
-            found = next((item.position for item in stored if item.progress >= progress), None)
-        return found or Position(epoch + 1)
+        ends = np.cumsum(self._shares[order])[self._first_file(np.arange(self._groups) + 1) - 1]
+        group = min(int(np.searchsorted(ends, rest, "right")), self._groups - 1)
+        with closing(self._stored(Position(epoch, group), progress)) as stored:
+            return next((item.position for item in stored), Position(epoch + 1))
 
-    def progress_before(self, epoch: int, file: int) -> float:
-        """The epochs that have been read when this file of an epoch's order begins."""
+    def progress_before(self, epoch: int, group: int) -> float:
+        """The epochs that have been read when this group of files begins."""
         order = self._order(len(self.files), _FILES, epoch)
-        return epoch + float(self._shares[order[:file]].sum())
+        return epoch + float(self._shares[order[: self._first_file(group)]].sum())
+
+    def _first_file(self, group: Any) -> Any:
+        return group * len(self.files) // self._groups
 
     def _stored(self, start: Position, wanted: float = 0.0) -> Generator[Item, None, None]:
-        """The rest of an epoch before shuffling, without chunks that end before `wanted`."""
-        epoch, first_file, first_chunk, first_record, _ = start
-        order = self._order(len(self.files), _FILES, epoch)
-        progress = self.progress_before(epoch, first_file)
-        for file in range(first_file, len(order)):
-            number, share = int(self.files[order[file]]), float(self._shares[order[file]])
-            with open_chunks(self._opener, self.source.files[number]) as opened:
-                own = self._chunks(number, opened.count, epoch)
-                for chunk, (index, part, width) in enumerate(own):
-                    if chunk >= first_chunk and progress + share * width >= wanted:
-                        numbered = enumerate(opened.read(index, part))
-                        for at, record in itertools.islice(numbered, first_record, None):
-                            done = progress + share * width * record.done
-                            yield Item(record, Position(epoch, file, chunk, at), done)
-                        first_record = 0
-                    progress += share * width
-            first_chunk = first_record = 0
+        """The rest of an epoch before it is shuffled in windows, from the progress `wanted` on."""
+        order = self._order(len(self.files), _FILES, start.epoch)
+        progress = self.progress_before(start.epoch, start.file)
+        for group in range(start.file, self._groups):
+            own = order[self._first_file(group) : self._first_file(group + 1)]
+            with ExitStack() as stack:
+                yield from self._merged(
+                    self._lanes(own, start.epoch, stack), start, progress, wanted
+                )
+            progress += float(self._shares[own].sum())
+            start = Position(start.epoch, group + 1)
 
-    def _chunks(self, number: int, count: int, epoch: int) -> list[tuple[int, Part, float]]:
-        """Our chunks of a file in an epoch's order: number, our part, its share of our parts."""
-        start, end = (Fraction(int(at)) for at in self.source.borders[number : number + 2])
-        part = self._part.within(start, end - start)
-        if count <= 1:
-            return [(0, part, 1.0)] * count
-        # On the line the chunks lie shuffled, so that every part of a sorted file is a fair sample;
-        # the last stays last, so that what is held out of a single text is its end.
-        on_line = [*np.random.default_rng(count).permutation(count - 1).tolist(), count - 1]
-        own = []
-        for place in range(math.floor(part.start * count), math.ceil(part.end * count)):
-            inner = part.within(Fraction(place, count), Fraction(1, count))
-            width = (inner.end - inner.start) / count / (part.end - part.start)
-            own.append((on_line[place], inner, float(width)))
-        return [own[index] for index in self._order(len(own), _CHUNKS, epoch, number)]
+    def _lanes(self, own: np.ndarray, epoch: int, stack: ExitStack) -> list[Lane]:
+        """Open a group's files, and give each a number of lanes that suits its size."""
+        lanes, total = [], float(self._shares[own].sum())
+        numbers = self.files[own].tolist()
+        files = with_sizes([self.source.files[number] for number in numbers])
+        for number, file, share in zip(numbers, files, self._shares[own].tolist(), strict=True):
+            chunks = stack.enter_context(open_chunks(self._opener, file))
+            held = None if self._held_out is None else self._held_out.slice(file, chunks)
+            part = self.source.part_of(number, self._part, chunks.count)
+            pieces = pieces_of(part, chunks.count, held)
+            pieces = [pieces[index] for index in self._order(len(pieces), _CHUNKS, epoch, number)]
+            count = min(len(pieces), max(1, round(self.mixing.lanes * share / total)))
+            each = share / (sum(piece.width for piece in pieces) or 1)
+            for some in (pieces[index::count] for index in range(count)):
+                lanes.append(Lane(file, chunks, some, each * sum(piece.width for piece in some)))
+        is_worth = self.source.is_small and len(lanes) < FEW_LANES
+        for index, lane in enumerate(lanes if self.mixing.is_thorough else ()):
+            if lane.chunks.has_paths or (is_worth and lane.chunks.access != "range"):
+                seed, most = [*self._seed, _ON_DISK, epoch, index], DISK_BYTES // len(lanes)
+                lane.shuffle = partial(shuffled_on_disk, seed=seed, most=most)
+        return lanes
+
+    def _merged(
+        self, lanes: list[Lane], start: Position, progress: float, wanted: float
+    ) -> Iterator[Item]:
+        """The records of a group: the lane that is furthest behind gives the next."""
+        cursors = [Cursor(*one) for one in start.lanes] or [Cursor(start.chunk, start.record)]
+        cursors += [Cursor()] * (len(lanes) - len(cursors))
+        dones = [0.0] * len(lanes)
+        heads: list[tuple[float, int, float, Record, Iterator[Any]]] = []
+
+        def advance(index: int, records: Iterator[Any]) -> float:
+            """Queue a lane's next record, and return its progress in the lane."""
+            end = (0.0, 1.0, Cursor(len(lanes[index].pieces)), None)
+            pace, done, cursors[index], record = next(records, end)
+            if record is not None:
+                heapq.heappush(heads, (pace, index, done, record, records))
+            return float(done)
+
+        for wave in self._waves(lanes):
+            share = sum(lanes[index].share for index in wave)
+            with ExitStack() as stack:
+                for index in wave:
+                    is_begun = any(cursors[index]) or wanted > progress
+                    records = lanes[index].records(cursors[index], (wanted - progress) / share)
+                    dones[index] = advance(index, stack.enter_context(closing(records))) * is_begun
+                reached = progress + sum(lanes[index].share * dones[index] for index in wave)
+                while heads:
+                    _, index, done, record, rest = heapq.heappop(heads)
+                    reached += lanes[index].share * (done - dones[index])
+                    dones[index], (piece, at, _) = done, cursors[index]
+                    position = Position(start.epoch, start.file, piece, at, 0, tuple(cursors))
+                    yield Item(record, position, reached)
+                    advance(index, rest)
+            progress += share
+
+    def _waves(self, lanes: list[Lane]) -> list[range]:
+        """The lanes that are read at the same time: all of them, if they fit into memory."""
+        needed = sum(lane.chunks.memory_bytes for lane in lanes)
+        count = min(len(lanes), 1 + needed // (LANES_MEMORY * self.mixing.memory_bytes))
+        if count > 1 and len(lanes) // count < FEW_LANES:
+            self._warn("rows are stored in large groups, so only %d are mixed", len(lanes) // count)
+        return [range(index, len(lanes), count) for index in range(count)]
+
+    def _take(self, items: Iterator[Item]) -> list[Item]:
+        window, size = [], 0
+        for item in itertools.islice(items, self._window):
+            window.append(item)
+            if (size := size + item.record.size) >= self.mixing.memory_bytes:
+                told = "task.data.shuffle_buffer is %d, but only %d samples are shuffled together"
+                self._warn(told, self._window, len(window))
+                break
+        return window
+
+    def _warn(self, what: str, *numbers: int) -> None:
+        if self._window > 1 and what not in self._warned:
+            self._warned.add(what)
+            log.warning(
+                "data: %s: %s; raise task.data.shuffle_bytes (%d) if memory allows",
+                *(self.source.name, what % numbers, self.mixing.memory_bytes),
+            )
 
     def _order(self, count: int, *key: int) -> np.ndarray:
         if count == 1:
             return np.zeros(1, dtype=np.int64)
         return np.random.default_rng([*self._seed, *key]).permutation(count)
-
-
-def _take(items: Iterator[Item], count: int) -> list[Item]:
-    window, size = [], 0
-    for item in itertools.islice(items, count):
-        window.append(item)
-        if (size := size + item.record.size) >= WINDOW_BYTES:
-            break
-    return window

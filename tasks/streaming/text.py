@@ -1,28 +1,32 @@
-"""Packed sequences of tokens from parquet, JSON lines, plain text or token files."""
+"""Packed sequences of tokens from documents, conversations or token ids."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from dd_lightning.errors import SettingError
 from dd_lightning.records import Account
 from dd_lightning.tasks.data.encoder import DocumentEncoder
-from dd_lightning.tasks.data.texts import TextFormats
+from dd_lightning.tasks.data.texts import IGNORED, TextFormats
 
 from .datamodule import Ingredient, Recipe, StreamDataModule
-from .feeds import TextFeed
+from .feeds import EncodeConversation
 from .prepare import check_settings, whole_number
-from .sources import Source
+from .shares import Source
+from .text_feed import TextFeed, with_labels
 
-IGNORED = -100  # a label that counts in no loss
+
+def encoder_of(data: StreamDataModule, tokenizer: Any = None) -> DocumentEncoder | None:
+    """The encoder of `tokenizer`, else of the LightningModule's, if that has one."""
+    tokenizer = tokenizer or data.offered("tokenizer")
+    return None if tokenizer is None else DocumentEncoder(tokenizer)
 
 
 def text_ingredient(
@@ -31,15 +35,13 @@ def text_ingredient(
     formats: TextFormats,
     length: int,
     count: int,
-    tokenizer: Any = None,
+    encoder: DocumentEncoder | None,
+    chat: EncodeConversation | None = None,
 ) -> Ingredient:
-    """Sequences by `tokenizer`, else by that of the DataModule's LightningModule."""
-    module = None if data.trainer is None else data.trainer.lightning_module
-    tokenizer = tokenizer or getattr(module, "tokenizer", None)
-    encode = _no_tokenizer if tokenizer is None else DocumentEncoder(tokenizer)
-    vocabulary = getattr(module, "vocab_size", None)
-    formats = replace(formats, vocabulary=vocabulary or getattr(encode, "vocabulary", 0))
-    feed = partial(TextFeed, length=length, encode=encode, vocabulary=vocabulary)
+    """`count` sequences of `length` tokens a batch; see `TextFeed`."""
+    vocabulary = data.offered("vocab_size")
+    formats = replace(formats, vocabulary=vocabulary or getattr(encoder, "vocabulary", 0))
+    feed = partial(TextFeed, length=length, encoder=encoder, vocabulary=vocabulary, chat=chat)
     return Ingredient(sources, formats, feed, count)
 
 
@@ -52,6 +54,9 @@ class TextStreamDataModule(StreamDataModule):
     """Batches `{"input_ids": [B, L]}`: documents back to back, each ending in the tokenizer's end
     mark. Validation batches also have `labels`, the same ids with -100 where they are padded.
 
+    A batch with conversations has `labels`, which are -100 outside the answers, and `position_ids`.
+    The LightningModule then gives `encode_conversation(messages)`; see `EncodeConversation`.
+
     Args:
         sequence_length: L.
         tokenizer: see `DocumentEncoder`; None: the LightningModule's `tokenizer`. Ids are checked
@@ -61,6 +66,8 @@ class TextStreamDataModule(StreamDataModule):
             vocabulary needs it or every second id would be 0.
         **common: those of `StreamDataModule`.
     """
+
+    auto_workers = 2
 
     def __init__(
         self,
@@ -85,16 +92,24 @@ class TextStreamDataModule(StreamDataModule):
         return self._formats
 
     def recipe(self) -> Recipe:
-        return Recipe([self._text], _collate)
+        return Recipe([self._text], partial(_collate, end=self._end))
 
     def val_dataloader(self) -> DataLoader[Any]:
-        collate = partial(_pad, length=self.sequence_length)
+        collate = partial(_pad, length=self.sequence_length, end=self._end)
         return DataLoader(self._validation_set, self.batch_size, collate_fn=collate)  # type: ignore[arg-type]
 
     @cached_property
+    def _encoder(self) -> DocumentEncoder | None:
+        return encoder_of(self, self.tokenizer)
+
+    @property
+    def _end(self) -> int | None:
+        return None if self._encoder is None else self._encoder.end
+
+    @property
     def _text(self) -> Ingredient:
-        shape = (self.sequence_length, self.batch_size)
-        return text_ingredient(self, self.sources.train, self.formats, *shape, self.tokenizer)
+        shape, chat = (self.sequence_length, self.batch_size), self.offered("encode_conversation")
+        return text_ingredient(self, self.sources.train, self.formats, *shape, self._encoder, chat)
 
     @cached_property
     def _validation_set(self) -> list[np.ndarray]:
@@ -102,21 +117,23 @@ class TextStreamDataModule(StreamDataModule):
         found = self.validation_set(
             Ingredient(self.sources.validation, text.formats, text.make_feed, text.count)
         )
-        return [ids for ids in found if len(ids) > 1] or found  # a lone token predicts nothing
+        return [ids for ids in found if ids.size > 1] or found  # a lone token predicts nothing
 
 
-def _collate(samples: list[list[Any]], key: tuple[int, ...], account: Account) -> dict[str, Tensor]:
-    return {"input_ids": stack_ids(samples[0])}
+def _collate(
+    samples: list[list[Any]], key: tuple[int, ...], account: Account, end: int | None
+) -> dict[str, Tensor]:
+    if all(ids.ndim == 1 for ids in samples[0]):
+        return {"input_ids": stack_ids(samples[0])}
+    return _pad(samples[0], samples[0][0].shape[-1], end)
 
 
-def _pad(sequences: list[np.ndarray], length: int) -> dict[str, Tensor]:
-    labels = stack_ids(
-        [np.pad(ids, (0, length - len(ids)), constant_values=IGNORED) for ids in sequences]
-    )
-    return {"input_ids": labels.clamp(min=0), "labels": labels}
-
-
-def _no_tokenizer(texts: list[str]) -> NoReturn:
-    raise SettingError(
-        "the data is text, but the LightningModule has no `tokenizer`: give task.data.tokenizer"
-    )
+def _pad(sequences: list[np.ndarray], length: int, end: int | None) -> dict[str, Tensor]:
+    rows = np.full((3, len(sequences), length), IGNORED)
+    for at, one in enumerate(sequences):
+        rows[:, at, : one.shape[-1]] = with_labels(one, end)
+    ids, labels, positions = torch.from_numpy(rows)
+    batch = {"input_ids": ids.clamp(min=0), "labels": labels.clone()}
+    if any(one.ndim == 2 for one in sequences):
+        batch["position_ids"] = positions.clamp(min=0)
+    return batch

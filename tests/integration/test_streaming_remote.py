@@ -60,15 +60,27 @@ def batches(tmp_path, monkeypatch):
 @pytest.mark.parametrize("ranges", [True, False])
 def test_a_served_folder_gives_the_batches_of_the_local_one(folder, server, batches, ranges):
     server.ranges = ranges
-    assert torch.equal(batches(f"{server.url}/text"), batches(folder / "text"))
-    assert torch.equal(batches(f"{server.url}/text/**/*.gz"), batches(folder / "text/**/*.gz"))
+    for path in ("text/more", "text/**/*.json*", "text/*.parquet"):
+        assert torch.equal(batches(f"{server.url}/{path}"), batches(folder / path))
+
+
+def test_many_shards_are_not_asked_for_one_by_one(tmp_path):
+    content = tar_of(map(pair, range(20)))
+    for n in range(640):
+        put(tmp_path / f"{n:03}.tar", content)
+    with served(tmp_path) as server:
+        data = CaptionStreamDataModule(f"{server.url}/{{000..639}}.tar", shuffle_buffer=8)
+        train(attached(data, tmp_path), 1)
+        assert len(server.headers) < 64
+        with pytest.raises(ValueError, match=r"640.tar cannot be opened"):
+            CaptionStreamDataModule(f"{server.url}/{{000..640}}.tar").prepare_data()
 
 
 def test_a_store_gives_them_too(folder, batches):
     store = fsspec.filesystem("memory")
     for name in NAMES:
         store.pipe_file(f"/streamed/{name}", (folder / "text" / name).read_bytes())
-    for path in ("", "/more/*", "/a.parquet"):
+    for path in ("/more", "/**/*.json*", "/a.parquet"):
         assert torch.equal(batches(f"memory://streamed{path}"), batches(f"{folder}/text{path}"))
     store.rm("/streamed", recursive=True)
 

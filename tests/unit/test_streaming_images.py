@@ -73,7 +73,7 @@ def test_every_pair_goes_to_one_slot_or_to_validation(stream, tmp_path, layout):
     source = write_pairs(tmp_path / "data", layout)
     parts = [one_epoch(stream(source, data_slot=n, num_data_slots=3), 10) for n in range(3)]
     held_out = numbers_in(stream(source).val_dataloader())
-    assert sorted(sum(parts, held_out)) == list(range(80)) and 3 <= len(held_out) <= 5
+    assert sorted(sum(parts, held_out)) == list(range(80)) and 3 <= len(held_out) <= 6
 
 
 def test_a_reader_decodes_only_its_own_images(stream, tmp_path, monkeypatch):

@@ -10,15 +10,16 @@ import pyarrow.parquet as pq
 import pytest
 
 from dd_lightning.records import Account
-from dd_lightning.tasks.data import images
 from dd_lightning.tasks.data.fetch import open_file
 from dd_lightning.tasks.data.files import File, by_role, list_files
+from dd_lightning.tasks.data.formats import reading
 from dd_lightning.tasks.data.texts import TextFormats
 from dd_lightning.tasks.streaming import (
     CaptionStreamDataModule,
     ClassStreamDataModule,
     TextStreamDataModule,
-    feeds,
+    image_feed,
+    text_feed,
 )
 from tests.streamed_data import (
     attached,
@@ -110,9 +111,9 @@ def test_the_folders_of_splits_are_no_classes(stream, tmp_path, form):
 
 
 def test_too_few_classes_are_explained_by_what_is_left_out(stream, tmp_path):
-    for name in ("cat/0.jpg", "dog/0.jpg", "photos.tar.gz"):
+    for name in ("cat/0.jpg", "dog/0.heic"):
         put(tmp_path / "data" / name, "x")
-    with pytest.raises(ValueError, match=r"left out: 2 \(no tar\): cat/0.jpg"):
+    with pytest.raises(ValueError, match=r"left out: 1 \(no format of images\): dog/0.heic"):
         stream(tmp_path / "data", ClassStreamDataModule).prepare_data()
 
 
@@ -176,7 +177,7 @@ def test_a_mixture_must_not_train_on_what_a_component_holds_out(stream, tmp_path
 def test_captions_of_one_image_stay_together_however_far_apart(
     stream, photos, monkeypatch, name, counted
 ):
-    monkeypatch.setattr(images, "COUNTED_IMAGES", counted)
+    monkeypatch.setattr(reading, "COUNTED_IMAGES", counted)
     put(photos / "a.csv", "image,caption\n" + rows("my photos/{n}.jpg,{n}\n") * 2)
     put(photos / "a.tar", tar_of(PAIRS * 2))
     slots = [
@@ -232,7 +233,7 @@ def test_only_a_pipe_that_the_user_has_typed_is_run(stream, tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     put(tmp_path / "pipe:touch ran.tar", tar_of(PAIRS))
     for source in (".", "*.tar"):
-        assert len(one_epoch(stream(source, CaptionStreamDataModule), 12)) == 38
+        assert len(one_epoch(stream(source, CaptionStreamDataModule), 12)) == 37
     with pytest.raises(FileNotFoundError), open_file("pipe:touch ran") as output:
         output.read()
     (typed,) = list_files("pipe:touch typed.bin", "train", Account())
@@ -245,7 +246,7 @@ def test_only_a_pipe_that_the_user_has_typed_is_run(stream, tmp_path, monkeypatc
 def test_an_estimated_place_is_off_by_no_more_than_the_files_differ(
     stream, tmp_path, monkeypatch, seed
 ):
-    monkeypatch.setattr(feeds, "EXACT_TOKENS", 320)
+    monkeypatch.setattr(text_feed, "EXACT_TOKENS", 320)
     for file in range(8):  # every other one takes twice the bytes for as many tokens
         texts = [f"{100 * file + n} a a a a a a".ljust(40 + 52 * (file % 2)) for n in range(100)]
         put(tmp_path / f"data/{file}.jsonl", "".join(f'{{"text":"{one}"}}\n' for one in texts))
@@ -257,7 +258,7 @@ def test_an_estimated_place_is_off_by_no_more_than_the_files_differ(
 
 
 def test_a_long_skip_in_pipes_lands_within_one_of_them(stream, tmp_path, monkeypatch):
-    monkeypatch.setattr(feeds.ImageFeed, "exact_samples", 4)
+    monkeypatch.setattr(image_feed.ImageFeed, "exact_samples", 4)
     for n in range(8):
         put(tmp_path / f"{n}.tar", tar_of(pair(20 * n + at) for at in range(20)))
     settings = {"validation": put(tmp_path / "v.tar", tar_of([pair(999)])), "shuffle_buffer": 2}

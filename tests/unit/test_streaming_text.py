@@ -20,7 +20,7 @@ from dd_lightning.records import read_account
 from dd_lightning.tasks.data import texts
 from dd_lightning.tasks.data.files import File
 from dd_lightning.tasks.data.records import Part
-from dd_lightning.tasks.streaming import TextStreamDataModule, feeds
+from dd_lightning.tasks.streaming import TextStreamDataModule, text_feed
 from tests.streamed_data import (
     END,
     FIRST_NUMBER,
@@ -42,7 +42,7 @@ DOCUMENTS = [document(number) for number in range(600)]
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
     monkeypatch.setattr(texts, "CHUNK_BYTES", 3000)
-    monkeypatch.setattr(feeds, "ENCODED_BYTES", 5000)
+    monkeypatch.setattr(text_feed, "ENCODED_BYTES", 5000)
 
 
 @pytest.fixture
@@ -94,11 +94,13 @@ def test_epochs_and_seeds_differ_in_order_only(stream, tmp_path):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_checkpoint_continues_exactly_also_after_an_epoch(stream, tmp_path, name):
-    write_texts(tmp_path / "data" / name, DOCUMENTS[:200])
-    write_texts(tmp_path / "data" / "b.jsonl", DOCUMENTS[200:260])
-    whole, state = train(stream(tmp_path / "data"), 45), None
+    files = [
+        write_texts(tmp_path / name, DOCUMENTS[:200]),
+        write_texts(tmp_path / "b.jsonl", DOCUMENTS[200:260]),
+    ]
+    whole, state = train(stream(files), 45), None
     for start in range(0, 45, 9):
-        data = stream(tmp_path / "data")
+        data = stream(files)
         if state is not None:
             data.load_state_dict(state)
         assert same(train(data, 9), whole[start : start + 9])
@@ -135,12 +137,12 @@ def test_a_short_skip_is_exact_from_the_start_and_from_a_checkpoint(stream, tmp_
 def test_a_long_skip_lands_near_its_place_without_reading_the_way(
     stream, tmp_path, monkeypatch, name
 ):
-    monkeypatch.setattr(feeds, "EXACT_TOKENS", 4000)
+    monkeypatch.setattr(text_feed, "EXACT_TOKENS", 4000)
     file = write_texts(tmp_path / name, map(document, range(3000)))
     order = numbers_in(train(stream(file), 260))
     due = len(numbers_in(train(stream(file), 200)))
-    data, loaded, attempt = stream(file), [], feeds.attempt
-    monkeypatch.setattr(feeds, "attempt", lambda load: loaded.append(1) or attempt(load))
+    data, loaded, attempt = stream(file), [], text_feed.attempt
+    monkeypatch.setattr(text_feed, "attempt", lambda load: loaded.append(1) or attempt(load))
     data.skip_to(200)
     landed = np.median([order.index(number) for number in numbers_in(train(data, 2))])
     assert abs(landed - due) < 0.06 * due + 50 and len(loaded) < due / 4
@@ -206,7 +208,7 @@ def test_bad_samples_and_files_are_counted_named_and_written(stream, tmp_path, c
     put(tmp_path / "data/c.parquet", "<html>")
     for name in ("README.md", ".a.jsonl.swp", "notes.pdf", "dataset_info.json"):
         put(tmp_path / "data" / name, '{\n "text": 1\n}')
-    data = stream(tmp_path / "data", validation=tmp_path / "b.jsonl")
+    data = stream([tmp_path / "data/c.parquet", tmp_path / "data"], validation=tmp_path / "b.jsonl")
     with caplog.at_level(logging.WARNING):
         train(data, 70)  # three epochs: each is counted once
     data.teardown("fit")
@@ -271,8 +273,8 @@ def test_token_files_are_read_by_their_headers(stream, tmp_path, kind):
         np.save(file.with_suffix(".npy"), ids)
     data = stream(tmp_path / "data")
     held_out = numbers_in(data.val_dataloader())
-    assert sorted(one_epoch(data, 25)) + held_out == list(range(2500))
-    assert abs(len(held_out) - 125) <= 1
+    assert sorted(one_epoch(data, 25) + held_out) == list(range(2500))
+    assert abs(len(held_out) - 125) <= 7  # each chunk rounds up
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,121 @@
+"""Arrow files, as `datasets` saves and caches them, and what Parquet shares with them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from dd_lightning.tasks.data.files import (
+    File,
+)
+from dd_lightning.tasks.data.records import (
+    SPLIT,
+    Chunks,
+    Part,
+    Record,
+    damage_as,
+)
+
+from .reading import (
+    Reading,
+    Row,
+    opened,
+    peek,
+    require,
+)
+
+BATCH_ROWS = 256  # at most so many rows become Python objects at once,
+BATCH_BYTES = 2**20  # and about so many bytes
+
+
+@contextmanager
+def open_arrow(file: File, reading: Reading) -> Iterator[Chunks]:
+    """Open an Arrow stream or file. Raises UnfitFile by its columns."""
+    arrow = require("pyarrow", file)
+    damage = partial(damage_as, "damaged Arrow file", arrow.ArrowException, OSError)
+    with opened(file) as stream:
+        with damage():
+            if peek(stream).startswith(b"ARROW1"):
+                reader = arrow.ipc.open_file(stream)
+                batches = map(reader.get_batch, range(reader.num_record_batches))
+            else:
+                batches = reader = arrow.ipc.open_stream(stream)
+        columns = reading.columns(reader.schema.names)
+
+        def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
+            owns, first = part.owns(), 0
+            with damage():
+                for batch in batches:
+                    each = batch.nbytes / max(1, len(batch))
+                    for number, row, size in own_rows(batch.select(columns), first, owns):
+                        at, name = (
+                            offset + int(each * (number - first)),
+                            f"{file.name} row {number}",
+                        )
+                        done = min(1.0, (at + each) / (file.size or np.inf))
+                        yield Record(name, size, done, row, reading.decode, number, at)
+                    first, offset = first + len(batch), offset + batch.nbytes
+
+        # `datasets` writes 100 images or 1,000 texts a batch; only reading one would tell its size
+        memory = min(file.size or 0, 2**23 if reading.image_path is None else 2**26)
+        yield with_schema(Chunks(1, read, "stream", memory), reader.schema, columns, reading)
+
+
+def own_rows(batch: Any, first: int, owns: Callable[[int], bool]) -> Iterator[tuple[int, Row, int]]:
+    """Number, cells and bytes of the owned rows of a batch whose numbers begin at `first`."""
+    step = batch_rows(batch.nbytes / max(1, len(batch)))
+    for start in range(0, len(batch), step):
+        piece = batch.slice(start, step)
+        if own := [at for at in range(len(piece)) if owns(first + start + at)]:
+            cells = {name: _cells(piece[name], own) for name in piece.schema.names}
+            for index, at in enumerate(own):
+                row = {name: column[index] for name, column in cells.items()}
+                yield (
+                    first + start + at,
+                    row,
+                    sum(_size(row[name]) for name in row if name != SPLIT),
+                )
+
+
+def batch_rows(row_bytes: float) -> int:
+    """How many rows of this mean size are converted at once."""
+    return max(1, min(BATCH_ROWS, int(BATCH_BYTES / max(1, row_bytes))))
+
+
+def with_schema(chunks: Chunks, schema: Any, columns: list[str], reading: Reading) -> Chunks:
+    """Add what the schema tells: whether images are paths, and the names of a `ClassLabel`."""
+    classes = {}
+    with suppress(ValueError, KeyError, TypeError):  # not written by `datasets`
+        features = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
+        classes = {name: one["names"] for name, one in features.items() if "names" in one}
+    has_bytes = any("binary" in str(schema.field(name).type) for name in columns)
+    has_paths = reading.image_path is not None and not has_bytes
+    return replace(chunks, has_paths=has_paths, is_checked=True, classes=classes)
+
+
+def _cells(column: Any, own: list[int]) -> list[Any]:
+    """Lists of integers become arrays, and strings that are no UTF-8 stay bytes."""
+    is_ids = bool(re.fullmatch(r"\w*list<\w+: u?int\d+[^<]*", str(column.type)))
+    cells = []
+    for at in own:
+        cell = column[at]
+        try:
+            cells.append(np.array(cell.values) if is_ids and cell.is_valid else cell.as_py())
+        except UnicodeDecodeError:
+            cells.append(cell.as_buffer().to_pybytes() if hasattr(cell, "as_buffer") else None)
+    return cells
+
+
+def _size(cell: Any) -> int:
+    if isinstance(cell, str):
+        return len(cell) if cell.isascii() else len(cell.encode())
+    if isinstance(cell, dict | list):
+        return sum(map(_size, cell.values() if isinstance(cell, dict) else cell))
+    return len(cell) if isinstance(cell, bytes) else getattr(cell, "nbytes", 0)

@@ -1,0 +1,93 @@
+"""The choice of files up to 0.2.0, by a precedence of suffixes. It is frozen: positions in that
+release's checkpoints, and the shards that the small tasks have prepared, depend on its result."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Sequence
+
+from dd_lightning.records import Account
+from dd_lightning.tasks.data.fetch import is_url
+from dd_lightning.tasks.data.files import (
+    IMAGE_SUFFIXES,
+    File,
+    keep,
+    role_of,
+)
+from dd_lightning.tasks.data.records import (
+    Opener,
+)
+from dd_lightning.tasks.data.splits import TRAIN
+
+from .choice import check_left_out, first_rows, without_side_files
+from .reading import (
+    COMPRESSIONS,
+    opened,
+    unpacked,
+)
+from .table import CAPTIONS, JSON, PARQUET, PLAIN, TAR, TEXT, TOKENS, format_of
+
+_CARD = re.compile(r"(^|/)(readme|licen[sc]e|changelog)[^/]*$", re.IGNORECASE)
+
+
+def text_by_suffix(files: Sequence[File], field: str, setting: str, notes: Account) -> list[File]:
+    """Token files that are named for training, else all text, else all token files.
+
+    Raises:
+        SettingError: that would be a README or the like, beside more that is left out.
+    """
+    formats = {file: format_of(file, TEXT) for file in files if not file.has_suffix(".ds")}
+    usable = [file for file, one in formats.items() if one in (PLAIN, JSON, PARQUET, TOKENS)]
+    usable = [file for file in usable if not _is_metadata(file, field)]
+    found = keep(files, usable, "no format of text", notes)
+    packed = {file.url + suffix for file in found for suffix in COMPRESSIONS}
+    once = [file for file in found if file.named or file.url not in packed]
+    found = keep(found, once, "lies unpacked beside it", notes)
+    cards = {f for f in found if formats[f] is PLAIN and not f.named and _CARD.search(f.name)}
+    if any(formats[file] is not PLAIN for file in found):
+        found = keep(found, [f for f in found if f not in cards], "describes the data", notes)
+    tokens = [file for file in found if formats[file] is TOKENS]
+    if any(role_of(file, beside_train=False) == TRAIN for file in tokens):
+        return keep(found, tokens, "text beside its token files", notes)
+    if texts := [file for file in found if file.named or formats[file] is not TOKENS]:
+        found = keep(found, texts, "binary file beside text", notes)
+    if found and not set(found) & set(data := without_side_files(files, TEXT, Account())):
+        check_left_out(data, found, setting, notes)
+    return found
+
+
+def images_by_suffix(
+    files: Sequence[File], kind: str, opener: Opener, notes: Account
+) -> list[File]:
+    """The tars, else the tables of captions, else the image files."""
+    images = [file for file in files if file.has_suffix(*IMAGE_SUFFIXES)]
+    tars = [file for file in files if format_of(file, kind) is TAR]
+    if tars and not (images and all(first_rows(file, opener)[0] for file in tars[:3])):
+        return keep(files, tars, "no tar", notes)
+    if kind != CAPTIONS:
+        return keep(files, images, "no image", notes)
+    tables = [
+        file
+        for file in files
+        if (file.named and file.has_suffix(".csv", ".tsv", ".txt", ".jsonl"))
+        or (file.has_suffix(".csv", ".tsv", "metadata.jsonl") and not first_rows(file, opener)[0])
+    ]
+    stems = {os.path.splitext(file.url)[0] for file in images}
+    beside = [f for f in files if f.has_suffix(".txt") and f.url[:-4] in stems and not tables]
+    keep(files, tables + images + beside, "no table of captions and no image", notes)
+    return tables or (images if beside else [])
+
+
+def _is_metadata(file: File, field: str) -> bool:
+    """Whether it is a .json of settings or statistics, as they lie beside data."""
+    if file.named or not file.has_suffix(".json"):
+        return False
+    if not (is_url(file.url) or os.path.isfile(file.url)):
+        return True
+    with opened(file) as stream:
+        head = next(unpacked(file, stream), b"")
+    is_array = head.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"[")
+    begins_a_row = is_array or head.partition(b"\n")[0].strip() not in (b"{", b"")
+    return not (begins_a_row and f'"{field}"'.encode() in head)

@@ -1,0 +1,227 @@
+"""Which files of a folder are the data: the format with most bytes wins, and leaving out more than
+is kept is refused. Files that the user has named are always kept."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from dd_lightning.errors import SettingError
+from dd_lightning.records import Account
+from dd_lightning.tasks.data.fetch import is_url
+from dd_lightning.tasks.data.files import (
+    IMAGE_SUFFIXES,
+    File,
+    by_role,
+    estimate_bytes,
+    keep,
+    role_of,
+    spread,
+)
+from dd_lightning.tasks.data.records import (
+    Opener,
+    Part,
+    Unfit,
+    attempt,
+    open_chunks,
+)
+from dd_lightning.tasks.data.splits import TRAIN
+
+from .coco import is_of_other_task
+from .reading import (
+    COMPRESSIONS,
+)
+from .table import CAPTIONS, FORMATS, IMAGE, PLAIN, TAR, TEXT, TOKENS, Format, format_of
+
+INSPECTED = {"local": 1000, "remote": 16}  # at most so many families of files are looked into
+INSPECTED_ROWS = 20
+ARCHIVES = (".zip", *TAR.suffixes)
+_CARD = re.compile(r"(^|/)(readme|licen[sc]e|changelog)([._-][^/]*)?$", re.IGNORECASE)
+_SIDE_FILE = re.compile(
+    r"(^|/)(([^/]*[-_])?(merges\.txt|vocab\.(txt|json|bpe))|tokenizer[\w-]*\.(json|model)"
+    r"|(dataset_(infos?|dict)|state|special_tokens_map)\.json|cache-[0-9a-f]+(_\w+)?\.arrow)$"
+    r"|\.(idx|ds\.(index|metadata|loss)|py|ipynb)$"
+)
+Rival = tuple[list[File], list[File]]  # the files of a format, and the files that these lead to
+_NUMBER = re.compile(r"-[0-9a-f]{16}|\d+")
+
+
+def choose(
+    files: Sequence[File], kind: str, opener: Opener, setting: str, account: Account
+) -> list[File]:
+    """The files that hold the data; the others are noted as left out.
+
+    Args:
+        kind: TEXT, CAPTIONS or CLASSES.
+
+    Raises:
+        SettingError: none holds such data, or more would be left out than kept.
+    """
+    notes = Account()
+    data = without_side_files(files, kind, notes)
+    by_format: dict[Format | None, list[File]] = defaultdict(list)
+    for file in data:
+        by_format[format_of(file, kind)].append(file)
+    images = by_format.pop(IMAGE, [])
+    stems = {_stem(file) for file in images} if kind == CAPTIONS else set()
+    unknown = by_format.pop(None, [])
+    captions = [file for file in unknown if file.has_suffix(".txt") and _stem(file) in stems]
+    keep(unknown, captions, f"no format of {TEXT if kind == TEXT else 'images'}", notes)
+    rivals: dict[Format, Rival] = {}
+    for one in filter(None, by_format):
+        has_rival = len(by_format) > 1 or bool(images)
+        fit, has_paths = _inspect(by_format[one], one, has_rival, opener, notes)
+        if fit:
+            rivals[one] = fit, images if has_paths else []
+    if images and (kind != CAPTIONS or captions or len(images) == len(data)):
+        rivals[IMAGE] = images, captions
+    if not rivals:
+        raise _nothing(files, kind, setting, notes)
+    kept, used = _winner(rivals, notes)
+    keep(images, kept + used, "images that the data does not name", notes)
+    check_left_out(data, kept + used, setting, notes)
+    account.add(notes)
+    return kept
+
+
+def without_side_files(files: Sequence[File], kind: str, account: Account) -> list[File]:
+    """Leave out what is known to lie beside data, whatever its size: cards, indexes and copies."""
+    urls = {file.url for file in files}
+    tars = {_stem(file) for file in files if file.has_suffix(".tar")} if kind != TEXT else set()
+    loose = [file for file in files if not (file.named or file.has_suffix(*IMAGE_SUFFIXES))]
+    formats = {file.url: format_of(file, TEXT) for file in loose}
+    cards = {f.url for f in loose if formats[f.url] in (PLAIN, None) and _CARD.search(f.name)}
+    others = {one for url, one in formats.items() if url not in cards}
+    is_prose = kind == TEXT and others - {None} == {PLAIN}  # then a README further down is text
+    tokens = [file for file in loose if formats[file.url] is TOKENS]
+    is_tokenized = kind == TEXT and any(role_of(file, False) == TRAIN for file in tokens)
+
+    def why(file: File) -> str | None:
+        if (file.url in cards and not (is_prose and "/" in file.name)) or _SIDE_FILE.search(
+            file.name
+        ):
+            return "describes the data"
+        if not file.has_suffix(".tar") and _stem(file).removesuffix("_stats") in tars:
+            return "describes the data"
+        if kind != TEXT and is_of_other_task(file):
+            return "annotations without captions"
+        if file.has_suffix(*COMPRESSIONS) and _stem(file) in urls:
+            return "lies unpacked beside it"
+        if is_tokenized and formats[file.url] not in (TOKENS, None):
+            return "text beside its token files"
+        return None
+
+    side = set()
+    for file in loose:
+        if reason := why(file):
+            account.note("left_out", reason, file.name)
+            side.add(file.url)
+    return [file for file in files if file.url not in side]
+
+
+def check_left_out(
+    files: Sequence[File], kept: Sequence[File], setting: str, notes: Account
+) -> None:
+    """Raise SettingError where the other `files` have more bytes than those that are `kept`."""
+    urls = {file.url for file in kept}
+    if not (left := [file for file in files if file.url not in urls]):
+        return
+    ours = estimate_bytes(kept)
+    # An archive that is not much larger is what the data was unpacked from.
+    if estimate_bytes([file for file in left if file.has_suffix(*ARCHIVES)]) <= 1.5 * ours:
+        left = [file for file in left if not file.has_suffix(*ARCHIVES)]
+    if (theirs := estimate_bytes(left)) > ours:
+        why = "".join(f"; {line}" for line in notes.lines_of("left_out"))
+        raise SettingError(
+            f"{setting} would leave out more than it keeps: {theirs:,} bytes ({_largest(left)}) "
+            f"against {ours:,} ({_largest(kept)}){why}. Name the files that you mean, by a glob or "
+            "a subfolder; unpack archives; give several formats as a mixture"
+        )
+
+
+def _inspect(
+    files: list[File], one: Format, has_rival: bool, opener: Opener, notes: Account
+) -> tuple[list[File], bool]:
+    """The files whose rows have what the task reads, and whether these name image files.
+
+    Files whose names differ only in numbers are a family, of which the largest is looked into.
+    """
+    if one is PLAIN or (one is TAR and not has_rival):
+        return files, False
+    families = defaultdict(list)
+    for file in files:
+        folder, _, name = file.url.rpartition("/")
+        families[folder, _NUMBER.sub("", name)].append(file)
+    if len(families) == 1 and not has_rival:  # reading will say what is wrong
+        return files, False
+    most = INSPECTED["remote" if is_url(files[0].url) else "local"]
+    unfit, has_paths = set(), False
+    for family in spread(list(families.values()), most):
+        reason, paths = first_rows(max(family, key=lambda file: file.size or 0), opener)
+        has_paths |= paths
+        for file in family if reason else ():
+            own = first_rows(file, opener)[0] if 1 < len(family) <= most else reason
+            if own and file.named:
+                raise SettingError(f"{file.name} cannot be trained on: {own}")
+            if own:
+                notes.note("left_out", own, file.name)
+                unfit.add(file.url)
+    return [file for file in files if file.url not in unfit], has_paths
+
+
+def first_rows(file: File, opener: Opener) -> tuple[str, bool]:
+    """Why a file is another kind of data, if it is; and `Chunks.has_paths`."""
+    reason = ""
+    with open_chunks(opener, file) as chunks:
+        rows = () if chunks.is_checked else itertools.islice(chunks.read(0, Part()), INSPECTED_ROWS)
+        for record in rows:
+            if not isinstance(found := attempt(record.load), Unfit):
+                return "", chunks.has_paths
+            reason = str(found)
+        return reason, chunks.has_paths and not reason
+
+
+def _winner(rivals: Mapping[Format, Rival], notes: Account) -> Rival:
+    """The files of the largest format that has training data, and those that it accounts for."""
+    if len(rivals) == 1:
+        return next(iter(rivals.values()))
+    roles = by_role([file for files, _ in rivals.values() for file in files], Account())
+    held_out, tests = set(roles.validation), set(roles.test)
+    trains = {one: bool(set(rivals[one][0]) - held_out - tests) for one in rivals}
+    best = max(rivals, key=lambda one: (trains[one], sum(map(estimate_bytes, rivals[one]))))
+    kept, used = rivals[best]
+    for one, (files, _) in rivals.items():
+        if one not in (best, IMAGE):
+            # A validation set may have a format of its own.
+            wanted = set() if trains[one] or held_out & set(kept) else held_out
+            files = keep(files, [file for file in files if file not in tests], "a test set", notes)
+            own = [file for file in files if file.named or file in wanted]
+            kept = kept + keep(files, own, f"most of the data is {best.name}", notes)
+    return kept, used + list(tests - set(kept))
+
+
+def _nothing(files: Sequence[File], kind: str, setting: str, notes: Account) -> SettingError:
+    suffixes = [
+        s for one in FORMATS if kind in one.kinds and one is not IMAGE for s in one.suffixes
+    ]
+    what, more = {
+        TEXT: (TEXT, f"text and JSON also as {', '.join(COMPRESSIONS)}"),
+        CAPTIONS: ("images with captions", "or images with a .txt beside each"),
+    }.get(kind, ("images", "or a folder of images for each class"))
+    return SettingError(
+        f"{setting} has no {what}: it holds {_largest(files) or 'nothing'}; allowed are "
+        f"{', '.join(suffixes)}, {more}"
+        + "".join(f"; {line}" for line in notes.lines_of("left_out"))
+    )
+
+
+def _largest(files: Sequence[File]) -> str:
+    names = [file.name for file in sorted(files, key=lambda file: -(file.size or 0))[:3]]
+    return ", ".join(names + ["..."] * (len(files) > 3))
+
+
+def _stem(file: File) -> str:
+    return os.path.splitext(file.url)[0]

@@ -1,0 +1,64 @@
+"""Captions as one JSON object: COCO's `images` and `annotations`, or Karpathy's `sentences`."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+
+from dd_lightning.tasks.data.files import (
+    File,
+)
+from dd_lightning.tasks.data.records import (
+    SPLIT,
+    UnfitFile,
+    damage_as,
+)
+
+from .reading import (
+    MAX_ROW_BYTES,
+    Row,
+)
+
+_TOP = re.compile(rb'"(images|annotations|licenses)"\s*:\s*\[\s*\{')
+_OTHER_TASKS = re.compile(r"(^|/)(instances|person_keypoints|stuff|panoptic|image_info)_[^/]*json$")
+_KEPT = {
+    *("images", "annotations", "id", "image_id", "file_name", "caption"),
+    *("filepath", "filename", "sentences", "raw", SPLIT),
+}
+
+
+def is_coco(file: File, head: bytes) -> bool:
+    """Whether a file that begins with `head` is one object that lists images."""
+    text = head.removeprefix(codecs.BOM_UTF8).lstrip()
+    is_object = text.startswith(b"{") and b"}\n{" not in text.replace(b"\r", b"")
+    return is_object and ".jsonl" not in file.name.lower() and bool(_TOP.search(text))
+
+
+def is_of_other_task(file: File) -> bool:
+    """Whether it is named as COCO names its boxes, masks and key points."""
+    return bool(_OTHER_TASKS.search(file.name))
+
+
+def coco_rows(blocks: Iterable[bytes]) -> Iterator[tuple[Row, int]]:
+    """A row for each image with all its captions, and its share of the bytes. Raises BadFile."""
+    content = bytearray()
+    for block in blocks:
+        content += block
+        if len(content) > MAX_ROW_BYTES:
+            raise UnfitFile("too large a JSON object", "write one image and its captions a line")
+    if b'"caption"' not in content and b'"sentences"' not in content:
+        raise UnfitFile("annotations without captions")
+    captions, size = defaultdict(list), len(content)
+    with damage_as("damaged COCO captions", ValueError, KeyError, TypeError, AttributeError):
+        whole = json.loads(content, object_hook=lambda one: {k: one[k] for k in _KEPT & set(one)})
+        del content
+        for note in whole.pop("annotations", ()):
+            captions[note["image_id"]].append(note.get("caption"))
+        for image in whole["images"]:
+            names = (image.get(key) for key in ("filepath", "filename", "file_name"))
+            own = [one["raw"] for one in image.get("sentences", ())] or captions[image.get("id")]
+            row = {"image": "/".join(filter(None, names)), "caption": own, SPLIT: image.get(SPLIT)}
+            yield row, size // len(whole["images"])

@@ -1,0 +1,107 @@
+"""Parquet, by pyarrow: a chunk is a row group, of which only the needed columns are fetched."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import IO
+
+from dd_lightning.tasks.data.files import (
+    File,
+)
+from dd_lightning.tasks.data.records import (
+    Chunks,
+    Part,
+    Record,
+    damage_as,
+)
+
+from .arrow import batch_rows, own_rows, with_schema
+from .reading import (
+    REQUEST_BYTES,
+    Reading,
+    opened,
+    read_at,
+    require,
+)
+
+PAGE_ROWS = 1024  # pyarrow ends a page only after so many values, however large they are
+PAGE_COPIES = 3  # a reader holds a page compressed, unpacked and as a dictionary
+
+
+class _Exact(io.RawIOBase):
+    """A stream that fetches what pyarrow asks for, and does not read ahead."""
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        super().__init__()
+        self._stream = stream
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        return self._stream.seek(offset, whence)
+
+    def read(self, size: int = -1) -> bytes:
+        return read_at(self._stream, self._stream.tell(), size)
+
+
+@contextmanager
+def open_parquet(file: File, reading: Reading) -> Iterator[Chunks]:
+    """Open a Parquet file. Raises UnfitFile by its columns."""
+    arrow, parquet = require("pyarrow", file), require("pyarrow.parquet", file)
+    damage = partial(damage_as, "damaged parquet file", arrow.ArrowException, OSError)
+    with opened(file, seeks=True) as stream:
+        with damage():  # buffered: a row group may have a gigabyte
+            footer = parquet.read_metadata(arrow.BufferReader(_footer(stream)))
+            source = arrow.PythonFile(_Exact(stream), "r")
+            options = {"metadata": footer, "buffer_size": REQUEST_BYTES, "pre_buffer": False}
+            schema = parquet.ParquetFile(source, **options).schema_arrow
+        columns = reading.columns(schema.names)
+        groups = [footer.row_group(index) for index in range(footer.num_row_groups)]
+        counts = [group.num_rows for group in groups]
+        row_bytes = [group.total_byte_size / max(1, group.num_rows) for group in groups]
+        firsts = [0, *itertools.accumulate(counts)]
+
+        def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
+            # Dealt rows are a fair sample of a sorted group; the sequential order has ranges.
+            own = (Part() if file.pieces else part).of(counts[chunk])
+            own, first = range(firsts[chunk] + own.start, firsts[chunk] + own.stop), firsts[chunk]
+            owns = part.owns() if file.pieces else own.__contains__
+            # A dictionary hides the size of images that repeat.
+            rows = min(batch_rows(row_bytes[chunk]), 8 if reading.image_path else PAGE_ROWS)
+            with damage():
+                table = parquet.ParquetFile(source, **options)
+                for batch in (
+                    table.iter_batches(rows, [chunk], columns, use_threads=False) if own else ()
+                ):
+                    for number, row, size in own_rows(batch, first, owns):
+                        name, done = (
+                            f"{file.name} row {number}",
+                            (number + 1 - own.start) / len(own),
+                        )
+                        yield Record(name, size, done, row, reading.decode, number)
+                    if (first := first + len(batch)) >= own.stop:
+                        return
+
+        pages = (
+            each * min(PAGE_ROWS, count) for each, count in zip(row_bytes, counts, strict=True)
+        )
+        chunks = Chunks(len(groups), read, "group", int(PAGE_COPIES * max(pages, default=0)))
+        yield with_schema(chunks, schema, columns, reading)
+
+
+def _footer(stream: IO[bytes]) -> bytes:
+    """The end of the file, which describes it. pyarrow would fetch 64 kB, however short that is."""
+    size = stream.seek(0, os.SEEK_END)
+    end = read_at(stream, max(0, size - 8), 8)
+    length = int.from_bytes(end[:4], "little")
+    is_whole = end.endswith(b"PAR1") and length <= size - 8
+    return read_at(stream, size - 8 - length, length) + end if is_whole else end

@@ -1,0 +1,80 @@
+"""Plain text, also compressed: a file is a document, or several passages. Rows are bytes."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import IO
+
+from dd_lightning.tasks.data.files import (
+    File,
+)
+from dd_lightning.tasks.data.records import (
+    Chunks,
+    wide_encoding,
+)
+
+from .reading import (
+    COMPRESSIONS,
+    Reading,
+    line_start,
+    opened,
+    peek,
+    ranged,
+    read_at,
+    streamed,
+    unpacked,
+)
+
+PASSAGE_BYTES = 2**14  # longer plain text is cut into documents of at most this size
+
+
+@contextmanager
+def open_plain(file: File, reading: Reading) -> Iterator[Chunks]:
+    """Open a file of plain text."""
+    is_packed, cut = file.has_suffix(*COMPRESSIONS), partial(_passages, limit=reading.passage_bytes)
+    with opened(file, seeks=not is_packed) as stream:
+        if is_packed or wide_encoding(peek(stream)):
+            rows = (
+                (None if one.isspace() else one, len(one)) for one in cut(unpacked(file, stream))
+            )
+            yield streamed(file, stream, rows, reading.decode)
+        else:
+            yield ranged(file, stream, reading, _passage_start, cut, reading.decode, True)
+
+
+def _passages(blocks: Iterable[bytes], limit: int) -> Iterator[bytes]:
+    """Pieces of at most `limit` bytes that end with a paragraph, else a line, else a word."""
+    waiting = bytearray()
+    for block in blocks:
+        waiting += block
+        while len(waiting) > limit:
+            for mark in (b"\n\r\n", b"\n\n", b"\n", b" "):
+                if (found := waiting.rfind(mark, limit // 2, limit)) >= 0:
+                    end = found + len(mark)
+                    break
+            else:
+                end = limit - 3 + _to_character(waiting[limit - 3 : limit])
+            yield bytes(waiting[:end])
+            del waiting[:end]
+    if waiting:
+        yield bytes(waiting)
+
+
+def _to_character(content: bytes | bytearray) -> int:
+    """How many bytes at the beginning continue a character of UTF-8."""
+    return len(list(itertools.takewhile(lambda byte: byte & 0xC0 == 0x80, content[:3])))
+
+
+def _passage_start(stream: IO[bytes], offset: int, size: int) -> int:
+    """Where the first passage begins at or after `offset`, in text whose lines may be endless.
+
+    Only a line's end and the next multiple of `PASSAGE_BYTES` are borders, so a later offset never
+    gives an earlier one.
+    """
+    if offset in (0, size):
+        return offset
+    limit = min(size, -(-offset // PASSAGE_BYTES) * PASSAGE_BYTES)
+    return line_start(stream, offset, limit) or limit + _to_character(read_at(stream, limit, 3))

@@ -1,0 +1,237 @@
+"""What the formats share: reading a file by ranges or as a stream, and dealing its rows."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import importlib
+import itertools
+import lzma
+import os
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import partial
+from types import ModuleType
+from typing import IO, Any
+
+import xxhash
+
+from dd_lightning.errors import SettingError
+from dd_lightning.tasks.data.fetch import expect, open_file
+from dd_lightning.tasks.data.files import (
+    File,
+)
+from dd_lightning.tasks.data.records import (
+    BadFile,
+    BadSample,
+    Chunks,
+    Part,
+    Record,
+    damage_as,
+    fail,
+    wide_encoding,
+)
+
+COMPRESSIONS = (".gz", ".zst", ".zstd", ".bz2", ".xz")
+BLOCK_BYTES = 2**16
+REQUEST_BYTES = 2**21  # of a range that is read at once
+MAX_ROW_BYTES = 2**28
+COUNTED_IMAGES = 10_000  # of a file; see `Numbers`
+Row = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """What a task wants of a file. A format finds the rows; this says what they mean.
+
+    Args:
+        decode: makes a sample of a row; raises BadSample.
+        columns: picks the needed ones of a file's columns; raises UnfitFile.
+        image_path: the path that a row names, if any. None: the task reads no images.
+        chunk_bytes: the most that a chunk has, where a file can be cut anywhere.
+        passage_bytes, token_dtype, vocabulary: see `TextFormats`.
+    """
+
+    decode: Callable[[Any], Any]
+    columns: Callable[[Sequence[str]], list[str]]
+    image_path: Callable[[Row], Any] | None = None
+    chunk_bytes: int = 0
+    passage_bytes: int = 0
+    token_dtype: str | None = None
+    vocabulary: int = 0
+
+
+class Numbers:
+    """Numbers the images of a file for `Part.owns`. An image that comes again gets its number
+    again, so all its captions go to one reader and to one side of a split. The first ones are
+    counted, which deals few evenly; the others have their hash, which takes no memory."""
+
+    def __init__(self) -> None:
+        self._counted: dict[int, int] = {}
+
+    def of(self, image: bytes) -> int:
+        key = xxhash.xxh3_64_intdigest(image)
+        if len(self._counted) < COUNTED_IMAGES:
+            return self._counted.setdefault(key, len(self._counted))
+        return self._counted.get(key, key >> 32)
+
+
+def require(module: str, file: File) -> ModuleType:
+    """The imported module. Raises ValueError where it is not installed."""
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise SettingError(
+            f"{file.name} needs the package {module.partition('.')[0]}, which is missing: "
+            "pip install 'dd-lightning[text]'"
+        ) from error
+
+
+def opened(file: File, seeks: bool = False) -> AbstractContextManager[IO[bytes]]:
+    """Open the file's bytes; see `open_file`."""
+    return open_file(file.url, seeks=seeks, typed=file.named, size=file.size)
+
+
+def read_at(stream: IO[bytes], start: int, count: int) -> bytes:
+    """Read a range, without fetching anything beyond it."""
+    stream.seek(start)
+    expect(stream, start + count)
+    return stream.read(count)
+
+
+def peek(stream: IO[bytes]) -> bytes:
+    """The first bytes of a file that is not compressed."""
+    head = read_at(stream, 0, 256)
+    stream.seek(0)
+    return head
+
+
+def chunk_count(file: File, size: int, reading: Reading) -> int:
+    """Into how many chunks a file is cut that can be read from anywhere."""
+    return max(1, min(file.pieces, size // 2**15), -(-size // reading.chunk_bytes))
+
+
+def ranged(
+    file: File,
+    stream: IO[bytes],
+    reading: Reading,
+    border: Callable[[IO[bytes], int, int], int],
+    cut: Callable[[Iterable[bytes]], Iterator[bytes]],
+    decode: Callable[[bytes], Any],
+    keeps_blank: bool,
+) -> Chunks:
+    """A text file as ranges of bytes; a row belongs to the range in which it begins.
+
+    Args:
+        border: of the stream, an offset and the size, where the next row begins.
+        cut: makes rows of blocks.
+    """
+    size = stream.seek(0, os.SEEK_END)
+    count = chunk_count(file, size, reading)
+
+    def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
+        whole = Part().share(chunk, count).of(size)
+        own = part.of(len(whole))
+        end, start = (border(stream, whole.start + at, size) for at in (own.stop, own.start))
+        offset = start
+        for content in cut(_blocks(stream, start, end)):
+            name = f"{file.name} at byte {offset}" if len(content) < size else file.name
+            offset += len(content)
+            if keeps_blank or not content.isspace():
+                yield Record(name, len(content), (offset - start) / (end - start), content, decode)
+        if not size:
+            yield Record(file.name, 0, 1.0, BadSample("empty"), fail)
+
+    return Chunks(count, read)
+
+
+def _blocks(stream: IO[bytes], start: int, end: int, count: int = 2**14) -> Iterator[bytes]:
+    """A range in growing blocks, so that a look at its first rows fetches little."""
+    while start < end:
+        yield read_at(stream, start, min(count, end - start))
+        start, count = start + count, min(8 * count, REQUEST_BYTES)
+
+
+def line_start(stream: IO[bytes], offset: int, limit: int) -> int | None:
+    """Where the first line begins from `offset` to `limit`; None if none does."""
+    for block in _blocks(stream, offset - 1, limit, 512):
+        if (found := block.find(b"\n")) >= 0:
+            return offset + found
+        offset += len(block)
+    return None
+
+
+def streamed(
+    file: File,
+    stream: IO[bytes],
+    rows: Iterable[tuple[Any, int]],
+    decode: Callable[[Any], Any],
+    image_path: Callable[[Any], Any] | None = None,
+    label: tuple[str, int] = ("#", 1),
+) -> Chunks:
+    """A file that is read from its beginning, once, and whose rows are dealt by number.
+
+    Args:
+        rows: each with its size in bytes; a blank one is None.
+        label: what stands before a row's number in its name, and the first number.
+    """
+
+    def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
+        owns, numbers = part.owns(), Numbers()
+        for index, (row, size) in enumerate(rows):
+            if row is None:
+                continue
+            number, name, path = index, f"{file.name} {label[0]}{index + label[1]}", None
+            if image_path is not None:
+                path = image_path(row)
+                number = numbers.of(ascii(index if path is None else path).encode())
+            if owns(number):
+                done = stream.tell() / file.size if file.size else 0.0
+                name = f"{path} ({name})" if path else name
+                yield Record(name, 0 if path else size, done, row, decode, number, offset)
+            offset += size
+
+    return Chunks(1, read, "stream", has_paths=image_path is not None)
+
+
+def unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
+    """The text of a file in blocks of UTF-8. Raises BadFile where it is damaged or ends early."""
+    return _utf8(_unpacked(file, stream))
+
+
+def _unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
+    """The content in blocks, decompressed. Raises BadFile where it is damaged or ends early."""
+    if file.has_suffix(".zst", ".zstd"):
+        yield from _zstd(require("zstandard", file), stream)
+        return
+    openers: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+    opener = openers.get(os.path.splitext(file.name.lower())[1])
+    with damage_as("damaged or cut off", EOFError, OSError, zlib.error, lzma.LZMAError):
+        read = stream.read if opener is None else opener(stream).read1
+        yield from iter(partial(read, BLOCK_BYTES), b"")
+
+
+def _zstd(zstandard: ModuleType, stream: IO[bytes]) -> Iterator[bytes]:
+    """Frame by frame: the package's own stream takes a file that is cut off for a whole one."""
+    decompressor, frame = zstandard.ZstdDecompressor(max_window_size=2**31), None
+    with damage_as("damaged or cut off", zstandard.ZstdError):
+        for packed in iter(partial(stream.read, 2**14), b""):
+            while packed:
+                frame = frame or decompressor.decompressobj()
+                if block := frame.decompress(packed):
+                    yield block
+                packed, frame = (frame.unused_data, None) if frame.eof else (b"", frame)
+    if frame is not None:
+        raise BadFile("damaged or cut off", "it ends within a frame")
+
+
+def _utf8(blocks: Iterator[bytes]) -> Iterator[bytes]:
+    """The blocks, of UTF-16 and UTF-32 encoded anew."""
+    first = next(blocks, b"")
+    blocks = itertools.chain([first], blocks)
+    if (encoding := wide_encoding(first[:256])) is None:
+        return blocks
+    return (text.encode() for text in codecs.iterdecode(blocks, encoding, "replace"))

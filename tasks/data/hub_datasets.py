@@ -1,0 +1,135 @@
+"""A data set of Hugging Face's `datasets` as a source, by its name, subset and split.
+
+The library says which files these are. They are then streamed like any others: its own iterators
+lose their shuffle buffer on resuming, and cannot divide a few shards among many readers.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from dd_lightning.errors import SettingError
+
+from . import fetch
+from .files import (
+    File,
+)
+from .progress import ProgressLog
+from .splits import TEST, TRAIN, VALIDATION, role_of_words, roles_of_folders
+
+ALL = "all"  # as a subset: every one, unless one has this name
+_NAME = re.compile(r"[A-Za-z0-9][\w-]*/\w[\w.-]*(?<!\.)")
+_SUFFIX = re.compile(r"\.[a-z][a-z2]+$")
+
+
+def is_hub_name(path: str) -> bool:
+    """Whether a path looks like `owner/name`, and there is no folder `owner` here."""
+    looks_so = _NAME.fullmatch(path) and not _SUFFIX.search(path)
+    return bool(looks_so) and not os.path.lexists(path.partition("/")[0])
+
+
+def dataset_files(
+    path: str, subsets: Sequence[str], split: str | None, revision: str | None, setting: str
+) -> dict[str, list[File]]:
+    """The files of a data set on the hub or in a folder, by what they are for.
+
+    Args:
+        subsets: none: the default one.
+        split: these files are under TRAIN; several are joined by `+`. None: `train`, or the only
+            split. The splits named for validation and testing are under VALIDATION and TEST.
+
+    Raises:
+        SettingError: there is no such data set, subset or split, or `datasets` is missing.
+        OutageError: the hub stays away.
+    """
+    found: dict[str, list[File]] = {TRAIN: [], VALIDATION: [], TEST: []}
+    path, where = os.path.expanduser(path), f"{setting} names the data set {path!r}"
+    with _library(where) as datasets:
+        load = partial(_asked, datasets.load_dataset_builder, path, revision, where)
+        if list(subsets) == [ALL]:
+            names = _asked(datasets.get_dataset_config_names, path, revision, where)
+            subsets = subsets if ALL in names else names
+        progress = ProgressLog(f"listing {path}", "subsets", len(subsets))
+        for subset in subsets or [None]:  # type: ignore[list-item]
+            builder = load(name=subset)
+            splits = {str(name): urls for name, urls in builder.config.data_files.items()}
+            roles = {name: role_of_words(name, beside_train=True) for name in splits}
+            others = [name for name in splits if roles[name] not in (VALIDATION, TEST)]
+            wanted = split.split("+") if split else [TRAIN] if others[1:] else others
+            if not set(wanted) <= set(splits):
+                raise SettingError(
+                    f"{where}, whose splits are {', '.join(splits)}, not {split or TRAIN!r}: name "
+                    f"one, as in '{setting}={{path:{path},split:{next(iter(splits))}}}'"
+                )
+            for name, urls in splits.items():
+                if name in wanted or name not in others:
+                    role = TRAIN if name in wanted else str(roles[name])
+                    found[role] += _files(urls, builder.base_path)
+            progress.advance()
+    # subsets may overlap, as `all` and its parts do
+    return {role: list({file.url: file for file in found[role]}.values()) for role in found}
+
+
+@contextmanager
+def _library(where: str) -> Iterator[Any]:
+    """`datasets`, which meanwhile asks the hub alone: not its viewer, nor its download counter."""
+    try:
+        import datasets
+    except ImportError as error:
+        raise SettingError(
+            f"{where}. If a file or folder is meant, there is none; a data set needs "
+            "pip install 'dd-lightning[datasets]'"
+        ) from error
+    config = datasets.config
+    before = config.USE_PARQUET_EXPORT, config.HF_UPDATE_DOWNLOAD_COUNTS
+    config.USE_PARQUET_EXPORT = config.HF_UPDATE_DOWNLOAD_COUNTS = False
+    try:
+        yield datasets
+    finally:
+        config.USE_PARQUET_EXPORT, config.HF_UPDATE_DOWNLOAD_COUNTS = before
+
+
+def _asked(
+    call: Callable[..., Any], path: str, revision: str | None, where: str, **more: Any
+) -> Any:
+    """The library's answer; an outage is waited out, and a wrong name is refused at once."""
+    import datasets
+    from datasets.exceptions import DataFilesNotFoundError, DatasetNotFoundError
+
+    def ask() -> Any:
+        try:
+            return call(path, revision=revision, **more)
+        except Exception as error:
+            if isinstance(error, ValueError | RuntimeError):
+                advice = "a subset is named as {path: ..., subset: NAME}, by a list, or as `all`"
+            elif isinstance(error, DataFilesNotFoundError | DatasetNotFoundError) or (
+                os.path.isdir(path) or datasets.config.HF_HUB_OFFLINE
+            ):
+                advice = "check the name or path; a gated or private set needs HF_TOKEN"
+            elif isinstance(error, FileNotFoundError) and "LocalEntryNotFound" in str(error):
+                raise ConnectionError(str(error)) from None  # the library's word for a status 5xx
+            else:
+                raise
+            said = " ".join(str(error).partition("Example of usage")[0].split())
+            raise fetch.Inaccessible(f"{where}: {said} ({advice})") from error
+
+    return fetch.retried(f"{fetch.HUB}datasets/{path}", ask)
+
+
+def _files(urls: Sequence[str], base: str) -> list[File]:
+    """With the sizes that the library's listing has left in the file system's cache."""
+    sizes = {url: os.path.getsize(url) for url in urls if not fetch.is_url(url)}
+    for folder in {url.rpartition("/")[0] for url in urls if url not in sizes}:
+        for entry in fetch.from_store(folder, lambda system, at: system.ls(at, detail=True)):
+            sizes[f"{folder}/{entry['name'].rpartition('/')[2]}"] = entry["size"]
+    names = {url: url.removeprefix(base).lstrip("/") for url in urls}
+    splits = roles_of_folders({name.rpartition("/")[0] for name in names.values()})
+    return [
+        File(url, name, sizes.get(url), splits=splits[name.rpartition("/")[0]])
+        for url, name in names.items()
+    ]

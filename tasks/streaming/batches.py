@@ -1,0 +1,135 @@
+"""The training batches of one rank, as its loader processes make them."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import IterableDataset, get_worker_info
+
+from dd_lightning.records import Account
+from dd_lightning.tasks.data import StreamPlan
+from dd_lightning.tasks.data.records import (
+    Formats,
+    Inspector,
+)
+
+from .feeds import Feed, Mixture
+from .shares import Source
+from .stream import Mixing, RecordStream
+
+MakeFeed = Callable[[RecordStream, Inspector, int | None], Feed]
+
+
+@dataclass(frozen=True, slots=True)
+class Ingredient:
+    """Samples of one kind, of which each batch has `count`; picklable."""
+
+    sources: Sequence[Source]
+    formats: Formats
+    make_feed: MakeFeed
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """How a training batch is made; picklable.
+
+    Args:
+        collate: of the samples of each ingredient, a key for whatever it draws at random (no other
+            batch of the run has it), and the account.
+    """
+
+    ingredients: Sequence[Ingredient]
+    collate: Callable[[list[list[Any]], tuple[int, ...], Account], Any]
+
+
+class Receipt:
+    """Of one batch. No dataclass and no tuple: the DataLoader passes it on untouched."""
+
+    def __init__(self, reader: int, state: dict[str, Any], account: Account) -> None:
+        self.reader, self.state, self.account = reader, state, account
+
+
+class Batches(IterableDataset[tuple[Any, Receipt]]):
+    """The endless batches of one rank. Batch n is made by reader n modulo their number, as the
+    DataLoader collects them."""
+
+    def __init__(
+        self, recipe: Recipe, plan: StreamPlan, window: int, max_skipped: float, mixing: Mixing
+    ) -> None:
+        self._recipe, self._plan, self._mixing = recipe, plan, mixing
+        self._window, self._max_skipped = window, max_skipped
+        self.start = 0  # batches before the first
+        self.states: dict[int, dict[str, Any]] = {}  # by reader, from some batch before `start`
+
+    def __iter__(self) -> Iterator[tuple[Any, Receipt]]:
+        process = get_worker_info()
+        turn, readers = (process.id, process.num_workers) if process else (0, 1)
+        reader = (self.start + turn) % readers
+        first = len(range(reader, self.start, readers))  # this reader's batches before the start
+        plan, ingredients = self._plan, self._recipe.ingredients
+        with ExitStack() as stack:
+            mixtures = [
+                stack.enter_context(closing(self._mixture(one, reader, readers)))
+                for one in ingredients
+            ]
+            feeds = [feed for mixture in mixtures for feed in mixture.feeds]
+            state = self.states.get(reader, {"batches": 0, "feeds": []})
+            for feed, stored in zip(feeds, state["feeds"], strict=False):
+                feed.restore(stored)
+            for mixture, one in zip(mixtures, ingredients, strict=True):
+                mixture.skip((first - state["batches"]) * one.count)
+            for number in itertools.count(first):
+                account = Account()
+                for feed in feeds:
+                    feed.inspector.account = account
+                key = (plan.seed, plan.data_slot, plan.rank, reader, number)
+                with _seeded(key):  # the same key gives the same crops
+                    samples = [m.take(i.count) for m, i in zip(mixtures, ingredients, strict=True)]
+                    batch = self._recipe.collate(samples, key, account)
+                account.epochs = max(feed.progress for feed in feeds)
+                state = {"batches": number + 1, "feeds": [feed.state() for feed in feeds]}
+                del samples  # as large as the batch
+                yield batch, Receipt(reader, state, account)
+
+    def _mixture(self, ingredient: Ingredient, reader: int, readers: int) -> Mixture:
+        plan, feeds = self._plan, []
+        for source in ingredient.sources:
+            # slots first: they stay disjoint whatever ranks and loader processes each learner has
+            part = source.share(source.part, plan.data_slot, plan.num_data_slots)
+            part = source.share(source.share(part, plan.rank, plan.num_ranks), reader, readers)
+            stream = RecordStream(
+                source,
+                part,
+                ingredient.formats,
+                plan.seed,
+                self._window,
+                self._mixing,
+                source.held_out,
+            )
+            inspector = Inspector(source.name, len(stream.files), Account(), self._max_skipped)
+            feeds.append(ingredient.make_feed(stream, inspector, None))
+        return Mixture(feeds)
+
+
+@contextmanager
+def _seeded(key: tuple[int, ...]) -> Iterator[None]:
+    """Transforms take no generator: seed the global ones, and leave them as they were."""
+    before = torch.default_generator.get_state(), random.getstate(), np.random.get_state()
+    seed = int(np.random.SeedSequence(key).generate_state(1)[0])
+    torch.default_generator.manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(seed)
+    try:
+        yield
+    finally:
+        torch.default_generator.set_state(before[0])
+        random.setstate(before[1])
+        np.random.set_state(before[2])

@@ -1,0 +1,92 @@
+"""The slices of many files that validate where there is no validation set."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import NamedTuple
+
+from dd_lightning.tasks.data.files import (
+    File,
+    spread,
+)
+from dd_lightning.tasks.data.records import (
+    BadSample,
+    Chunks,
+    Part,
+    Record,
+)
+
+SHARE = Fraction(1, 20)  # of the training data is held out,
+MAX_BYTES = 2**27  # up to about so much,
+MAX_FILES = 64  # from at most so many files
+MANY_STREAMS = 16  # of so many tars or compressed files, their first rows are a fair sample
+_STEP = math.sqrt(2) - 1  # spreads rows as `Part.owns` does, and independently of it
+
+
+class Slice(NamedTuple):
+    """What is held out of one open file.
+
+    Args:
+        density: the share of the rows, within `reach`.
+        reach: bytes from the start of a stream; else chunks from the start of the file's line.
+        is_kept: the slice is read, rather than all else.
+    """
+
+    density: Fraction
+    reach: int
+    is_kept: bool
+
+    def of_range(self, part: Part) -> Part:
+        """The same part of our side of a chunk, whose end is held out."""
+        border = 1 - self.density
+        start, width = (border, self.density) if self.is_kept else (Fraction(0), border)
+        return Part(start + part.start * width, start + part.end * width)
+
+    def of_records(self, records: Iterator[Record]) -> Iterator[Record]:
+        """The dealt records on our side. An image's other captions follow it to twice the reach."""
+        density, taken = float(self.density), set()
+        for record in records:
+            if record.offset < self.reach and (record.number - 1) * _STEP % 1 < density:
+                taken.add(record.number)
+            if record.offset >= 2 * self.reach:
+                if self.is_kept:
+                    return
+                yield record
+            elif isinstance(record.value, BadSample) or (record.number in taken) == self.is_kept:
+                yield record
+
+
+@dataclass(frozen=True, slots=True)
+class HeldOut:
+    """Which rows of a source are held out. That depends on no seed and on no reader.
+
+    Args:
+        urls: of the files that give a slice.
+        density: the share of each, unless that is more than its part of `MAX_BYTES`.
+    """
+
+    urls: frozenset[str]
+    density: Fraction
+    is_kept: bool = False
+
+    @classmethod
+    def of(cls, files: Sequence[File]) -> HeldOut:
+        """Slices of files from all over the sorted listing, and so of every large folder."""
+        chosen = spread(sorted(files, key=lambda file: file.name), MAX_FILES)
+        density = min(Fraction(1, 4), SHARE * len(files) / len(chosen))
+        return cls(frozenset(file.url for file in chosen), density)
+
+    def slice(self, file: File, chunks: Chunks) -> Slice | None:
+        """The slice of this file, if it has one."""
+        if file.url not in self.urls:
+            return None
+        most, size = MAX_BYTES // len(self.urls), file.size or 0
+        if chunks.access != "stream":
+            share = min(Fraction(1), most / self.density / max(1, size))
+            return Slice(self.density, math.ceil(share * chunks.count), self.is_kept)
+        if len(self.urls) >= MANY_STREAMS and size and not chunks.has_paths:
+            return Slice(Fraction(1), min(most, math.ceil(self.density * size)), self.is_kept)
+        return Slice(self.density, int(most / self.density), self.is_kept)

@@ -1,0 +1,146 @@
+"""A lane is one place at which a reader reads: some chunks of an open file, one after the other."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import pickle
+import tempfile
+from array import array
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import NamedTuple
+
+import numpy as np
+
+from dd_lightning.tasks.data.files import (
+    File,
+)
+from dd_lightning.tasks.data.formats.reading import COMPRESSIONS
+from dd_lightning.tasks.data.progress import ProgressLog
+from dd_lightning.tasks.data.records import (
+    BadSample,
+    Chunks,
+    Part,
+    Record,
+)
+
+from .held_out import Slice
+
+COMPRESSION_RATIO = 4  # about that of text; only paces a compressed file beside plain ones
+
+
+class Cursor(NamedTuple):
+    """A lane's next record: the number of its piece, its number in that, and `Record.offset`."""
+
+    piece: int = 0
+    record: int = 0
+    offset: int = 0
+
+
+class Piece(NamedTuple):
+    """A reader's part of one chunk, and the slice that is held out of it."""
+
+    chunk: int
+    part: Part
+    held: Slice | None
+
+    @property
+    def width(self) -> float:
+        """Its share of the chunk."""
+        return float(self.part.end - self.part.start)
+
+
+def pieces_of(part: Part, count: int, held: Slice | None) -> list[Piece]:
+    """The pieces in a part of a file that has `count` chunks."""
+    if count <= 1:
+        return [Piece(0, part, held)] * count
+    # On the line the chunks lie shuffled, so that every part of a sorted file is a fair sample.
+    on_line = [*np.random.default_rng(count).permutation(count - 1).tolist(), count - 1]
+    pieces = []
+    for place in range(math.floor(part.start * count), math.ceil(part.end * count)):
+        own = held if held is not None and place < held.reach else None
+        if held is None or own is not None or not held.is_kept:
+            inner = part.within(Fraction(place, count), Fraction(1, count))
+            pieces.append(Piece(on_line[place], inner, own))
+    return pieces
+
+
+@dataclass(slots=True)
+class Lane:
+    """Pieces of one open file.
+
+    Args:
+        share: of the reader's epoch.
+        shuffle: reorders the records of a piece, if given.
+    """
+
+    file: File
+    chunks: Chunks
+    pieces: list[Piece]
+    share: float
+    shuffle: Callable[[Iterator[Record]], Iterator[Record]] | None = None
+
+    def records(
+        self, start: Cursor, wanted: float = 0.0
+    ) -> Generator[tuple[float, float, Cursor, Record], None, None]:
+        """Pace, progress in the lane, cursor and record, from `start` and the progress `wanted`.
+
+        Lanes take turns by their pace, which grows as the progress does. Of a stream it is counted
+        in rows, since its progress depends on buffers.
+        """
+        is_packed = self.file.has_suffix(*COMPRESSIONS)
+        length = (self.file.size or 2**30) * (COMPRESSION_RATIO if is_packed else 1)
+        total, before = sum(piece.width for piece in self.pieces), 0.0
+        for number, piece in enumerate(self.pieces):
+            width = piece.width / total
+            if number >= start.piece and before + width >= wanted:
+                for at, record in self._read(piece, start if number == start.piece else Cursor()):
+                    done = before + width * record.done
+                    pace = record.offset / length if self.chunks.access == "stream" else done
+                    if done >= wanted:
+                        yield pace, done, Cursor(number, at, record.offset), record
+            before += width
+
+    def _read(self, piece: Piece, start: Cursor) -> Iterator[tuple[int, Record]]:
+        chunk, part, held = piece
+        takes_all = part == Part() and (held is None or start.offset >= 2 * held.reach)
+        if start.offset and takes_all and self.chunks.can_jump and self.shuffle is None:
+            return enumerate(self.chunks.read(chunk, part, start.offset), start.record)
+        if held is None:
+            records = self.chunks.read(chunk, part)
+        elif self.chunks.access == "range":
+            records = self.chunks.read(chunk, held.of_range(part))
+        else:
+            records = held.of_records(self.chunks.read(chunk, part))
+        if self.shuffle is not None:
+            records = self.shuffle(records)
+        return itertools.islice(enumerate(records), start.record, None)
+
+
+def shuffled_on_disk(records: Iterator[Record], seed: Sequence[int], most: int) -> Iterator[Record]:
+    """Shuffle records through a temporary file, `most` bytes of them at a time. Each takes over the
+    progress of the record whose place it gets."""
+    draw, progress = np.random.default_rng(seed), ProgressLog("shuffling", "rows")
+    for first in records:
+        starts, dones, offsets, damage = array("q", [0]), array("d"), array("q"), []
+        with tempfile.TemporaryFile() as spool:
+            for record in itertools.chain([first], records):
+                if isinstance(record.value, BadSample):
+                    damage.append(record)
+                    continue
+                stored = pickle.dumps((record.name, record.size, record.value))
+                starts.append(starts[-1] + spool.write(stored))
+                dones.append(record.done)
+                offsets.append(record.offset)
+                progress.advance()
+                if starts[-1] >= most:
+                    break
+            spool.flush()
+            for at, done, offset in zip(draw.permutation(len(dones)), dones, offsets, strict=True):
+                stored = os.pread(spool.fileno(), starts[at + 1] - starts[at], starts[at])
+                name, size, value = pickle.loads(stored)
+                yield Record(name, size, done, value, first.decode, offset=offset)
+        yield from damage

@@ -1,0 +1,198 @@
+"""How the files of a source are divided among readers that never talk to each other."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from functools import cached_property
+
+import numpy as np
+import xxhash
+
+from dd_lightning.tasks.data.files import (
+    IMAGE_SUFFIXES,
+    MAX_ASKED,
+    File,
+    with_sizes,
+)
+from dd_lightning.tasks.data.formats.table import PLAIN, TEXT, TOKENS, format_of
+from dd_lightning.tasks.data.records import (
+    Opener,
+    Part,
+    open_chunks,
+)
+
+from .held_out import MAX_BYTES, SHARE, HeldOut
+
+HELD_OUT_FILES = 10_000  # at most, of those that are one sample each
+SHARD_ROWS = 20  # files with fewer rows are held out whole,
+SHARD_BYTES = 2**13  # and so are smaller ones of plain text or tokens
+PIECES = 256  # few files are cut into about so many pieces in all,
+PIECE_BYTES, PIECE_ROWS = 2**15, 40  # of at least this size
+SMALL_BYTES = 2**28  # a source up to this size may be read whole in order to shuffle it
+
+
+@dataclass(frozen=True)
+class Source:
+    """Files laid end to end on the line from 0 to 1, each as long as its size, and a part of that
+    line. Slots, ranks and loader processes divide the part among them; there may be fewer files
+    than readers.
+
+    Args:
+        name: for messages.
+        files: in an order that depends on their names alone, so that each part is a fair sample.
+        weight: its share of a mixture.
+        layers: the line runs through the files so many times, with the next piece of each. That
+            gives a reader some of every file, where these are few.
+        has_shards: its files have many samples each.
+        is_streamed: its files can only be read from their beginning.
+        is_small: it has at most `SMALL_BYTES`.
+    """
+
+    name: str
+    files: tuple[File, ...]
+    weight: float = 1.0
+    part: Part = Part()  # noqa: RUF009 (a tuple)
+    layers: int = 1
+    has_shards: bool = False
+    is_streamed: bool = False
+    is_small: bool = False
+    held_out: HeldOut | None = None
+
+    @classmethod
+    def sequential(cls, name: str, files: Sequence[File], weight: float) -> Source:
+        """All of these files, laid out as in 0.2.0."""
+        return cls(name, _shuffled(with_sizes(files)), weight)
+
+    @classmethod
+    def mixed(cls, name: str, files: Sequence[File], weight: float, opener: Opener) -> Source:
+        """All of these files, laid out by a look into one. Of many files on a server, only a few
+        are asked for their size, and all count as equally large."""
+        if files[0].has_suffix(*IMAGE_SUFFIXES):
+            return cls.sequential(name, files, weight)
+        if sum(file.size is None for file in files) <= MAX_ASKED:
+            files = with_sizes(files)
+        with_sizes([files[0], files[-1]])  # a brace list that is too long fails now
+        files = _shuffled(files)
+        sample = sorted(with_sizes(files[:5]), key=lambda file: file.size or 0)
+        has_shards, piece_bytes = _survey(sample[-1], opener)
+        usual, most = sample[len(sample) // 2].size or 0, PIECES // len(files)
+        pieces = max(1, min(most, usual // piece_bytes)) if piece_bytes else 1
+        return cls(
+            name,
+            tuple(replace(file, pieces=pieces) for file in files),
+            weight,
+            layers=pieces if has_shards and len(files) > 1 else 1,
+            has_shards=has_shards,
+            is_streamed=not piece_bytes,
+            is_small=0 < sum(file.size or usual for file in files) <= SMALL_BYTES,
+        )
+
+    @cached_property
+    def has_sizes(self) -> bool:
+        """Whether all are known: those of single images and of a `pipe:` are not."""
+        return all(file.size is not None for file in self.files)
+
+    @cached_property
+    def borders(self) -> np.ndarray:
+        """`[files + 1]`: where each file begins, and the last ends. Without sizes, each has 1."""
+        sizes = (max(1, file.size or 0) if self.has_sizes else 1 for file in self.files)
+        return np.cumsum([0, *sizes])
+
+    @cached_property
+    def identity(self) -> str:
+        """The same for every copy of these files, wherever it lies."""
+        listing = "".join(f"{file.name}\0{file.size}\0" for file in self.files)
+        layout = f"{self.layers}{self.held_out is None}" if self.has_shards else ""
+        return f"{_hash(f'{listing}{self.weight}{self.part}{layout}'):016x}"
+
+    def split(self) -> tuple[Source, Source, str]:
+        """What is trained on, what is held out, and the latter in words: slices of many shards, or
+        else the end of the line."""
+        if self.has_shards:
+            slices = HeldOut.of(self.files)
+            files = tuple(file for file in self.files if file.url in slices.urls)
+            held = replace(self, files=files, held_out=replace(slices, is_kept=True))
+            share = slices.density * len(files) / len(self.files)
+            share = min(share, Fraction(MAX_BYTES, int(self.borders[-1])))
+            where = f", from {len(files)} files" if files[1:] else ""
+            return replace(self, held_out=slices), held, self._in_words(share) + where
+        if self.has_sizes:
+            most = MAX_BYTES
+        else:
+            are_samples = self.files[0].pieces or self.files[0].has_suffix(*IMAGE_SUFFIXES)
+            most = HELD_OUT_FILES if are_samples else 1
+        border = 1 - min(SHARE, Fraction(most, int(self.borders[-1])))
+        train, held = replace(self, part=Part(end=border)), replace(self, part=Part(start=border))
+        return train, held, self._in_words(1 - border)
+
+    def share(self, part: Part, index: int, count: int) -> Part:
+        """One of `count` shares of a part. A border moves by up to a sixteenth of a share to the
+        end of a streamed file, which two readers would otherwise both fetch."""
+        own, length = part.share(index, count), int(self.borders[-1])
+
+        def moved(place: Fraction) -> Fraction:
+            nearest = int(self.borders[np.abs(self.borders - float(place * length)).argmin()])
+            is_near = 16 * abs(Fraction(nearest, length) - place) <= own.end - own.start
+            return Fraction(nearest, length) if is_near and place not in part else place
+
+        return Part(*map(moved, own)) if self.is_streamed else own
+
+    def files_in(self, part: Part) -> tuple[np.ndarray, np.ndarray]:
+        """The numbers of the files that a part touches, and their shares of it."""
+        borders = self.borders
+        if self.layers > 1:
+            parts = (self.part_of(number, part) for number in range(len(self.files)))
+            own = np.diff(borders) * np.array([float(end - start) for start, end in parts])
+            return np.flatnonzero(own), own[own > 0] / own.sum()
+        start, end = (place * int(borders[-1]) for place in part)
+        first = int(np.searchsorted(borders, math.floor(start), "right")) - 1
+        numbers = np.arange(first, int(np.searchsorted(borders, math.ceil(end))))
+        own = np.diff(borders[first : numbers[-1] + 2].astype(float).clip(float(start), float(end)))
+        return numbers, own / own.sum()
+
+    def part_of(self, number: int, part: Part, chunks: int = 0) -> Part:
+        """What a part of the line has of one file. Layers end with one of its `chunks`, if it has
+        enough, so that no row group is fetched twice."""
+        start, end = map(int, self.borders[number : number + 2])
+        layers, steps = self.layers, max(self.layers, chunks)
+
+        def in_file(place: Fraction) -> Fraction:
+            layer, rest = divmod(place * layers, 1)
+            within = min(max((rest * int(self.borders[-1]) - start) / (end - start), 0), 1)
+            # rounded up in some files and down in others
+            low, high = ((at * steps + number % layers) // layers for at in (layer, layer + 1))
+            return Fraction(low + within * (high - low)) / steps
+
+        return Part(*map(in_file, part))
+
+    def _in_words(self, share: Fraction) -> str:
+        return f"{float(100 * share):.2g}% of {self.name}"
+
+
+def _survey(file: File, opener: Opener) -> tuple[bool, int]:
+    """Whether a file has many samples, and the bytes of its smallest piece: 0 of a stream."""
+    size = file.size or 0
+    with open_chunks(opener, file) as chunks:
+        if chunks.access == "group":
+            return True, max(1, size // max(1, chunks.count // 2))
+        if chunks.access == "stream" and size > 2**24:
+            return True, 0
+        rows = [record.size for record in itertools.islice(chunks.read(0, Part()), SHARD_ROWS)]
+        has_shards = len(rows) == SHARD_ROWS or size > 2**24
+        if chunks.access == "stream":
+            return has_shards, 0
+    if format_of(file, TEXT) in (PLAIN, TOKENS):  # its rows are cut wherever a piece ends
+        return size >= SHARD_BYTES, 4 * PIECE_BYTES
+    return has_shards, max(PIECE_BYTES, PIECE_ROWS * sum(rows) // max(1, len(rows)))
+
+
+def _shuffled(files: Sequence[File]) -> tuple[File, ...]:
+    return tuple(sorted(files, key=lambda file: _hash(file.name)))
+
+
+def _hash(text: str) -> int:
+    return xxhash.xxh3_64_intdigest(text.encode(errors="surrogateescape"))

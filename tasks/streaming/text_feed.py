@@ -1,0 +1,283 @@
+"""Packs documents and conversations into sequences of tokens."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dd_lightning.errors import SettingError
+from dd_lightning.tasks.data.encoder import DocumentEncoder
+from dd_lightning.tasks.data.records import (
+    BadSample,
+    Inspector,
+    attempt,
+    fail,
+)
+from dd_lightning.tasks.data.texts import IGNORED, Text
+
+from .feeds import EncodeConversation, Feed, check_answer, encode_conversation
+from .stream import Item, Position, RecordStream
+
+log = logging.getLogger(__name__)
+EXACT_TOKENS = 2**22  # see `Feed.exact_samples`
+ENCODED_BYTES = 2**17  # of text that goes to the tokenizer at once
+TURNS = 32  # a long document gives one in so many sequences
+MAX_AHEAD = 10_000  # documents; only a run of bad ones takes so many to fill a sequence
+MANY_UNKNOWN = 0.01  # share of the tokens
+
+
+class _Document(NamedTuple):
+    """A record that was read ahead. Its `ids` are `[n]`, or with labels `[2, n]`."""
+
+    item: Item
+    loaded: Any
+    ids: np.ndarray
+    was_cut: bool = False
+
+
+@dataclass(slots=True)
+class _Middle:
+    """The whole sequences `ids[start:end]` of a long document, which wait for their turns.
+
+    Args:
+        serial: how many records the feed had passed before it.
+    """
+
+    position: Position
+    ids: np.ndarray
+    serial: int
+    start: int
+    end: int
+
+
+class TextFeed(Feed):
+    """Gives `[length]` int64: documents back to back, of which no token is dropped. Only the last
+    sequence of a finite feed is shorter. The sequences in the middle of a long document are spread
+    among the following ones.
+
+    A conversation is never divided: one that does not fit begins the next sequence. A sequence that
+    has one, or padding, is `[3, length]`: ids, labels and positions within each document.
+
+    Args:
+        encoder, chat: None where the module has no tokenizer, or no `encode_conversation`.
+        vocabulary: ids are below it; None: unknown.
+    """
+
+    def __init__(
+        self,
+        stream: RecordStream,
+        inspector: Inspector,
+        epochs: int | None,
+        length: int,
+        encoder: DocumentEncoder | None,
+        vocabulary: int | None,
+        chat: EncodeConversation | None = None,
+    ) -> None:
+        super().__init__(stream, inspector, epochs)
+        self.exact_samples = max(1, EXACT_TOKENS // length)
+        self._length, self._encoder, self._vocabulary, self._chat = (
+            length,
+            encoder,
+            vocabulary,
+            chat,
+        )
+        self._ahead: deque[_Document] = deque()
+        self._offset = 0  # tokens that are used of the document at the position
+        self._serial = 0
+        self._middles: dict[int, _Middle] = {}  # by their turn, the oldest first
+        self._tokens, self._unknown, self._has_warned = 0, 0, False
+
+    def take(self) -> np.ndarray | None:
+        turn = self.drawn % TURNS
+        if self._middles and turn not in self._middles and self._nears_end():
+            turn = list(self._middles)[self.drawn % len(self._middles)]
+        sequence = self._from_middle(turn) if turn in self._middles else self._packed(turn)
+        self.drawn += sequence is not None
+        return sequence
+
+    def state(self) -> dict[str, Any]:
+        state = {**super().state(), "offset": self._offset}
+        if self._middles:
+            state["oldest"] = next(iter(self._middles.values())).position.plain()
+            state["middles"] = [
+                [turn, self._serial - one.serial, one.start, one.end]
+                for turn, one in self._middles.items()
+            ]
+        return state
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        super().restore(state)
+        self._offset = state["offset"]
+        if not (waiting := {age: (turn, *rest) for turn, age, *rest in state.get("middles", ())}):
+            return
+        self._items = self.stream.items(Position(*state["oldest"]), self._epochs)
+        for age, item in zip(range(max(waiting), -1, -1), self._items, strict=False):
+            if age in waiting:
+                (turn, start, end), ids = waiting[age], self._encoded([item])[0].ids
+                self._middles[turn] = _Middle(item.position, ids, self._serial - age, start, end)
+            if age == 0:
+                self._ahead += self._encoded([item])
+
+    def _waiting(self) -> int:
+        return sum(one.end - one.start for one in self._middles.values()) // self._length
+
+    def _move(self, position: Position) -> None:
+        super()._move(position)
+        self._ahead.clear()
+        self._middles.clear()
+        self._offset = 0
+
+    def _from_middle(self, turn: int) -> np.ndarray:
+        middle = self._middles[turn]
+        middle.start += self._length
+        if middle.start == middle.end:
+            del self._middles[turn]
+        self.inspector.account.read["tokens"] += self._length
+        return middle.ids[middle.start - self._length : middle.start].astype(np.int64)
+
+    def _packed(self, turn: int) -> np.ndarray | None:
+        parts, missing = [], self._length
+        while missing and (self._ahead or self._read_ahead()):
+            item, _, ids, _ = document = self._ahead[0]
+            if ids.ndim == 2 and ids.shape[1] > missing:
+                break
+            if self._offset or self._begin(document):
+                parts.append(ids[..., self._offset : self._offset + missing])
+                missing -= parts[-1].shape[-1]
+                self._offset += parts[-1].shape[-1]
+            whole = (ids.shape[-1] - self._offset) // self._length
+            if whole > 1 and self.stream.mixing.is_thorough:
+                start, self._offset = self._offset, self._offset + whole * self._length
+                self._middles[turn] = _Middle(item.position, ids, self._serial, start, self._offset)
+            if self._offset < ids.shape[-1]:
+                self._position = item.position
+            else:
+                self._position = item.position._replace(taken=item.position.taken + 1)
+                self._offset, self._serial = 0, self._serial + 1
+                self._ahead.popleft()
+        if missing and not self._ahead:
+            self._at_end()
+        if missing == self._length:
+            return None
+        self.inspector.account.read["tokens"] += self._length - missing
+        if all(part.ndim == 1 for part in parts) and not (missing and self._ahead):
+            return np.concatenate(parts, dtype=np.int64)
+        padding = np.repeat([[self._encoder.end if self._encoder else 0], [IGNORED]], missing, 1)
+        return np.concatenate([with_labels(part) for part in (*parts, padding)], axis=1)
+
+    def _begin(self, document: _Document) -> bool:
+        """Account for a document; whether it is good."""
+        item, loaded, ids, was_cut = document
+        if not self._accept(item, loaded):
+            return False
+        account, name = self.inspector.account, item.record.name
+        account.read["documents"] += isinstance(loaded.content, str)
+        if item.position.epoch:
+            return True
+        if was_cut:
+            account.note("cut", f"conversation of more than {self._length} tokens", name)
+        if self._encoder and self._encoder.unknown is not None and isinstance(loaded.content, str):
+            self._count_unknown(np.atleast_2d(ids)[0] == self._encoder.unknown, name)
+        return True
+
+    def _count_unknown(self, is_unknown: np.ndarray, name: str) -> None:
+        if count := int(is_unknown.sum()):
+            self.inspector.account.note(
+                "cut", "tokens that the tokenizer does not know", name, count
+            )
+        self._tokens, self._unknown = self._tokens + len(is_unknown), self._unknown + count
+        if self._unknown > max(100, MANY_UNKNOWN * self._tokens) and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "data: %.0f%% of the tokens of %s are unknown to the tokenizer, so their text is "
+                "lost: set task.module.tokenizer to one for this language",
+                *(100 * self._unknown / self._tokens, self.inspector.source),
+            )
+
+    def _nears_end(self) -> bool:
+        """Whether the next packed sequence would end the epoch, whose middles must come first."""
+        tokens, index = -self._offset, 0
+        while tokens < self._length:
+            if index == len(self._ahead) and not self._read_ahead():
+                return True
+            item, _, ids, _ = self._ahead[index]
+            if item.position.epoch > self._position.epoch or index > MAX_AHEAD:
+                return True
+            tokens, index = tokens + ids.shape[-1], index + 1
+        return False
+
+    def _read_ahead(self) -> bool:
+        items, size = [], 0
+        for item in self._items:
+            items.append(item)
+            if (size := size + item.record.size + 256) >= ENCODED_BYTES:  # empty ones count too
+                break
+        self._ahead += self._encoded(items)
+        return bool(items)
+
+    def _encoded(self, items: list[Item]) -> list[_Document]:
+        loaded = [attempt(item.record.load) for item in items]
+        plain = (one.content for one in loaded if isinstance(one, Text) and not one.messages)
+        texts = [content for content in plain if isinstance(content, str)]
+        if texts and self._encoder is None:
+            raise SettingError(
+                "the data is text, but the LightningModule has no `tokenizer`: give "
+                "task.data.tokenizer"
+            )
+        encoded, documents = iter(self._encoder.arrays(texts) if self._encoder else ()), []
+        for item, one in zip(items, loaded, strict=True):
+            try:
+                ids, was_cut = fail(one) if isinstance(one, BadSample) else self._ids(one, encoded)
+            except BadSample as error:
+                documents.append(_Document(item, error, np.empty(0, np.int64)))
+            else:
+                self._check(ids if ids.ndim == 1 else ids[0], item.record.name)
+                documents.append(_Document(item, one, ids, was_cut))
+        return documents
+
+    def _ids(self, text: Text, encoded: Iterator[np.ndarray]) -> tuple[np.ndarray, bool]:
+        """The ids of a document, and whether it was cut. Raises BadSample."""
+        if text.messages:
+            if self._chat is None:
+                raise SettingError(
+                    f"{self.inspector.source} has conversations. They are read from "
+                    "task.data.train, for a LightningModule that has `encode_conversation`"
+                )
+            pair = encode_conversation(self._chat, text.messages)[0]
+            if self._encoder and self._encoder.end not in pair[0, -2:]:  # a line end may follow it
+                pair = np.append(pair, [[self._encoder.end], [IGNORED]], axis=1)
+        elif isinstance(text.content, str):
+            return next(encoded), False
+        elif text.labels is None:
+            return text.content.astype(np.int64), False
+        else:
+            pair = np.stack([text.content, text.labels])
+        check_answer(pair[1, : self._length])
+        return pair[:, : self._length], bool((pair[1, self._length :] != IGNORED).any())
+
+    def _check(self, ids: np.ndarray, name: str) -> None:
+        if self._vocabulary and len(ids) and not 0 <= ids.min() <= ids.max() < self._vocabulary:
+            raise SettingError(
+                f"{name} has token ids from {ids.min()} to {ids.max()}, but the model's vocabulary "
+                f"has {self._vocabulary}: use the model's own tokenizer; of token files see also "
+                "task.data.token_dtype"
+            )
+
+
+def with_labels(ids: np.ndarray, end: int | None = None) -> np.ndarray:
+    """Ids, labels and positions as `[3, n]`, of `[n]` ids or of the first rows of these.
+
+    Args:
+        end: positions begin anew after this id.
+    """
+    if ids.ndim == 2 and len(ids) == 3:
+        return ids
+    rows = np.stack([ids, ids]) if ids.ndim == 1 else ids
+    places = np.arange(rows.shape[1])
+    starts = np.maximum.accumulate(places * (np.roll(rows[0], 1) == end))
+    return np.vstack([rows, places - starts])

@@ -1,0 +1,68 @@
+"""Draws a validation set from all over its files, of which few are open at a time."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from .feeds import Feed
+from .held_out import MAX_FILES
+from .shares import Source
+from .stream import Mixing
+
+
+def draw_validation(
+    sources: Sequence[Source], make_feed: Callable[[Source, Mixing], Feed], count: int | None
+) -> list[Any]:
+    """At most `count` samples, the same for everyone; None: all. Sources count by their weights,
+    and within one, each bunch of files by its size."""
+    feeds = [
+        make_feed(bunch, Mixing(MAX_FILES // len(bunches), is_thorough=count is not None))
+        for bunches in map(_bunches, sources)
+        for bunch in bunches
+    ]
+    has_several, samples = len(feeds) > 1, list[Any]()
+    feeds.sort(key=lambda feed: feed.stream.source.weight)  # large ones make up for small ones
+    while feeds and len(samples) != count:
+        weight = sum(feed.stream.source.weight for feed in feeds)
+        for feed in list(feeds):
+            own, quota = feed.stream.source.weight, None
+            if count is not None:
+                missing = count - len(samples)
+                quota = min(missing, max(1, round(missing * own / weight)))
+            taken = _take(feed, quota)
+            samples, weight = samples + taken, weight - own
+            if len(taken) != quota:
+                feeds.remove(feed)
+    if has_several:  # a contrastive loss depends on what shares a batch
+        random.Random(0).shuffle(samples)
+    return samples
+
+
+def _take(feed: Feed, count: int | None) -> list[Any]:
+    samples: list[Any] = []
+    with feed.resumed():
+        while len(samples) != count and (sample := feed.take()) is not None:
+            samples.append(sample)
+    return samples
+
+
+def _bunches(source: Source) -> list[Source]:
+    """Its shards in at most `MAX_FILES` bunches of neighbours by name."""
+    if not source.has_shards:
+        return [source]
+    sizes = np.diff(source.borders) * source.weight / source.borders[-1]
+    by_name = sorted(range(len(sizes)), key=lambda at: source.files[at].name)
+    return [
+        replace(
+            source,
+            files=tuple(source.files[at] for at in own),
+            weight=float(sizes[own].sum()),
+            layers=1,
+        )
+        for own in np.array_split(by_name, min(MAX_FILES, len(by_name)))
+    ]
