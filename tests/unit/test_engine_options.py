@@ -109,3 +109,10 @@ def test_each_node_of_a_learner_has_all_that_was_asked_for():
     bundle = {"CPU": 1, "GPU": 8, "memory": 2**30, "eu": 1, "accelerator_type:H100": 0.001}
     assert Nodes(2, 8, options).bundle() == bundle
     assert [ranks_per_node(one, 2) for one in (options, {}, {"num_gpus": 0.5})] == [8, 2, 1]
+
+
+def test_a_learner_with_gpus_gets_cpus_unless_it_names_some(tmp_path):
+    values = resolved("launcher=slurm")
+    for more, cpus in [({}, 4), ({"cpus_per_task": 2}, 2), ({"cpus_per_gpu": 8}, None)]:
+        values["launcher"]["learner"] = {"gpus_per_node": 2, **more}
+        assert scripts_of(tmp_path, values).options("learner").get("cpus_per_task") == cpus

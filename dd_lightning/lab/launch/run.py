@@ -287,7 +287,8 @@ class LocalHost:
         starter: ProcessStarter | None = None,
     ) -> None:
         self.interrupt = Interrupt()
-        self.clock, self.sleep = time.monotonic, time.sleep
+        self.clock = time.monotonic
+        self.sleep: Callable[[float], None] = time.sleep
         self.starter = starter or ProcessStarter(settings, folder, self.interrupt, say)
         supervisor = Supervisor(settings.max_restarts, settings.restart_after_s)
         self.processes = SupervisedProcesses(self.starter.start, supervisor, folder / TAPE, say)

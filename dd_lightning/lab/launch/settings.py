@@ -539,9 +539,7 @@ class Settings:
     @property
     def learner_ids(self) -> list[str]:
         """ "0" to "M-1", or the names of the planned sites."""
-        if self.launcher.sites:
-            return list(self.launcher.sites)[: self.experiment.learners]
-        return [str(index) for index in range(self.experiment.learners)]
+        return list(self.syncer.planned or map(str, range(self.experiment.learners)))
 
     @property
     def max_restarts(self) -> int:
@@ -616,6 +614,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
             "algorithm": _protocol_settings(values),
             "timeouts": experiment.timeouts,
             "learners": experiment.learners,
+            "planned": list(experiment.launcher.sites or ())[: experiment.learners],
             "max_steps": experiment.max_steps,
             "budget_tokens": experiment.budget.tokens,
             "seed": experiment.seed,

@@ -92,7 +92,7 @@ class HomeHost(HeadHost):
         try:
             problems = super().end()
             for site in started:
-                site.poll()
+                site.poll(connects=False)
             for name, (code, reason) in self._ends().items():
                 is_said = name in self._remote and not started  # by `start`
                 if code not in IN_ORDER and not is_said:
@@ -114,7 +114,7 @@ class HomeHost(HeadHost):
         self._invite(CHECK)
         for site in self._remote.values():
             if site.exit_code is None:
-                site.poll()
+                site.poll(connects=final_report(self._folder, site.name) is None)
                 if site.exit_code not in (None, *IN_ORDER):
                     self._say(f"site {site.name}: {site.last_line}")
             if site.action == CHECK and site.exit_code == ExitCode.FINISHED:

@@ -90,10 +90,14 @@ class SshSite:
         self.action, self.exit_code, self._failures = action, None, 0
         self._connect()
 
-    def poll(self) -> None:
-        """Read its output, and connect again where that is due."""
+    def poll(self, connects: bool = True) -> None:
+        """Read its output, and connect again where that is due.
+
+        Args:
+            connects: False for a site that has ended, which a new connection would start again.
+        """
         if self._child is None:
-            if self.exit_code is None and time.monotonic() >= self._due_s:
+            if connects and self.exit_code is None and time.monotonic() >= self._due_s:
                 self._connect()
             return
         code, output = self._child.exit_code(), self._lines.read()
