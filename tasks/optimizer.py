@@ -101,7 +101,7 @@ def optimizer_of(
     for each step.
 
     Args:
-        matrices: what Muon trains; None: all weights of two dimensions but embeddings and heads.
+        matrices: what Muon trains; None: the hidden matrices of the module.
         options: gives for a weight and its group the options that are to differ, such as `lr`.
 
     Raises:
@@ -139,11 +139,8 @@ def _adamw(module: pl.LightningModule, config: OptimizerConfig) -> torch.optim.O
     return torch.optim.AdamW(groups, config.lr, (config.beta1, config.beta2), config.eps)
 
 
-def _adamw_groups(
-    module: pl.LightningModule, config: OptimizerConfig, without: Sequence[torch.Tensor] = ()
-) -> list[dict[str, Any]]:
-    taken = set(map(id, without))
-    parameters = [p for p in module.parameters() if p.requires_grad and id(p) not in taken]
+def _adamw_groups(module: pl.LightningModule, config: OptimizerConfig) -> list[dict[str, Any]]:
+    parameters = [p for p in module.parameters() if p.requires_grad]
     return [
         {"params": [p for p in parameters if p.ndim >= 2], "weight_decay": config.weight_decay},
         {"params": [p for p in parameters if p.ndim < 2], "weight_decay": 0.0},
@@ -156,20 +153,16 @@ def _muon(
     matrices: Sequence[torch.nn.Parameter] | None,
 ) -> torch.optim.Optimizer:
     # not above: a learner is seeded before it imports its task, and would then draw other numbers
-    from dd_lightning.algorithm import MuonWithAdamW, muon
+    from dd_lightning.algorithm import muon
 
     betas, decay = (config.beta1, config.beta2), config.weight_decay
     options = {"lr": config.muon_lr, "adamw_lr": config.lr, "betas": betas, "weight_decay": decay}
-    if matrices is None:
-        optimizer = muon(module, **options)
-    elif matrices:
-        others = [group for group in _adamw_groups(module, config, matrices) if group["params"]]
-        optimizer = MuonWithAdamW(matrices, others or [{"params": []}], **options)
-    else:
+    if matrices is not None and not matrices:
         raise SettingError(
-            "optimizer.kind is 'muon', but the model trains no matrix in repeated blocks; allowed "
+            "optimizer.kind is 'muon', but the model trains no hidden matrix; allowed "
             "for it is 'adamw'"
         )
+    optimizer = muon(module, matrices, **options)
     for group in optimizer.param_groups:
         if "betas" in group:
             group["eps"] = config.eps

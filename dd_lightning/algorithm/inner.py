@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any
 
@@ -18,10 +18,8 @@ from torch.optim import AdamW, Muon, Optimizer
 
 from dd_lightning.algorithm.checks import DEFAULT_AVERAGE_PATTERN
 from dd_lightning.algorithm.fragments import canonical_name, embedding_names
-from dd_lightning.algorithm.heads import head_names
+from dd_lightning.algorithm.structure import blocks_of, head_names, hidden_matrices, matrix_shape
 from dd_lightning.errors import SettingError
-
-Split = tuple[list[nn.Parameter], list[dict[str, Any]]]
 
 
 class WideMuon(Muon):
@@ -147,50 +145,64 @@ class MuonWithAdamW(Optimizer):
         return loss
 
 
-def muon(module: nn.Module, **options: Any) -> MuonWithAdamW:
-    """The optimizer for a module: Muon for its matrices but embeddings and heads, AdamW for these
-    and all that is no matrix. Norms and biases have no weight decay.
+def muon(
+    module: nn.Module, matrices: Sequence[nn.Parameter] | None = None, **options: Any
+) -> MuonWithAdamW:
+    """The optimizer for a module: Muon for its hidden matrices, kernels and stacked experts, AdamW
+    for embeddings, heads and all else. Norms and biases have no weight decay.
 
     Args:
-        options: of `MuonWithAdamW`.
+        matrices: what Muon trains, in place of those that it finds.
+        options: of `MuonWithAdamW`. Its default rates suit models below a million parameters; for
+            others give `lr` and `adamw_lr` the rate that suits AdamW.
 
     Raises:
         ValueError: the module has no such matrix, as under FSDP1, which flattens parameters.
     """
-    embeddings = embedding_names(module)
-    trained = {canonical_name(n): p for n, p in module.named_parameters() if p.requires_grad}
-    matrices, others = _split(trained, embeddings | head_names(module))
+    matrices = hidden_matrices(module) if matrices is None else matrices
     if not matrices:
         raise SettingError(
-            "Muon found no matrix to train: it works on weights with two dimensions that are no "
+            "Muon found no matrix to train: it works on matrices and kernels that are no "
             'embedding or head. Under inner="fsdp" use "fsdp2", which does not flatten them; else '
             "use torch.optim.AdamW."
         )
-    optimizer = MuonWithAdamW(matrices, others, **options)
-    by_name = {name for name in trained if re.search(DEFAULT_AVERAGE_PATTERN, name)}
-    optimizer.register_load_state_dict_pre_hook(
-        functools.partial(_regroup_as_saved, _split(trained, embeddings | by_name))
-    )
+    optimizer = MuonWithAdamW(matrices, _adamw_groups(module, matrices), **options)
+    earlier = [
+        [chosen, *(group["params"] for group in _adamw_groups(module, chosen))]
+        for chosen in _earlier_choices(module)
+    ]
+    optimizer.register_load_state_dict_pre_hook(functools.partial(_regroup_as_saved, earlier))
     return optimizer
 
 
-def _split(trained: Mapping[str, nn.Parameter], excluded: Collection[str]) -> Split:
-    """Muon's matrices, and AdamW's groups."""
-    matrices = {name: p for name, p in trained.items() if p.ndim == 2 and name not in excluded}
-    rest = [p for name, p in trained.items() if name not in matrices]
+def _adamw_groups(module: nn.Module, matrices: Iterable[nn.Parameter]) -> list[dict[str, Any]]:
+    taken = set(map(id, matrices))
+    rest = [p for p in module.parameters() if p.requires_grad and id(p) not in taken]
     groups: list[dict[str, Any]] = [
         {"params": [p for p in rest if p.ndim >= 2]},
         {"params": [p for p in rest if p.ndim < 2], "weight_decay": 0.0},
     ]
-    return list(matrices.values()), [group for group in groups if group["params"]]
+    return [group for group in groups if group["params"]] or groups[:1]
 
 
-def _regroup_as_saved(by_name: Split, optimizer: Optimizer, saved: dict[str, Any]) -> None:
-    """Version 0.1 found heads by their names. Its checkpoints go on with the groups they have."""
-    matrices, others = by_name
-    groups = [matrices, *(group["params"] for group in others)]
-    own = [group["params"] for group in optimizer.param_groups]
-    if not _fits(own, saved) and _fits(groups, saved):
+def _earlier_choices(module: nn.Module) -> Iterator[list[nn.Parameter]]:
+    """Yield Muon's matrices as `muon` of 0.2, `muon` of 0.1 and the tasks of 0.2 chose them."""
+    trained = {canonical_name(n): p for n, p in module.named_parameters() if p.requires_grad}
+    by_name = {name for name in trained if re.search(DEFAULT_AVERAGE_PATTERN, name)}
+    for heads in (head_names(module, by_order=True), by_name):
+        excluded = embedding_names(module) | heads
+        yield [p for name, p in trained.items() if p.ndim == 2 and name not in excluded]
+    in_blocks = chain(*(block.named_parameters() for block in blocks_of(module)))
+    yield [p for name, p in in_blocks if p.requires_grad and matrix_shape(name, p.shape)]
+
+
+def _regroup_as_saved(
+    earlier: list[list[list[nn.Parameter]]], optimizer: Optimizer, saved: dict[str, Any]
+) -> None:
+    """A checkpoint of an earlier version goes on with the groups that it has."""
+    if _fits([group["params"] for group in optimizer.param_groups], saved):
+        return
+    if groups := next((one for one in earlier if _fits(one, saved)), None):
         optimizer.param_groups = [{"params": list(group)} for group in groups]
 
 

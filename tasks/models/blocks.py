@@ -18,39 +18,13 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.utils.checkpoint import checkpoint
 
+from dd_lightning.algorithm.structure import blocks_of as blocks_of
+from dd_lightning.algorithm.structure import hidden_matrices as hidden_matrices
+
 from .precision import gathering_policy
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
-
-_LISTS = (nn.ModuleList, nn.Sequential)
-
-
-def blocks_of(network: nn.Module) -> list[nn.Module]:
-    """The repeated parts of a network, such as transformer layers and residual blocks: the
-    outermost members of its lists that consist of several layers."""
-    found = []
-    for child in network.children():
-        is_member = isinstance(network, _LISTS) and not isinstance(child, _LISTS)
-        if is_member and any(list(layer.parameters()) for layer in child.children()):
-            found.append(child)
-        else:
-            found += blocks_of(child)
-    return found
-
-
-def hidden_matrices(network: nn.Module) -> list[nn.Parameter]:
-    """The weights that Muon trains: the blocks' matrices, convolution kernels and stacked experts.
-
-    Embeddings, heads, norms, biases and the decay rates of Mamba are not among them.
-    """
-    return [
-        weight
-        for block in blocks_of(network)
-        for name, weight in block.named_parameters()
-        if weight.requires_grad and "bias" not in name and not name.endswith("A_log")
-        if weight.ndim in (2, 4) or (weight.ndim == 3 and "experts" in name)
-    ]
 
 
 def checkpoint_activations(network: nn.Module) -> None:
