@@ -7,7 +7,7 @@ overlap: 2  # tau: inner steps from a fragment's copy until its merged value is 
 quorum: 1  # K: a round closes after so many contributions (and the grace); all: of every learner
 grace_rule: lateness  # how long a round waits for more than K: lateness | paper | none
 weights: tokens  # of contributions in a merge: tokens (tokens²/steps) | uniform
-merge: rda  # of each tensor: rda | average | isotropic | {_target_: ...}
+merge: rda  # of each tensor: rda | rda_rows | whitened | auto | average | isotropic | {_target_: ...}
 apply: overwrite  # what a learner did since its copy: overwrite | rebase | mix | auto
 mix_alpha: 0.5  # apply=mix: share of the learner's own values that is kept
 wait: never  # never | overlap: a learner stalls when a merge is not there after tau steps

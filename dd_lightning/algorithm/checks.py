@@ -64,6 +64,9 @@ MERGE_RULES: dict[str, Any] = {
     "rda": ImportPath("dd_lightning.algorithm.merge.RadialDirectional"),
     "average": ImportPath("dd_lightning.algorithm.merge.Average"),
     "isotropic": ImportPath("dd_lightning.algorithm.merge.Isotropic"),
+    "rda_rows": ImportPath("dd_lightning.algorithm.merge.RadialDirectionalRows"),
+    "whitened": ImportPath("dd_lightning.algorithm.merge.Whitened"),
+    "auto": ImportPath("dd_lightning.algorithm.merge.Whitened"),  # see protocol/merge_choice.py
 }
 CODECS: dict[str, Any] = {
     "none": ImportPath("dd_lightning.algorithm.codecs.NoCodec"),

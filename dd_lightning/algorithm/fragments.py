@@ -8,7 +8,7 @@ A tensor that would make a fragment larger than the others is cut by rows, and i
 are merged under names of their own, such as `embed.weight[0:4096]`. Where it has too few rows for
 that, each of them is cut in turn: `experts[3:4,0:1365]`. Either way a part is one run of elements.
 
-Embeddings, whatever shares their storage, and output heads are always averaged: their rows move
+Embeddings, whatever shares their storage, and output heads are merged apart: their rows move
 independently, so a common direction of the whole tensor means little.
 """
 

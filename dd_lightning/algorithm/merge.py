@@ -17,6 +17,8 @@ import torch
 from torch import Tensor
 
 from dd_lightning.algorithm.checks import check_number
+from dd_lightning.algorithm.rows import merge_rows
+from dd_lightning.algorithm.structure import matrix_shape
 from dd_lightning.algorithm.sums import (
     Source,
     WeightedSum,
@@ -27,6 +29,7 @@ from dd_lightning.algorithm.sums import (
     pieces,
     products,
 )
+from dd_lightning.algorithm.whitening import TILE, whiten
 from dd_lightning.deprecated import old_member
 
 LEAST_SINGULAR = 1e-5  # of the largest singular value: smaller ones are rounding errors
@@ -239,6 +242,31 @@ class RadialDirectional:
 
 
 @dataclass(frozen=True, slots=True)
+class RadialDirectionalRows(RadialDirectional):
+    """Merge rule `rda_rows`: `rda`, with embeddings and heads merged row by row."""
+
+
+@dataclass(frozen=True, slots=True)
+class Whitened(RadialDirectionalRows):
+    """Merge rule `whitened`: `rda_rows`, then the update of every other matrix is whitened.
+
+    Args:
+        tile: a matrix whose shorter side is longer than this is whitened in strips. The cost is
+            proportional to it.
+    """
+
+    tile: int = TILE
+
+    def __post_init__(self) -> None:
+        RadialDirectional.__post_init__(self)
+        check_number("merge.tile", self.tile, 2, 2 * TILE)  # beyond, float32 is too coarse
+
+    def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
+        merged = merge_fragment([{"weight": one} for one in gradients], weights, self)
+        return computed(merged.gradients["weight"])
+
+
+@dataclass(frozen=True, slots=True)
 class Isotropic:
     """Merge rule `isotropic`: `rda`, then all singular values of a matrix become their mean.
 
@@ -287,8 +315,8 @@ def merge_fragment(
     Args:
         contributions: outer gradients by name, ascending in (learner id, generation).
         weights: one for each; contributions of weight 0 are dropped.
-        rule: for every tensor but those in `average_names`, which are averaged. A rule is not
-            asked where only one contribution is left: the result is that one.
+        rule: for every tensor but those in `average_names`, which are averaged or merged by
+            rows. A rule is not asked where only one contribution is left: the result is that one.
         compared: `products` of the contributions by name, where they are known.
 
     Raises:
@@ -315,6 +343,10 @@ def merge_fragment(
             agreed += found.agreement * size
             if (own := found.cosine) is not None:
                 turned, compared_elements = turned + own * size, compared_elements + size
+        if name in average_names and _goes_by_rows(rule, sources):
+            merged[name] = Whole(merge_rows(sources, _shares(weights), threads))
+            square += float(products([merged[name]], threads))
+            continue
         is_small = isinstance(rule, RadialDirectional) and size < rule.min_numel
         if is_small or name in average_names or len(sources) == 1 or isinstance(rule, Average):
             factors = _shares(weights)
@@ -330,10 +362,34 @@ def merge_fragment(
         # |sum(factor * v)|^2 from the products of all v, without another pass over the result
         row = torch.tensor(factors, dtype=torch.float64)
         square += max(0.0, float(row @ matrix @ row))
+    if isinstance(rule, Whitened) and len(contributions) > 1:  # it keeps the norm
+        hidden = {name: one for name, one in merged.items() if name not in average_names}
+        merged |= _whitened(hidden, rule, threads)
     elements = sum(merged[name].shape.numel() for name in ruled)
     cosine = turned / compared_elements if compared_elements else None
     agreement = agreed / elements if elements else 0.0
     return MergedFragment(merged, agreement, cosine, math.sqrt(square))
+
+
+def _goes_by_rows(rule: MergeRule, sources: Sequence[Source]) -> bool:
+    shape = sources[0].shape
+    if not isinstance(rule, RadialDirectionalRows) or len(sources) == 1:
+        return False
+    return len(shape) == 2 and shape[1] >= rule.min_numel
+
+
+def _whitened(gradients: Mapping[str, Source], rule: Whitened, threads: int) -> dict[str, Source]:
+    """Return those that are matrices, whitened."""
+    found: dict[str, Source] = {}
+    matrices: list[Tensor] = []
+    for name, gradient in gradients.items():
+        shape = matrix_shape(name, gradient.shape)
+        if shape and gradient.shape.numel() >= rule.min_numel:
+            tensor = computed(gradient, threads)
+            found[name] = Whole(tensor)
+            matrices.extend(tensor.view(shape))
+    whiten(matrices, rule.tile, threads)
+    return found
 
 
 def _sources(gradients: Iterable[Tensor | Move], name: str) -> list[Source]:

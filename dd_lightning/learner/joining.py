@@ -185,4 +185,7 @@ class Joining:
             bound=self.bound,
             host=socket.gethostname(),
             pid=os.getpid(),
+            uses_adam=all(
+                "betas" in group for one in self.optimizers for group in one.param_groups
+            ),
         )

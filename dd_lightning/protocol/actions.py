@@ -74,6 +74,7 @@ class Merge:
     contributions: tuple[Contribution, ...]
     reanchor: bool
     can_defer: bool = False  # the guard may wait for a round that another learner is in too
+    rule: str = ""  # what `algorithm.merge=auto` stands for in this merge
 
 
 @dataclass(frozen=True, slots=True)

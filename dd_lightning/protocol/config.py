@@ -30,6 +30,7 @@ PRESETS: dict[str, dict[str, Any]] = {
     AUTO: {
         "fragments": AUTO,
         "sync_every": AUTO,
+        "merge": AUTO,
         "apply": AUTO,
         "outer": {"lr": AUTO, "momentum": AUTO},
     },
@@ -83,7 +84,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     grace_safety: float = 0.8  # gamma
     grace_cap: float | None = None  # in median steps; None: max(2, H/6)
     weights: str = "tokens"  # of contributions in a merge: tokens | uniform
-    merge: str | dict[str, Any] = "rda"  # rda | average | isotropic | {_target_: ...}
+    merge: str | dict[str, Any] = "rda"  # a name in `MERGE_RULES`, or {_target_: ...}
     apply: str = "overwrite"  # auto: mix where more than H/5 steps would be lost
     mix_alpha: float = DEFAULT_MIX_ALPHA  # share of local kept, under `apply: mix`
     wait: str = "never"
@@ -335,15 +336,14 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         ValueError where learners that go on would do otherwise than this says."""
         before = msgspec.to_builtins(AlgorithmConfig()) | config["algorithm"]  # with newer settings
         found = self._decided({name: automatic.value_of(before, name) for name in self.undecided})
-        if found.algorithm.average_tensors == AUTO:  # the layout stays as it was
-            kept = msgspec.structs.replace(
-                found.algorithm, average_tensors=before["average_tensors"]
-            )
-            found = msgspec.structs.replace(found, algorithm=kept)
         clock = config["algorithm"].get("clock", "own")  # the only one before 0.3.0
         found = msgspec.structs.replace(
             found, algorithm=msgspec.structs.replace(found.algorithm, clock=clock)
         )
+        for name in ("average_tensors", "merge"):  # layout and rule stay as they were
+            if getattr(found.algorithm, name) == AUTO:
+                kept = msgspec.structs.replace(found.algorithm, **{name: before[name]})
+                found = msgspec.structs.replace(found, algorithm=kept)
         for name in OF_LEARNERS:
             now = getattr(found.algorithm, name)
             if now != before[name]:
@@ -368,6 +368,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return (
             f"settings chosen for {reason}: algorithm.fragments={algorithm.fragments}, "
             f"algorithm.sync_every={algorithm.sync_every}, algorithm.outer={algorithm.outer}"
+            + (", whitened merges" if algorithm.merge == AUTO else "")
         )
 
     @property

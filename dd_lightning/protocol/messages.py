@@ -206,6 +206,7 @@ class Join(Message):
     meaning: dict[str, Text] = {}  # what gives its weights their meaning, by field
     may_differ: tuple[Name, ...] = ()  # patterns of those fields in which learners may differ
     has_files: bool = False  # such as a tokenizer's: it answers `FilesWanted`
+    uses_adam: bool = True  # for all its parameters; `algorithm.merge=auto` asks
 
 
 class Initial(OfGeneration):

@@ -17,6 +17,7 @@ from dd_lightning.protocol.actions import Forget, Merge, MergeResult
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
+from dd_lightning.protocol.merge_choice import MergeChoice
 from dd_lightning.protocol.messages import (
     HELD,
     Applied,
@@ -50,6 +51,7 @@ class Rounds:
         self.run = run
         self.room = Room(run)
         self.overshoot = Overshoot(run)
+        self.choice = MergeChoice(run)
         self.refused = RefusalRows(run, MOST_ROWS)
         self.merges_out = 0  # handed to the driver and not reported yet
         self.cancelled = 0  # in a row
@@ -473,6 +475,7 @@ class Rounds:
             round_.ordered(),
             round_.reanchor,
             can_defer=len(run.in_state(TRAINING, PAUSED)) > 1 and not round_.reanchor,
+            rule=self.choice.rule(),
         )
         if self.paused:
             self.paused_merges.append(merge)
@@ -524,6 +527,7 @@ class Rounds:
             run.reanchor.discard(fragment)
             self._record_merge(round_, merge, result, used, now)
             self._count_lone_merges(used)
+            self.choice.merged(result.seconds)
             if result.outer_step is not None:
                 self.overshoot.merged(*result.outer_step)
             self.deliveries[fragment] = (merge.version[1], round_.closed_s or now, 0)
@@ -828,6 +832,7 @@ class Rounds:
             norms=dict(result.norms),
             cosine=result.cosine,
             merge_s=result.seconds,
+            rule=merge.rule,
             opened_s=round_.opened_s,
             clock=dict(sorted(run.contains[merge.fragment].items())),
         )

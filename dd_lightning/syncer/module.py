@@ -38,6 +38,7 @@ from dd_lightning.algorithm import (
 from dd_lightning.crash_points import reach
 from dd_lightning.deprecated import also_from_layout
 from dd_lightning.protocol import (
+    AUTO,
     KEPT_CHANGES,
     KEPT_VERSIONS,
     AlgorithmConfig,
@@ -162,6 +163,7 @@ class Merger:
         self._rule = resolve("merge", algorithm.merge, MERGE_RULES)
         self.guard = Guard(algorithm.max_norm_ratio)
         self._sync_every = algorithm.sync_every
+        self._is_auto = algorithm.merge == AUTO
         self._never_waits = algorithm.wait == "never"
         self._steps_in_pieces = "_target_" not in algorithm.outer
         self._threads = threads
@@ -195,6 +197,8 @@ class Merger:
         counts merges.
         """
         started = self._timer()
+        if self._is_auto and job.rule:
+            self._rule = resolve("merge", job.rule, MERGE_RULES)
         before, theta = self.published[job.fragment], self.theta.fragment(job.fragment)
         parameters = {name: t for name, t in theta.items() if isinstance(t, nn.Parameter)}
         values = before.values

@@ -181,7 +181,8 @@ class ReplaySyncer:
         """Merge them; None where nobody contributed: Θ stays as it is, under the new version."""
         result = None
         if taken:
-            job = Merge(*step.key, step.fragment, step.version, taken, step.reanchor)
+            rule = step.row.get("rule", "")
+            job = Merge(*step.key, step.fragment, step.version, taken, step.reanchor, rule=rule)
             result = self._merger.merge(job, self._optimizer).result
         for one in taken:
             self._merged[one.incarnation, step.fragment] = step.key

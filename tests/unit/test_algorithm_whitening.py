@@ -1,0 +1,125 @@
+"""The merge rules `whitened` and `rda_rows`, beside an SVD and plain arithmetic."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from dd_lightning.algorithm import Int4Codec, RadialDirectional, computed, merge_fragment, whitening
+from dd_lightning.algorithm.merge import RadialDirectionalRows, Whitened
+
+pytestmark = pytest.mark.unit
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    torch.manual_seed(0)
+    monkeypatch.setattr(whitening, "BLOCK", 16)
+    monkeypatch.setattr(whitening, "LEAST_FOR_THREADS", 0)
+
+
+def uneven(rows, columns):
+    """A matrix whose singular values fall from 20 to 1."""
+    left, values, right = torch.linalg.svd(torch.randn(rows, columns), full_matrices=False)
+    return left * 20 ** torch.linspace(1, 0, len(values)) @ right
+
+
+def whitened(matrix, **options):
+    found = matrix.clone()
+    whitening.whiten([found], **options)
+    return found
+
+
+def merged(name, tensors, rule, weights=None):
+    contributions = [{name: one} for one in tensors]
+    found = merge_fragment(contributions, weights or [1] * len(tensors), rule, frozenset({"embed"}))
+    tensor = computed(found.gradients[name])
+    assert found.norm == pytest.approx(float(tensor.double().norm()), rel=1e-4)
+    return tensor
+
+
+@pytest.mark.parametrize("shape", [(8, 8), (40, 70), (70, 33), (48, 48)])
+@pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
+def test_singular_vectors_and_length_stay_and_the_values_level(shape, scale):
+    matrix = uneven(*shape)
+    left, values, right = torch.linalg.svd(matrix, full_matrices=False)
+    damping = values.square().mean() / 4
+    level = values * (damping.sqrt() / 2 / values.norm(4) + damping / (damping + values**2))
+    level *= values.norm() / level.norm()
+    found = whitened(matrix * scale) / scale
+    torch.testing.assert_close(found, left * level @ right, atol=1e-3, rtol=0)
+    assert torch.linalg.cond(found) < 3.2
+
+
+def test_threads_change_no_bit():
+    matrix = uneven(90, 70)
+    assert torch.equal(whitened(matrix, tile=40), whitened(matrix, tile=40, threads=5))
+
+
+def test_a_wide_matrix_is_whitened_in_strips():
+    matrix = uneven(40, 70)
+    strips = torch.cat([whitened(one) for one in matrix.split(20)])
+    torch.testing.assert_close(whitened(matrix, tile=32), strips)
+    assert whitening.operations(40, 70, 32) == 2 * whitening.operations(70, 20)
+
+
+def test_what_nobody_moved_stays_zero():
+    matrix = uneven(40, 70)
+    matrix[5], matrix[:, 9] = 0, 0
+    found = whitened(matrix)
+    assert not found[5].any() and not found[:, 9].any()
+    assert not whitened(torch.zeros(8, 8)).any()
+
+
+@pytest.mark.parametrize("rank", [1, 4])
+def test_the_noise_of_int4_does_not_fill_an_update_of_low_rank(rank):
+    basis, codec = torch.linalg.qr(torch.randn(128, rank)).Q, Int4Codec()
+    common = torch.randn(rank, 256)
+    moves = [basis @ (common + torch.randn(rank, 256) / 2) for _ in range(4)]
+    sent = [codec.decode(codec.encode(one), one.shape, one.dtype) for one in moves]
+
+    def noise(rule):
+        found = merged("w", sent, rule)
+        return float((found - basis @ basis.T @ found).norm())
+
+    assert 0 < noise(Whitened()) < 1.2 * noise(RadialDirectional())
+
+
+@pytest.mark.parametrize(
+    ("name", "shape", "matrices"),
+    [
+        ("w[8:20]", (12, 30), (1, 12, 30)),
+        ("experts.up", (3, 20, 12), (3, 20, 12)),
+        ("conv.weight", (8, 4, 3, 3), (1, 8, 36)),
+    ],
+)
+def test_parts_experts_and_kernels_are_whitened_as_their_matrices(name, shape, matrices):
+    moves = [torch.randn(shape) for _ in range(3)]
+    plain = merged(name, moves, RadialDirectional())
+    expected = torch.stack([whitened(one) for one in plain.view(matrices)]).view(shape)
+    torch.testing.assert_close(merged(name, moves, Whitened()), expected)
+    assert not torch.allclose(expected, plain, atol=0.01)
+
+
+@pytest.mark.parametrize("shape", [(), (40,), (1, 40), (0, 40), (1, 9, 8)])
+def test_what_is_no_matrix_is_merged_by_rda(shape):
+    moves = [torch.randn(shape) for _ in range(2)]
+    assert torch.equal(Whitened()(moves, [1, 2]), merged("w", moves, RadialDirectional(), [1, 2]))
+
+
+@pytest.mark.parametrize("name", ["w", "embed"])
+def test_one_contribution_is_taken_as_it_is(name):
+    move = uneven(20, 20)
+    assert torch.equal(merged(name, [move], Whitened()), move)
+
+
+def test_each_row_gets_the_mean_length():
+    first, second = torch.randn(2, 3000, 100)  # a piece ends within a row
+    first[:2], second[0], first[2] = 0, 0, -3.001 * second[2]
+    mean = (first + 3 * second) / 4
+    lengths = (first.norm(dim=1) + 3 * second.norm(dim=1)) / 4
+    expected = torch.nn.functional.normalize(mean) * lengths[:, None]
+    expected[2] = 2 * mean[2]  # they cancel
+    found = merged("embed", [first, second], RadialDirectionalRows(), [1, 3])
+    torch.testing.assert_close(found, expected)
+    torch.testing.assert_close(found[:2], mean[:2])
