@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 import pytest
 
 from dd_lightning.lab.report import LINES, format_seconds, page, report_run, style
-from dd_lightning.lab.report.figures import TITLES, draw_train_loss, token_parts
+from dd_lightning.lab.report.figures import TITLES, draw_timeline, draw_train_loss, token_parts
 from dd_lightning.lab.report.page import answer, question, render_run
 from dd_lightning.lab.report.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 from dd_lightning.lab.report.style import DARK, PALE, PAPER
@@ -138,6 +138,38 @@ def test_the_question_of_the_run_is_answered_at_the_top() -> None:
     page = render_run(*report)
     assert page.index("without waiting for each other") < page.index("brought the validation loss")
     assert page.index("brought the validation loss") < page.index('class="tiles"')
+
+
+def test_a_ruined_run_leads_with_verdict_loss_and_warnings() -> None:
+    summary, series = summarize(small_tape()) | {"ruined": NASTY}, read_series(small_tape())
+    summary["loss"] |= {"initial": None, "validation": None}
+    series.evaluated, series.train_losses = [], {"0": [(1.0, 0.675), (9.0, 1589.0)]}
+    series.warnings.update(f"trouble {index}" for index in range(7))
+    top, rest = render_run(summary, series, [Path("loss_time.png")]).split('<div class="tiles">')
+    said = Page(top).text
+    assert f"Ruined: {NASTY}" in said and "Finished" not in said
+    assert "The training loss rose from 0.675 to 1589" in said
+    assert "trouble 0" in said and "2 more" in said and "trouble 6" in rest
+    assert TITLES["loss_time"] not in rest
+
+
+@pytest.mark.parametrize(
+    ("seconds", "said"), [(0.0123, "12.3 ms"), (0.9999, "1.00 s"), (1.22, "1.22 s")]
+)
+def test_steps_are_given_in_a_unit_that_suits_them(seconds: float, said: str) -> None:
+    summary = summarize(small_tape())
+    summary["per_learner"]["0"]["step_seconds_p50"] = seconds
+    assert f"<td>{said}</td>" in render_run(summary, read_series(small_tape()))
+
+
+def test_all_of_32_learners_are_drawn_and_the_worst_is_named() -> None:
+    series = read_series(fleet_tape(32, 8))
+    series.train_losses = {str(one): [(1.0, 5.0), (2.0, 3.0)] for one in range(32)}
+    series.train_losses["29"].append((3.0, 900.0))
+    (axes,) = draw_train_loss(series).axes
+    labels = [one.get_text() for one in axes.get_legend().get_texts()]
+    assert len(axes.lines) == 32 and (labels[0], labels[-1]) == ("learner 29", "28 others")
+    assert len(draw_timeline(series).axes[0].get_yticks()) == 32
 
 
 def test_faults_are_asked_for_and_what_they_cost_is_said() -> None:

@@ -52,7 +52,7 @@ def _explorer() -> dict[str, Any]:
     ]
     return {
         "select": {"options": options, "query": "", "advancedMode": False, "advancedQuery": ""},
-        "grouping": {"chart": ["name"], "color": ["run.props.name", "context.learner"]},
+        "grouping": {"chart": ["name"], "color": ["context.learner", "run.props.name"]},
         "chart": {"ignoreOutliers": False, "smoothing": {"isApplied": False}},
     }
 

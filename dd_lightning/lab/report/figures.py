@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import cycle
+from itertools import zip_longest
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -73,6 +73,7 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
     return figure
 
 
+MOST_NAMED = 4  # curves, where there are more learners than colours
 MOST_POINTS = 1000  # of a curve; more are drawn as means of their neighbours
 
 
@@ -88,14 +89,52 @@ def draw_train_loss(series: Series) -> Figure:
         return figure
     lanes, lines = series.lanes(), []
     names = [name for name in lanes if name in series.train_losses] or list(series.train_losses)
-    for name, (colour, marker) in zip(names[:MOST_LANES], cycle(style.LINES)):
+    named = names
+    if len(names) > len(style.LINES):
+        peaks = {name: _later_peak(series.train_losses[name]) for name in names}
+        named = sorted(names, key=lambda name: -peaks[name])[:MOST_NAMED]
+    others = [name for name in names if name not in named]
+    for name, (colour, marker) in zip_longest(
+        [*named, *others], style.LINES[: len(named)], fillvalue=(style.GREY, "")
+    ):
         points = _means(series.train_losses[name], MOST_POINTS)
         gaps = [(one.began_s, np.nan) for one in lanes.get(name, ()) if one.state == AWAY]
         look = {"color": colour, "marker": marker, "markersize": 4 if len(points) < 60 else 0}
-        lines += axes.plot(*zip(*sorted([*points, *gaps]), strict=True), linewidth=1.5, **look)
-    labels = [f"learner {name[:14]}" for name in names[:MOST_LANES]]
-    axes.legend(lines, labels, loc="upper right", ncols=1 + len(lines) // 5)
+        look |= {"linewidth": 1.5, "zorder": 3} if name in named else {"linewidth": 0.6}
+        lines += axes.plot(*zip(*sorted([*points, *gaps]), strict=True), **look)
+    labels = [f"learner {_short(name)}" for name in named]
+    labels += [f"{len(others)} others"] if others else []
+    place = {"loc": "center left", "bbox_to_anchor": (1.0, 0.5)}
+    axes.legend(lines[: len(labels)], labels, title="highest losses" if others else None, **place)
+    low, high = axes.dataLim.intervaly
+    if 0 < 100 * low < high:
+        axes.set_yscale("log")
+        axes.yaxis.set_major_formatter("{x:g}")
     return figure
+
+
+def _later_peak(points: Sequence[tuple[float, float]]) -> float:
+    """Return the highest loss after the first quarter, in which everybody's is high."""
+    return max(loss for _, loss in points[len(points) // 4 :])
+
+
+def _short(name: str) -> str:
+    """Shorten a learner's name in the middle: those of one site often differ only at the end."""
+    return name if len(name) <= 14 else f"{name[:7]}…{name[-6:]}"
+
+
+def _name_learners(axes: Axes, names: Sequence[str]) -> None:
+    """Label the rows of a figure that has one for each learner, top down."""
+    every = -(-len(names) // MOST_LANES)
+    size = 14 if len(names) <= 12 else 11
+    axes.set_yticks(range(0, len(names), every), [*map(_short, names[::every])], fontsize=size)
+    axes.set_ylim(len(names) - 0.4, -0.6)
+    axes.set_ylabel("learner" if every == 1 else f"learner (1 in {every} is named)")
+
+
+def _rows_height(learners: int) -> float:
+    """Return the inches that a row for each learner takes."""
+    return max(1.2, 0.42 * min(learners, 12), 0.2 * min(learners, MOST_LANES))
 
 
 def draw_agreement(series: Series) -> Figure:
@@ -174,7 +213,7 @@ LANE_COLOURS = {
     HANDING_IN: style.GREEN,
     AWAY: style.RED,
 }
-MOST_LANES = 16  # learners
+MOST_LANES = 48  # learners that are named; with more, the lanes get thinner
 MOST_MARKS = 120  # rounds or faults that are marked one by one; more would be a grey bar
 MOST_BARS = 600  # merges whose duration is drawn
 
@@ -184,8 +223,8 @@ def draw_timeline(series: Series) -> Figure:
 
     Of a data-parallel run the steps are shown instead of rounds.
     """
-    lanes = dict(list(series.lanes().items())[:MOST_LANES])
-    tall = max(1.2, 0.42 * len(lanes))
+    lanes = series.lanes()
+    tall = _rows_height(len(lanes))
     figure, (top, middle, bottom) = new_figure((tall, 1.5, 1.3), height=tall + 4.6)
     _draw_lanes(top, lanes, series)
     middle.set_ylabel("step (s)" if series.is_data_parallel else "round (s)")
@@ -228,14 +267,11 @@ def _draw_lanes(axes: Axes, lanes: Mapping[str, Sequence[Span]], series: Series)
         label = "contribution" if every == 1 else f"contribution (1 round in {every})"
         axes.plot([], [], "|", markersize=12, markeredgewidth=1.5, color=style.INK, label=label)
     _draw_faults(axes, list(lanes), series)
-    names = [name if len(name) <= 14 else f"{name[:13]}…" for name in lanes]
-    axes.set_yticks(range(len(lanes)), names)
-    axes.set_ylim(len(lanes) - 0.4, -0.6)
-    axes.set_ylabel("learner")
+    _name_learners(axes, list(lanes))
     axes.grid(visible=False)
     if axes.get_legend_handles_labels()[0]:
         place = {"loc": "lower center", "bbox_to_anchor": (0.5, 1.0)}
-        axes.legend(**place, ncols=6, columnspacing=1.0, handlelength=1.2)
+        axes.legend(**place, ncols=3, columnspacing=1.0, handlelength=1.2)
 
 
 def _draw_faults(axes: Axes, learners: Sequence[str], series: Series) -> None:
@@ -308,10 +344,9 @@ THINNEST = 0.2  # percent; a thinner part of a bar cannot be seen
 
 def draw_tokens(tokens: Tokens, summary: Mapping[str, Any]) -> Figure:
     """A bar for each learner, in percent of the tokens that it processed."""
-    figure, (axes,) = new_figure()
     learners = {name: one for name, one in summary["per_learner"].items() if one["tokens"]}
-    axes.set_ylabel("% of tokens processed")
-    axes.set_xlabel("learner")
+    figure, (axes,) = new_figure(height=_rows_height(len(learners)) + 1.5)
+    axes.set_xlabel("% of tokens processed")
     if not learners:
         draw_empty(axes, "no tokens on the tape")
         return figure
@@ -322,11 +357,11 @@ def draw_tokens(tokens: Tokens, summary: Mapping[str, Any]) -> Figure:
         if max(heights) < THINNEST:
             continue
         label = kind if kind in ("merged", "pending") else f"lost: {kind}"
-        axes.bar(places, heights, bottom=bottoms, color=colour, width=0.6, label=label)
+        axes.barh(places, heights, left=bottoms, color=colour, height=0.7, label=label)
         bottoms = [bottom + height for bottom, height in zip(bottoms, heights, strict=True)]
-    axes.set_xticks(places, [name[:14] for name in learners])
-    axes.set_ylim(0, 100)
-    axes.grid(visible=False, axis="x")
+    _name_learners(axes, list(learners))
+    axes.set_xlim(0, 100)
+    axes.grid(visible=False, axis="y")
     axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5))
     return figure
 

@@ -52,6 +52,7 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
 
 
 Summary = Mapping[str, Any]
+FIRST_WARNINGS = 5  # at the top of the page
 
 
 # --- Question and answer --------------------------------------------------------------------------
@@ -80,11 +81,24 @@ def _about_loss(summary: Summary, series: Series) -> str:
     first, last = summary["loss"]["initial"], summary["loss"]["validation"]
     if last is None:
         merges = _counted(summary["rounds"], "merge")
-        return f"{learners} made {merges} {within}; no validation loss was measured"
+        made = f"{learners} made {merges} {within}"
+        return f"{_about_train_loss(series)}{made}; no validation loss was measured"
     if first is None:
         return f"{learners} reached a validation loss of {last:.3f} {within}"
-    verb = "brought" if last <= first else "moved"
+    verb = "brought" if last <= first else "raised"
     return f"{learners} {verb} the validation loss from {first:.3f} to {last:.3f} {within}"
+
+
+def _about_train_loss(series: Series) -> str:
+    """Begin a sentence with the first training loss, and the mean of the learners' last ones."""
+    curves = list(series.train_losses.values())
+    if not curves:
+        return ""
+    first, last = min(one[0] for one in curves)[1], fmean(one[-1][1] for one in curves)
+    if first == last:
+        return f"The training loss was {last:.4g} while "
+    verb = "fell" if last < first else "rose"
+    return f"The training loss {verb} from {first:.4g} to {last:.4g} while "
 
 
 def _regions(config: Mapping[str, Any]) -> str:
@@ -168,6 +182,9 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
     """The page of a run, as HTML."""
     task, counted = summary["task"] or "a run", series.warnings.items()
     warnings = [f"{text} ({count} times)" if count > 1 else text for text, count in counted]
+    status = "ruined" if summary.get("ruined") else summary["status"]
+    if not series.evaluated:
+        figures = [path for path in figures if path.stem not in ("loss_tokens", "loss_time")]
     who, note = "the syncer's sockets received and sent", ""
     if series.is_data_parallel:
         left_out = f"{TITLES['agreement']}; {TITLES['contributors']}"
@@ -184,15 +201,19 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
         {"title": "Learners", "rows": work, "note": "" if work else "No learner joined."},
         {"title": "Steps and connections", "rows": links} if links else {},
         _list("Faults and what followed", [one.text for one in series.faults.list()], 200),
-        _list("Warnings", warnings, 50),
+        _list("More warnings", warnings[FIRST_WARNINGS:], 50),
+        _list("Rollbacks", list(map(_rollback, summary.get("rollbacks", ()))), 50),
         {"title": "Bytes compared", "note": compared},
         {"title": "SHA-256 of the global weights", "note": summary["parameters_sha256"] or "none"},
     ]
     return render_page(
-        title=f"{task}: {summary['status']}",
+        title=f"{task}: {status}",
         what=f"{task} · {summary['mode']} · seed {summary['seed']}",
         question=question(summary, series),
-        status=summary["status"],
+        status=status,
+        verdict=summary.get("ruined"),
+        warnings=warnings[:FIRST_WARNINGS],
+        more_warnings=len(warnings[FIRST_WARNINGS:]),
         answer=answer(summary, series),
         tiles=_tiles(summary, series),
         figures={TITLES[path.stem]: path for path in figures},
@@ -225,7 +246,11 @@ def render_page(figures: Mapping[str, Path], values: Mapping[str, Any], **conten
 
 
 def _tiles(summary: Mapping[str, Any], series: Series) -> dict[str, str]:
+    loss = summary["loss"]
+    losses = {"validation loss": loss["validation"], "last training loss": loss["train_last"]}
     return {
+        **{name: _number(value, form=".4g") for name, value in losses.items() if value is not None},
+        **{name.replace("_", " "): _number(value) for name, value in summary["metrics"].items()},
         "goodput": f"{summary['goodput']:.1%}",
         "uptime": f"{summary['uptime']:.1%}",
         "tokens merged": f"{summary['tokens_merged_share']:.1%}",
@@ -236,8 +261,6 @@ def _tiles(summary: Mapping[str, Any], series: Series) -> dict[str, str]:
         "effective H, steps": _number(summary["effective_h"]),
         "up": format_bytes(summary["bytes"]["up"]),
         "down": format_bytes(summary["bytes"]["down"]),
-        "last training loss": _number(summary["loss"]["train_last"]),
-        **{name.replace("_", " "): _number(value) for name, value in summary["metrics"].items()},
     }
 
 
@@ -256,14 +279,24 @@ def _learner(name: str, one: Mapping[str, Any]) -> tuple[dict[str, str], dict[st
     }
     return work, {
         "learner": name,
-        "stepping": f"{one['seconds_stepping']:.1f} s",
-        "alive": f"{one['seconds_alive']:.1f} s",
-        "step p50": _number(one["step_seconds_p50"], 1000, ".3g", " ms"),
-        "step p99": _number(one["step_seconds_p99"], 1000, ".3g", " ms"),
+        "stepping": format_seconds(one["seconds_stepping"]),
+        "alive": format_seconds(one["seconds_alive"]),
+        "step p50": _step_time(one["step_seconds_p50"]),
+        "step p99": _step_time(one["step_seconds_p99"]),
         "RTT": _number(one["rtt_ms_p50"], 1, ".0f", " ms"),
         "up": format_bytes(one["wire_bytes"]["up"]),
         "down": format_bytes(one["wire_bytes"]["down"]),
     }
+
+
+def _step_time(seconds: float | None) -> str:
+    if seconds is None or round(seconds, 3) < 1:
+        return _number(seconds, 1000, ".3g", " ms")
+    return f"{seconds:.2f} s"
+
+
+def _rollback(one: Mapping[str, Any]) -> str:
+    return f"{format_seconds(one['t_s'])}: from step {one['from_step']} to {one['to_step']}"
 
 
 def _list(title: str, texts: Sequence[str], most: int) -> dict[str, Any]:
