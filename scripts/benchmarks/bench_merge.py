@@ -1,10 +1,12 @@
 """What merging costs the syncer, and contributing costs a learner: CPU seconds per GB of float32.
 
     python scripts/bench_merge.py [--elements 16777216] [--contributions 4 8] [--codec none int4]
+    python scripts/bench_merge.py --whitened
 
 The syncer's way goes from received bytes to the bytes of the new version: check, decode, merge,
 outer step, encode. A learner's goes from its parameters to the bytes that are sent, and from
 received bytes into its parameters. A plain read and copy of as many bytes stand beside them.
+`--whitened` merges the matrices of a 7B Llama, in turns with bare matrix products.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from dd_lightning.algorithm.whitening import operations
 from dd_lightning.learner import ModelValues
 from dd_lightning.protocol import (
     Contribution,
@@ -43,15 +46,17 @@ from dd_lightning.transport import (
 ROWS = 4096
 REPEATS = 3
 GB = 1e9
+LLAMA_7B = {4096: 4 * 32, 11008: 3 * 32}  # how many hidden matrices have ROWS by so many elements
+CYCLE_S = 24 * 5.0  # between two merges of a fragment, at steps of 5 s
 HEADER = ContributionHeader(
     generation=1, epoch=1, round=1, fragment=0, step=1, steps=1, tokens=1, odometer=1, base=(1, 0)
 )
 
 
-def cpu_seconds(work: Callable[[], object]) -> float:
+def cpu_seconds(work: Callable[[], object], repeats: int = REPEATS) -> float:
     """The least of some repeats, over all threads of this process."""
     best = float("inf")
-    for _ in range(REPEATS):
+    for _ in range(repeats):
         began = time.process_time()
         work()
         best = min(best, time.process_time() - began)
@@ -69,9 +74,11 @@ def plain_costs(elements: int) -> tuple[float, float]:
 class SyncerSide:
     """One fragment of one tensor, merged again and again."""
 
-    def __init__(self, elements: int, learners: int, codec: str, threads: int) -> None:
+    def __init__(
+        self, elements: int, learners: int, codec: str, threads: int, merge: str = "rda"
+    ) -> None:
         shape = (ROWS, elements // ROWS)
-        algorithm = {"fragments": 1, "codec": codec}
+        algorithm = {"fragments": 1, "codec": codec, "merge": merge}
         self.config = SyncerConfig.load(
             {"learners": learners, "algorithm": algorithm, "merge_threads": threads}
         )
@@ -153,6 +160,26 @@ class LearnerSide:
         self.values.write(0, self.received.take(self.codec, message, sent.data))
 
 
+def bench_whitened(learners: int, threads: int) -> None:
+    """Print the rate of whole merges, from bytes to bytes, and the cores that they keep busy."""
+    square, model_s = torch.randn(ROWS, ROWS), 0.0
+    SyncerSide(ROWS * 64, learners, "int4", threads, "whitened").merge()  # loads the kernels
+    for columns, count in LLAMA_7B.items():
+        side = SyncerSide(ROWS * columns, learners, "int4", threads, "whitened")
+        turns = [
+            (cpu_seconds(side.merge, 1), cpu_seconds(lambda: square @ square, 1)) for _ in range(2)
+        ]
+        merge_s, product_s = map(min, zip(*turns, strict=True))
+        rate, bare = operations(ROWS, columns) / merge_s / 1e9, 2 * ROWS**3 / product_s / 1e9
+        model_s += count * merge_s
+        print(
+            f"{ROWS} x {columns}, M = {learners}: {merge_s:.1f} CPU s, {rate:.0f} GFLOP/s, "
+            f"{rate / bare:.2f} of bare products ({bare:.0f})",
+            flush=True,
+        )
+    print(f"all hidden matrices every {CYCLE_S:.0f} s: {model_s / CYCLE_S:.0f} busy cores")
+
+
 def main() -> None:
     """Print one line for each codec and number of contributions."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -160,8 +187,12 @@ def main() -> None:
     parser.add_argument("--contributions", type=int, nargs="+", default=[4, 8])
     parser.add_argument("--codec", nargs="+", default=["none", "int4"])
     parser.add_argument("--threads", type=int, default=1, help="merge_threads of the syncer")
+    parser.add_argument("--whitened", action="store_true", help="that rule, at 7B parameters")
     options = parser.parse_args()
     torch.set_num_threads(1)
+    if options.whitened:
+        bench_whitened(options.contributions[0], options.threads)
+        return
     print(f"CPU s per GB of float32 contributions; {options.elements:,} elements")
     for codec in options.codec:
         for learners in options.contributions:

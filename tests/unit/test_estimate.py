@@ -239,3 +239,15 @@ def test_an_unknown_network_is_one_line(capsys):
 def test_a_failure_rate_without_a_fleet_has_no_effect_and_says_so(capsys):
     assert main(["estimate", "--parameters", "1e6", "--mtbi-years", "3"]) == 0
     assert capsys.readouterr().err == "warning: --mtbi-years: no effect without --chips.\n"
+
+
+def test_whitening_counts_where_the_syncer_has_the_threads_for_it(capsys):
+    def estimated(threads, merge):
+        given = ["--parameters", "7e9", "--step-s", "5", "--merge-threads", str(threads), "--json"]
+        assert main(["estimate", *given, f"algorithm.merge={merge}"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    few, enough = estimated(8, "auto"), estimated(51, "auto")
+    assert "merge_threads=51" in few["advice"][0] and "whitened" not in str(enough["advice"])
+    assert few["merge_s"] == estimated(8, "rda")["merge_s"]
+    assert enough["merge_s"] - estimated(51, "rda")["merge_s"] == pytest.approx(2.5, abs=0.1)

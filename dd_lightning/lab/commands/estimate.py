@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dd_lightning.algorithm import embedding_names, head_names
 from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate import (
@@ -24,6 +25,7 @@ from dd_lightning.lab.simulate import (
 from dd_lightning.lab.simulate.estimate import DEFAULT_GPU_MEMORY_BYTES
 from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
 from dd_lightning.protocol.checkpoints import mirror_interval_s
+from dd_lightning.protocol.merge_choice import whitening_s
 
 CONFIG_MODULE = "dd_lightning.conf"
 ENDLESS = -1  # as trainer.max_steps
@@ -52,11 +54,12 @@ def main(argv: list[str] | None = None) -> int:
         )
     settings = check_settings(values)
     config = replace(settings.syncer, merge_threads=arguments.merge_threads)
-    parameters, tensors = given, None
+    parameters, tensors, whitens_s = given, None, None
     if given is None:
         trained = _trainable(settings.values)
         layout = build_layout(trained, config.algorithm)
         parameters, tensors = sum(layout.elements()), len(layout.tensors)
+        whitens_s = whitening_s(layout)
         algorithm = replace(config.algorithm, fragments=layout.num_fragments)  # may be fewer
         config = replace(config, algorithm=algorithm)
     else:
@@ -82,6 +85,7 @@ def main(argv: list[str] | None = None) -> int:
         tensors,
         measure if arguments.measure else None,
         1e9 * arguments.gpu_memory_gb,
+        whitens_s,
     )
     goodput = None
     if arguments.chips is not None:
@@ -134,7 +138,13 @@ def _trainable(values: dict[str, Any]) -> list[TensorInfo]:
     module = build_module(values)
     getattr(module, "configure_shapes", module.configure_model)()  # where layers are made late
     named = module.named_parameters()
-    return [TensorInfo(name, tuple(p.shape)) for name, p in named if p.requires_grad]
+    kinds = dict.fromkeys(head_names(module), "head")
+    kinds |= dict.fromkeys(embedding_names(module), "embedding")
+    return [
+        TensorInfo(name, tuple(p.shape), kinds.get(name, "parameter"))
+        for name, p in named
+        if p.requires_grad
+    ]
 
 
 def _step_s(values: dict[str, Any]) -> float:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from dd_lightning.algorithm import in_flight_bound
+from dd_lightning.algorithm.whitening import TILE, operations
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.network import (
     BITS_PER_BYTE,
@@ -28,6 +29,7 @@ from dd_lightning.lab.network import (
 )
 from dd_lightning.learner.transfers import piece_size
 from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig, room_bytes
+from dd_lightning.protocol.merge_choice import OPERATIONS_PER_S, WHITENED, threads_needed
 from dd_lightning.transport import PIECE_BYTES, PIECES
 
 # Messages.
@@ -56,6 +58,7 @@ SYNCER_BASE_BYTES = 523e6  # its process without a model: torch and Lightning, m
 SYNCER_FIRST_BYTES = 190e6  # what the first merges and checkpoints load, Numba too
 RESTING_BYTES = 12  # of each parameter: Θ, its momentum, and what learners hold
 WORKING_FRAGMENTS = 3  # the new version; Θ and momentum, if a checkpoint still reads them
+WHITENING_FRAGMENTS = 3  # at most: the update, its weak part and its Gram matrices
 OLDER_VERSIONS = 3  # that are kept at most for learners that hold them, as changes
 # Memory of a learner.
 LEARNER_BASE_BYTES = 760e6  # its process without a model
@@ -126,6 +129,7 @@ def estimate_run(
     tensors: int | None = None,
     measure: Callable[[], float] | None = None,
     gpu_memory: float = DEFAULT_GPU_MEMORY_BYTES,
+    whitening_s: float | None = None,
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -140,6 +144,7 @@ def estimate_run(
         tensors: of the model, where they are known.
         measure: times the merge of one fragment, in place of our constants.
         gpu_memory: of one GPU.
+        whitening_s: CPU seconds to whiten the whole model; None: as for a usual transformer.
 
     Raises:
         ValueError: no parameter, step or learner, or a codec without a known size.
@@ -158,6 +163,9 @@ def estimate_run(
     if measure is not None:
         slower = measure() / merge_s
         merge_s, alone_s, side_by_side_s = (slower * s for s in (merge_s, alone_s, side_by_side_s))
+    whitens_s, about_rule = _whitening(parameters, whitening_s, config, step_s, syncers)
+    merge_s += whitens_s / config.merge_threads
+    side_by_side_s += whitens_s
     room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))  # for so many of a learner
     interval_s, in_flight = _interval(ways, config, step_s, room)
     part = math.ceil(fragments / syncers) / fragments  # of the model, at the syncer that has most
@@ -208,6 +216,7 @@ def estimate_run(
     shared = parameters * (RESTING_BYTES + min(behind, OLDER_VERSIONS) * older)
     shared += in_flight * len(rows) * up  # what goes down is a version or a change that is kept
     needed = SYNCER_BASE_BYTES + SYNCER_FIRST_BYTES + shared * part + WORKING_FRAGMENTS * whole
+    needed += WHITENING_FRAGMENTS * whole * (whitens_s > 0)
     shares = {
         "link": max(row.link_share for row in rows),
         "syncer CPU": merge_s / interval_s * part,
@@ -242,7 +251,8 @@ def estimate_run(
         pinned_memory=pinned,
         boundary_share=shares["boundary"],
         binding=max(shares, key=lambda name: shares[name]),
-        advice=tuple(
+        advice=about_rule
+        + tuple(
             _advice(
                 rows,
                 steady_h,
@@ -267,6 +277,26 @@ def gpu_memory_of(
         return DEVICE_PIECES * size, PINNED_PIECES * block
     on_device = STAGED_FRAGMENTS + BLENDED_FRAGMENTS * (apply != "overwrite")
     return on_device * size, PINNED_FRAGMENTS * block
+
+
+def _whitening(
+    parameters: int, model_s: float | None, config: SyncerConfig, step_s: float, syncers: int
+) -> tuple[float, tuple[str, ...]]:
+    """Return the CPU seconds of whitening in one merge, and advice where `auto` does without."""
+    algorithm = config.algorithm
+    if algorithm.merge not in (AUTO, WHITENED):
+        return 0.0, ()
+    if model_s is None:  # 12·width² parameters a block, and a block for each 128 of the width
+        width = min(TILE, round((parameters * 128 / 12) ** (1 / 3)))
+        model_s = parameters / (2 * width**2) * operations(width, 2 * width) / OPERATIONS_PER_S
+    each_s, own = model_s / algorithm.fragments, math.ceil(algorithm.fragments / syncers)
+    needed = threads_needed(each_s * own, own, algorithm.sync_every, step_s)
+    if algorithm.merge == WHITENED or needed <= config.merge_threads:
+        return each_s, ()
+    return 0.0, (
+        f"merges are not whitened, so AdamW learns less: that takes merge_threads={needed} "
+        "(here --merge-threads), on as many cores",
+    )
 
 
 def _check(
