@@ -1,0 +1,74 @@
+"""Makes runs of the product in virtual time, and keeps each one's loss so that none is repeated."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+Overrides = Mapping[str, object]
+
+
+def command_of(overrides: Overrides) -> str:
+    """Return the arguments of `dd-lightning launch` that make this run."""
+    return " ".join(f"{key}={value}" for key, value in sorted(overrides.items()))
+
+
+def summary_of(command: str) -> dict[str, Any]:
+    """Make the run with these arguments, and return its `summary.json`."""
+    import torch
+    from compare_optimizers import Quiet
+    from hydra import compose, initialize_config_module
+    from omegaconf import OmegaConf
+
+    from dd_lightning.lab.launch import check_settings, check_task, is_data_parallel
+    from dd_lightning.lab.simulate import DataParallelRun, SimulatedRun
+
+    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
+        values: Any = OmegaConf.to_container(compose("config", command.split()), resolve=True)
+    settings, view = check_settings(values), Quiet()
+    torch.set_num_threads(1)
+    data = check_task(settings.values, settings.syncer.num_data_slots)
+    kind: Any = DataParallelRun if is_data_parallel(values) else SimulatedRun
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary) / "run"
+        outcome = kind(settings, folder, data, view, draw=False).execute()
+        if outcome.status != "finished":
+            raise RuntimeError(f"{outcome.status}: {command}: {outcome.problems}")
+        return dict(json.loads((folder / "summary.json").read_text()))
+
+
+def train(command: str) -> float:
+    """Return the final validation loss of the run with these arguments; inf if it diverged."""
+    loss = summary_of(command)["loss"]["validation"]
+    return math.inf if loss is None else float(loss)
+
+
+class StoredRuns:
+    """A file with a line for each run that has ended.
+
+    Args:
+        trains: whether a run that is not in the file is made.
+    """
+
+    def __init__(self, file: Path, trains: bool = True) -> None:
+        self.file, self.trains = file, trains
+        rows = map(json.loads, file.read_text().splitlines()) if file.exists() else ()
+        self.losses: dict[str, float] = {row["launch"]: row["loss"] for row in rows}
+
+    def loss(self, overrides: Overrides) -> float | None:
+        """Return the run's loss; None if it is not stored, and none are made."""
+        command = command_of(overrides)
+        if command not in self.losses and self.trains:
+            began = time.process_time()
+            self.losses[command] = loss = round(train(command), 4)
+            row = {"loss": loss, "cpu_s": round(time.process_time() - began), "launch": command}
+            with self.file.open("a") as file:
+                print(json.dumps(row), file=file)
+            print(f"{loss:.4f} {command}", file=sys.stderr, flush=True)
+        return self.losses.get(command)
