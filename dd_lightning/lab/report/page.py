@@ -201,7 +201,7 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
         {"title": "Learners", "rows": work, "note": "" if work else "No learner joined."},
         {"title": "Steps and connections", "rows": links} if links else {},
         _list("Faults and what followed", [one.text for one in series.faults.list()], 200),
-        _list("More warnings", warnings[FIRST_WARNINGS:], 50),
+        _list("More warnings", warnings[FIRST_WARNINGS:], 50 - FIRST_WARNINGS),
         _list("Rollbacks", list(map(_rollback, summary.get("rollbacks", ()))), 50),
         {"title": "Bytes compared", "note": compared},
         {"title": "SHA-256 of the global weights", "note": summary["parameters_sha256"] or "none"},
