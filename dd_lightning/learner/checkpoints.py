@@ -26,6 +26,7 @@ import torch
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL
+from dd_lightning.scheduler import RUN_CONFIG
 
 log = logging.getLogger(__name__)
 META = "meta.pt"  # Lightning's: all but weights and optimizer state
@@ -36,7 +37,6 @@ CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
 STATE_VERSION = 2  # in 1, `start_step` never changed, and there was no `first_step`
-RUN_CONFIG = "DD_RUN"  # in the environment of a script that `dd-lightning run` has started
 
 # --------------------------------------------------------------------- random states
 

@@ -44,7 +44,7 @@ from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.copies import following
 from dd_lightning.learner.state.entries import stepped_by, stepping
 from dd_lightning.learner.state.global_weights import load_shared
-from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated
+from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated, quiet_on_sigterm
 from dd_lightning.protocol import (
     STOPPED_EARLY,
     FirstBatches,
@@ -358,7 +358,8 @@ class Learner:
             bound=self.bound,
         )
         try:
-            session = self.session = joining.open()
+            with quiet_on_sigterm():
+                session = self.session = joining.open()
         except BaseException:
             adapter.stop.release()
             raise
@@ -412,6 +413,7 @@ class Learner:
         own = self.adapter.options.own_randomness
         self.streams = RandomStreams(again if own else "", salt, seed)
 
+    @quiet_on_sigterm()
     def start(self) -> None:
         """Right before the first forward pass, unless that is done: upload the first weights or
         take over the global ones, and another learner's optimizer state if this one has none."""

@@ -168,7 +168,11 @@ class LearnerSession:
             self._wait_for_delivery(syncer, "joining")
 
     def _load(self, syncer: Attachment) -> None:
+        say_at_s = self.now() + SAID_EVERY_S
         while not syncer.core.loaded:
+            if self.now() >= say_at_s:
+                say_at_s += SAID_EVERY_S
+                log.warning("waiting for the global weights from %s", syncer.link.address)
             self._wait_for_delivery(syncer, "loading the parameters")
             if self._boundary() and not syncer.core.loaded:
                 reach("learner.half_loaded")

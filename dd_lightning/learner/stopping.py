@@ -6,20 +6,33 @@ exit code on which schedulers start the learner again.
 
 from __future__ import annotations
 
+import logging
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType, TracebackType
 from typing import Any
 
 from dd_lightning.errors import ExitCode
+from dd_lightning.scheduler import is_started_again
 
 LEFT_CODE, MOVED_CODE = ExitCode.INTERRUPTED, ExitCode.MOVED
 
 
 class Terminated(SystemExit):
-    """Raised between two steps in a process that got SIGTERM."""
+    """Raised between two steps, or while it joins, in a process that got SIGTERM."""
+
+
+@contextmanager
+def quiet_on_sigterm() -> Iterator[None]:
+    """Turn a wait that SIGTERM has interrupted into an exit without a traceback."""
+    try:
+        yield
+    except InterruptedError as error:
+        logging.getLogger(__name__).warning("%s", error)
+        raise Terminated(MOVED_CODE if is_started_again(default=False) else LEFT_CODE) from None
 
 
 class SignalStop:

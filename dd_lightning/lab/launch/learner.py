@@ -1,12 +1,14 @@
-"""Main of one learner's process: an ordinary Lightning job with our strategy.
+"""Start one more learner of an experiment that `dd-lightning launch` has begun.
 
-`python -m dd_lightning.lab.launch.learner CONFIG.yaml --learner ID`, with the syncer's address in
-DD_SYNCER (and DD_VIA where a proxy stands in between). No Hydra in here.
+DD_SYNCER has the syncer's address or the run's folder, and DD_KEY the key file if the run has keys.
+The learner continues from its newest checkpoint, which it keeps beside the config file.
+
+Example:
+  DD_SYNCER=tcp://HOST:29400 dd-lightning learner runs/a/config.yaml --learner 7
 """
 
 from __future__ import annotations
 
-import argparse
 import logging
 import os
 import signal
@@ -37,6 +39,7 @@ from lightning.pytorch.strategies import (
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import nn
 
+from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch.callbacks import IgnoredSettings, callbacks_of_run, own_rank
 from dd_lightning.lab.launch.engine import DEVICES
@@ -52,6 +55,7 @@ from dd_lightning.lab.launch.task import (
     takes_slots,
 )
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
+from dd_lightning.learner.stopping import Terminated
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
 from dd_lightning.scheduler import is_started_again
@@ -62,12 +66,14 @@ CHECKPOINTS = "checkpoints"  # folder of a learner's own, in learners/<id>
 
 def main(argv: list[str] | None = None) -> None:
     """Parse the command line and train; a signal ends it with `MOVED_CODE` or `LEFT_CODE`."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = OneLineParser(prog="dd-lightning learner", description=__doc__)
     parser.add_argument("config", type=Path, help="the run folder's config.yaml")
     learner = os.environ.get("DD_LEARNER")
-    about = "id: 0 to M-1, or one of its own; default: DD_LEARNER"
+    about = "its id, a number or a name; default: DD_LEARNER"
     parser.add_argument("--learner", default=learner, required=learner is None, help=about)
-    parser.add_argument("--checkpoint", type=Path, help="of a cut; its own newer ones come first")
+    parser.add_argument(
+        "--checkpoint", type=Path, help="a file to start from, if it has no newer one"
+    )
     arguments = parser.parse_args(argv)
     if "DD_SYNCER" not in os.environ:
         parser.error("DD_SYNCER is not set; give the syncer's address or the run folder")
@@ -78,8 +84,8 @@ def main(argv: list[str] | None = None) -> None:
     signal.signal(signal.SIGINT, lambda *_: os.kill(os.getpid(), signal.SIGTERM))
     try:
         train(values, arguments.learner, folder, address, checkpoint=checkpoint)
-    except (SIGTERMException, InterruptedError) as error:  # the second: while joining
-        log.info("left: %s", error or "told to end")
+    except (SIGTERMException, Terminated):  # the second: while joining
+        log.info("left: told to end")
         # Other ranks than the first end with 0: the first one watches them, and Lightning would
         # take any other code for a crash and kill it while it writes its checkpoint.
         if own_rank() != 0:

@@ -28,6 +28,7 @@ from dd_lightning.lab.simulate.network import Session, VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualProcess
 from dd_lightning.lab.simulate.time import Action, Actor, Event
 from dd_lightning.learner import Attempts, Comm, Delivery
+from dd_lightning.learner.stopping import Terminated
 from dd_lightning.protocol import LearnerLink, TensorInfo
 from dd_lightning.transport import DATA
 
@@ -348,7 +349,7 @@ class VirtualLearner(VirtualProcess, Callback):
                 runtime=self,
                 callbacks=callbacks,
             )
-        except (SIGTERMException, InterruptedError):  # the second: while joining
+        except (SIGTERMException, Terminated):  # the second: while joining
             self._code = LEFT_CODE
 
     # The runtime that its strategy is given.
