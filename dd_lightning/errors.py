@@ -18,6 +18,7 @@ class ExitCode(IntEnum):
     FINISHED = 0
     FAILED = 1  # a crash or an outage: restart
     WRONG_SETTING = 2  # it would end the same way again: do not restart
+    UNWELL = 3  # of `status`: the syncer answers, and names problems
     MOVED = 75  # EX_TEMPFAIL, it was evicted: restart
     INTERRUPTED = 130  # it was told to end: do not restart
 

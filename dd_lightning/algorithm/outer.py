@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.algorithm.checks import build, check_number, import_class, refuse
+from dd_lightning.errors import SettingError
 
 if TYPE_CHECKING:  # else imported where it is used: settings are checked before torch is there
     import torch
@@ -54,7 +55,12 @@ def build_outer_optimizer(
     if not issubclass(cls, torch.optim.Optimizer):
         raise refuse("outer._target_", path, "a class of torch.optim.Optimizer")
     arguments = {key: value for key, value in settings.items() if key != "_target_"}
-    return build("outer", cls, arguments, list(parameters))
+    try:
+        return build("outer", cls, arguments, list(parameters))
+    except ValueError as error:
+        if isinstance(error, SettingError) or not cls.__module__.startswith("torch."):
+            raise
+        raise refuse("outer", arguments, f"what {path} takes ({error})") from error
 
 
 def step_in_pieces(

@@ -42,7 +42,8 @@ SCRUBBED = (
     "HYDRA_FULL_ERROR",
     "PL_GLOBAL_SEED",
 )
-OURS, DATA = "DD_", "DD_DATA"
+OURS = "DD_"  # most of these name the run that the launcher itself may be a part of
+HANDED_ON = ("DD_DATA", "DD_MAX_PREPARED_BYTES", "DD_PACE", "DD_CHECK_MERGES")
 
 
 def scrubbed_environment(threads: int, extra: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -51,7 +52,7 @@ def scrubbed_environment(threads: int, extra: Mapping[str, str] | None = None) -
     environment = {
         key: value
         for key, value in os.environ.items()
-        if key not in SCRUBBED and (not key.startswith(OURS) or key == DATA)
+        if key not in SCRUBBED and (not key.startswith(OURS) or key in HANDED_ON)
     }
     environment.update(dict.fromkeys(THREAD_VARIABLES, str(threads)))
     environment["PYTHONUNBUFFERED"] = "1"  # a log's last lines must be there after a crash

@@ -1,0 +1,104 @@
+"""A wrong setting is one line, a bug keeps its traceback, and the manual lists what is read."""
+
+import re
+
+import pytest
+
+from dd_lightning import SettingError
+from dd_lightning.cli import main
+from dd_lightning.errors import ExitCode
+from dd_lightning.lab.launch import build_module, scrubbed_environment
+from dd_lightning.syncer import RunLocked
+from dd_lightning.tasks.data.fetch import FetchError, Inaccessible
+from tests.pages import DOCS, ROOT
+
+pytestmark = pytest.mark.unit
+PAGE = (DOCS / "environment.md").read_text()
+VARIABLE = r"\bDD_[A-Z_]+"
+FIRST_CALLS = {
+    "learner config.yaml --learner 0": "dd_lightning.lab.launch.learner._stored_settings",
+    "syncer": "dd_lightning.syncer.command.parse",
+    "launch hydra/job_logging=none hydra/hydra_logging=none": (
+        "dd_lightning.lab.commands.launch.run_experiment"
+    ),
+}
+
+
+@pytest.fixture(params=FIRST_CALLS, ids=lambda command: command.split()[0])
+def end_by(request, monkeypatch, tmp_path):
+    """Gives the exit code of a command in which this error is raised."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.argv", [])  # Hydra's commands set it
+    monkeypatch.setenv("DD_SYNCER", "tcp://127.0.0.1:1")
+    monkeypatch.delenv("HYDRA_FULL_ERROR", raising=False)
+
+    def run(error):
+        def fail(*_):
+            raise error
+
+        monkeypatch.setattr(FIRST_CALLS[request.param], fail)
+        try:
+            return main(request.param.split())
+        except SystemExit as ended:
+            return ended.code
+
+    return run
+
+
+def test_only_a_wrong_setting_forbids_a_restart(end_by, capsys):
+    for kind, code in {SettingError: 2, Inaccessible: 2, FetchError: 1, RunLocked: 1}.items():
+        assert (end_by(kind("the reason")), capsys.readouterr().err) == (code, "the reason\n")
+
+
+def test_a_bug_keeps_its_traceback_and_a_setting_on_request(end_by, monkeypatch):
+    with pytest.raises(ValueError, match="too many values"):
+        end_by(ValueError("too many values to unpack"))
+    monkeypatch.setenv("HYDRA_FULL_ERROR", "1")
+    with pytest.raises(SettingError):
+        end_by(SettingError("the reason"))
+
+
+def patches(size, **others):
+    """A task's constructor that takes only a pair, and hands on what it does not know."""
+    height, width = size
+    return (lambda depth=1: height * width * depth)(**others)
+
+
+def build(**settings):
+    return build_module({"task": {"module": {"_target_": f"{__name__}.patches", **settings}}})
+
+
+@pytest.mark.parametrize(("size", "kind"), [([3, 32, 32], ValueError), (32, TypeError)])
+def test_a_bug_in_a_task_is_raised_as_it_is(size, kind):
+    with pytest.raises(kind) as caught:
+        build(size=size)
+    assert caught.type is kind and caught.traceback[-1].name == "patches"
+
+
+@pytest.mark.parametrize(("given", "name"), [({}, "size"), ({"size": [2, 2], "deep": 1}, "deep")])
+def test_arguments_that_a_task_does_not_take_are_wrong_settings(given, name):
+    with pytest.raises(SettingError, match=f"task.module: .*'{name}'"):
+        build(**given)
+
+
+def test_what_an_optimizer_of_torch_refuses_is_a_wrong_setting(tmp_path, capsys):
+    outer = "algorithm.outer={_target_: torch.optim.Adam, eps: -1}"
+    assert main(["syncer", "--run-dir", str(tmp_path), outer]) == ExitCode.WRONG_SETTING
+    assert "Invalid epsilon" in capsys.readouterr().err
+
+
+def test_the_manual_has_every_exit_code():
+    assert [int(code) for code in re.findall(r"^\| (\d+) \|", PAGE, re.MULTILINE)] == [*ExitCode]
+
+
+def test_the_manual_has_every_variable_of_ours():
+    files = [*ROOT.glob("dd_lightning/**/*.py"), *ROOT.glob("tasks/**/*.py")]
+    used = {name for file in files for name in re.findall(VARIABLE, file.read_text())}
+    assert set(re.findall(VARIABLE, PAGE)) == used, "list it in docs/environment.md"
+
+
+def test_a_launcher_hands_on_the_variables_that_users_may_set(monkeypatch):
+    for name in re.findall(VARIABLE, PAGE):
+        monkeypatch.setenv(name, "1")
+    handed_on = {name for name in scrubbed_environment(1) if name.startswith("DD_")}
+    assert handed_on == set(re.findall(VARIABLE, PAGE.partition("that you may set")[2]))
