@@ -1,4 +1,4 @@
-# One experiment on this machine: `dd-lightning launch experiment=smoke`, `-m` for a sweep. The
+# One experiment: `dd-lightning launch experiment=smoke`, `-m` for a sweep. The
 # groups are the folders beside this file; every key below can be set on the command line.
 defaults:
   - _self_
@@ -33,7 +33,27 @@ checkpoint:  # of the syncer
 objective: validation_loss  # what a run returns to a sweeper: a measure, or a list of some
 
 hydra:
-  help: {app_name: dd-lightning launch}
+  help:
+    app_name: dd-lightning launch
+    template: |
+      usage: dd-lightning launch [-m] [--config-dir DIR] [GROUP=CHOICE ...] [KEY=VALUE ...]
+
+      Train a task: start a syncer and learners, evaluate the global model, and write a report.
+      The run's folder is outputs/DATE/TIME, or what hydra.run.dir names.
+
+      Examples:
+        dd-lightning launch experiment=smoke network=us_eu chaos=kill_learner
+        dd-lightning launch task=causal_lm task.data.train=my_texts learners=2 hydra.run.dir=runs/a
+        dd-lightning launch hydra.run.dir=runs/a launcher.resume=last
+
+      options:
+        -m                one run for each combination of values, as seed=1,2,3
+        --config-dir DIR  a folder with tasks, networks or experiments of your own
+        --cfg job         print every setting that the run would take, and start nothing
+        --hydra-help      Hydra's other options
+
+      groups and their choices:
+      $APP_CONFIG_GROUPS
   job: {name: launch, chdir: false}
   run: {dir: "outputs/${now:%Y-%m-%d}/${now:%H-%M-%S}"}
   sweep: {dir: "multirun/${now:%Y-%m-%d}/${now:%H-%M-%S}", subdir: "${job_folder:${hydra.job.num}}"}

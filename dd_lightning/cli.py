@@ -10,37 +10,37 @@ from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.version import __version__
 
 COMMANDS = {
-    "doctor": ("dd_lightning.commands.doctor", "what this machine has, and what is missing"),
+    "doctor": ("dd_lightning.commands.doctor", "check this machine, or a learner's job"),
     "launch": (
         "dd_lightning.lab.commands.launch",
-        "run one experiment (or a sweep, -m) on this machine",
+        "train a task, or sweep over it (-m)",
     ),
     "run": (
         "dd_lightning.lab.commands.run",
-        "train with any Lightning program, once for each learner, on this machine",
+        "train with your own script",
     ),
     "join": ("dd_lightning.lab.commands.join", "run one site's learner, from that site's file"),
     "add-site": ("dd_lightning.lab.commands.add_site", "one more site for a run at several sites"),
     "syncer": ("dd_lightning.syncer.command", "run the syncer alone; learners dial in"),
-    "learner": ("dd_lightning.lab.launch.learner", "one more learner of an experiment"),
+    "learner": ("dd_lightning.lab.launch.learner", "start one more learner of an experiment"),
     "prepare": ("dd_lightning.lab.commands.prepare", "prepare a task's data before a run"),
-    "status": ("dd_lightning.commands.status", "a running run, live, from any machine"),
-    "checkpoint": ("dd_lightning.commands.checkpoint", "a distributed checkpoint of a run"),
+    "status": ("dd_lightning.commands.status", "show a running run, from any machine"),
+    "checkpoint": ("dd_lightning.commands.checkpoint", "save a whole run at one moment"),
     "stop": ("dd_lightning.commands.stop", "end a running run; its learners leave"),
-    "report": ("dd_lightning.lab.commands.report", "summary, figures and report.html from a tape"),
-    "dashboard": ("dd_lightning.lab.commands.dashboard", "Aim's pages of runs with logger=aim"),
+    "report": ("dd_lightning.lab.commands.report", "write the report of a run or a sweep"),
+    "dashboard": ("dd_lightning.lab.commands.dashboard", "show runs in Aim"),
     "evaluate": ("dd_lightning.lab.commands.evaluate", "measure a trained model of a task"),
     "estimate": (
         "dd_lightning.lab.commands.estimate",
-        "bytes, times and memory of a run beforehand",
+        "predict traffic, times and memory",
     ),
-    "replay": ("dd_lightning.lab.commands.replay", "a run played again from its tape, bit for bit"),
+    "replay": ("dd_lightning.lab.commands.replay", "compute a run again from its event log"),
     "goodput": (
         "dd_lightning.lab.commands.goodput",
-        "share of a fleet's time that trains, by size",
+        "simulate failures of a large fleet",
     ),
-    "keys": ("dd_lightning.commands.keys", "key files for an encrypted run"),
-    "export": ("dd_lightning.commands.export", "a syncer checkpoint as a Lightning checkpoint"),
+    "keys": ("dd_lightning.commands.keys", "make key files for an encrypted run"),
+    "export": ("dd_lightning.commands.export", "write the global model as a file or folder"),
 }
 
 
@@ -53,6 +53,8 @@ def usage() -> str:
             "",
             "commands (each with --help):",
             *lines,
+            "",
+            "Example:\n  dd-lightning run --learners 2 train.py",
         ]
     )
 

@@ -1,4 +1,8 @@
-"""`dd-lightning checkpoint tcp://HOST:PORT|RUN_DIR`: a distributed checkpoint of a run."""
+"""Save the syncer and all learners of a running run at one moment (a cut), and print its id.
+
+Example:
+  dd-lightning checkpoint runs/a
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
-"""`dd-lightning doctor`: what this machine has, and what is missing and how to get it.
+"""Show what this machine has, what is missing, and how to get it.
 
-With --learner, in a job: whether a learner would work there."""
+With --learner, inside a job, check that a learner would work there.
+
+Examples:
+  dd-lightning doctor
+  dd-lightning doctor --learner --syncer tcp://HOST:29400 --key keys/learner-0.key
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,12 @@
-"""`dd-lightning export RUN`: the global weights as a file that works without dd_lightning.
+"""Write a run's global model as a file or folder that loads without dd_lightning.
 
 `--format lightning` (default) is what `Module.load_from_checkpoint` reads. It needs the
 hyperparameters, from a checkpoint that a learner wrote or from the module itself. `safetensors` and
 `state_dict` need neither. `hf` writes a folder that `from_pretrained` loads, or an adapter for
 PEFT, if the module holds such a model. Whatever the export lacks of the learners' model is named.
+
+Example:
+  dd-lightning export runs/a --format safetensors --out model.safetensors
 """
 
 from __future__ import annotations
@@ -206,7 +209,7 @@ def _parser() -> OneLineParser:
     add("--out", help="file or folder to write; default: beside the checkpoint")
     add("--cut", metavar="ID", help="of `dd-lightning checkpoint`; default: the newest checkpoint")
     add("--step", type=int, metavar="N", help="the newest checkpoint at or before this step")
-    add("--format", choices=[*SUFFIXES, *FOLDERS], default="lightning")
+    add("--format", choices=[*SUFFIXES, *FOLDERS], default="lightning", help="see above")
     add("--strip-prefix", metavar="NAME", default="", help="only this submodule, without its name")
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--learner", metavar="FILE", help="a learner's own checkpoint")

@@ -1,4 +1,8 @@
-"""`dd-lightning keys`: key files for an encrypted run, and where each of them goes."""
+"""Make, add or revoke the key files that encrypt a run and say who may join it.
+
+Example:
+  dd-lightning keys new --learners berlin,oslo
+"""
 
 from __future__ import annotations
 
@@ -110,7 +114,7 @@ def _parser() -> argparse.ArgumentParser:
         action = actions.add_parser(
             name,
             help=about,
-            description=about,
+            description=f"{about}\n\nExample:\n  dd-lightning keys {name} --learners berlin,oslo",
             epilog=WHERE,
             formatter_class=argparse.RawDescriptionHelpFormatter,
         )

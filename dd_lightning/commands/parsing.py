@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import argparse
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from dd_lightning.errors import SettingError
 
 
 class OneLineParser(argparse.ArgumentParser):
-    """Raises ValueError for what argparse would answer with its usage."""
+    """Raises SettingError where argparse would print its usage; keeps a description's lines."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        options.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
+        super().__init__(*arguments, **options)
 
     def error(self, message: str) -> NoReturn:
         """One line, without the usage."""

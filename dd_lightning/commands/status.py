@@ -1,4 +1,11 @@
-"""`dd-lightning status tcp://HOST:PORT|RUN_DIR`: a running run, live, from any machine."""
+"""Show the learners, merges and problems of a running run, from any machine.
+
+The exit code is 1 if no syncer answers, and 3 if the run has problems.
+
+Examples:
+  dd-lightning status runs/a --watch
+  dd-lightning status tcp://HOST:29400 --key keys/operator-operator.key --json
+"""
 
 from __future__ import annotations
 
@@ -37,7 +44,7 @@ from dd_lightning.transport import (
 # --- How an operator's command reaches a running syncer: by address or run folder, bounded --------
 
 
-UNREACHABLE, UNWELL = 1, 3  # exit codes
+UNREACHABLE, UNWELL = ExitCode.FAILED, ExitCode.UNWELL
 KEYS_FOLDER = "keys"  # of a run that the launcher started with launcher.keys=true
 TIMEOUT_S = 5.0
 CONNECT_S = 60.0  # at most, however long the answer may take

@@ -1,4 +1,8 @@
-"""`dd-lightning stop tcp://HOST:PORT|RUN_DIR`: ends a running run, wherever its processes are."""
+"""End a running run: its learners leave, and the syncer writes a last checkpoint.
+
+Example:
+  dd-lightning stop tcp://HOST:29400 --key keys/operator-operator.key
+"""
 
 from __future__ import annotations
 

@@ -333,8 +333,11 @@ def _path(text: str) -> Path:
 def _parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="dd-lightning syncer",
-        description="Run the syncer of one run; learners dial in. Prints one JSON line with its "
-        "address once it can be reached, and ends with the run.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        description="Run the syncer of one run; learners dial in. It prints one JSON line with\n"
+        "its address once it can be reached, and ends with the run.\n\nExample:\n"
+        "  dd-lightning syncer --run-dir runs/a --listen tcp://0.0.0.0:29400 --auto-resume \\\n"
+        "      --key keys/syncer.key --allow keys/allowed.yaml learners=2",
     )
     add = parser.add_argument
     add(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -31,14 +32,18 @@ def test_help_names_every_command(capsys):
     assert set(promised.split()) <= set(COMMANDS)
 
 
-@pytest.mark.parametrize(
-    "name", ["doctor", "report", "export", "keys", "goodput", "estimate", "replay"]
-)
-def test_commands_have_their_own_help(name, capsys):
+@pytest.mark.parametrize("name", [*COMMANDS, "keys new", "keys add", "keys revoke"])
+def test_every_help_has_an_example_whose_flags_it_explains(name, capsys, monkeypatch):
+    monkeypatch.setattr("sys.argv", [])  # Hydra's commands set it
     with pytest.raises(SystemExit) as ended:
-        main([name, "--help"])
-    assert ended.value.code == 0
-    assert f"usage: dd-lightning {name}" in capsys.readouterr().out
+        main([*name.split(), "--help"])
+    said = capsys.readouterr().out
+    assert ended.value.code == 0 and said.startswith(f"usage: dd-lightning {name}")
+    (examples,) = re.findall(r"^Examples?:\n((?: .*\n)+)", said, re.MULTILINE)
+    assert f"dd-lightning {name}" in examples
+    own = re.sub(rf"\.py .*|{name} new .*", "", examples)  # not a script's, nor a subcommand's
+    flags = re.findall(r"--[\w-]+", own)
+    assert [flag for flag in flags if flag not in said.replace(examples, "")] == []
 
 
 @pytest.mark.parametrize(

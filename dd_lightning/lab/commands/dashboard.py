@@ -1,6 +1,7 @@
-"""`dd-lightning dashboard`: Aim's web pages for the runs made with logger=aim, until Ctrl-C.
+"""Serve Aim's web pages for the runs made with logger=aim, until Ctrl-C.
 
-`aim up` starts a server process that outlives it; here both are one session, ended as one.
+Example:
+  dd-lightning dashboard --port 43800
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ def main(argv: list[str]) -> int:
     """Serve until SIGINT or SIGTERM; 1 where Aim ends by itself, 2 where there is nothing."""
     parser = OneLineParser(prog="dd-lightning dashboard", description=__doc__)
     parser.add_argument("--repo", type=Path, default=Path("."), help="folder that holds .aim")
-    parser.add_argument("--host", default="127.0.0.1")
-    parser.add_argument("--port", type=int, default=43800)
+    parser.add_argument(
+        "--host", default="127.0.0.1", help="address to listen on; default: %(default)s"
+    )
+    parser.add_argument("--port", type=int, default=43800, help="default: %(default)s")
     arguments = parser.parse_args(argv)
     if find_spec("aim") is None:
         raise SettingError(how_to_install("aim"))
@@ -41,6 +44,7 @@ def main(argv: list[str]) -> int:
     log = arguments.repo / ".aim" / "dashboard.log"
     said = False
     with Interrupt() as interrupt:
+        # `aim up` starts a server that outlives it; a Child is ended with all that it started
         child = Child("aim", command, log, scrubbed_environment(threads=1))
         print(f"Aim starts, which takes some seconds (Ctrl-C ends it; log: {log})", flush=True)
         while not interrupt.requested and child.wait(WATCH_S) is None:

@@ -1,4 +1,8 @@
-"""`dd-lightning estimate`: bytes, times and memory of a run before it is started."""
+"""Predict the traffic, times, memory and bottleneck of a run before it is started.
+
+Example:
+  dd-lightning estimate --parameters 7e9 --step-s 5 network=three_continents learners=3
+"""
 
 from __future__ import annotations
 
@@ -226,6 +230,6 @@ def _parser() -> argparse.ArgumentParser:
         f"{FleetParameters().mtbi_years:g}")  # fmt: skip
     add("--measure", action="store_true", help="time some merges on this machine, which should be "
         "like the syncer's: 20 s, and up to 4 GB")  # fmt: skip
-    add("--json", action="store_true")
+    add("--json", action="store_true", help="print one JSON object")
     add("overrides", nargs="*", help="as for launch: network=us_eu learners=8 algorithm=paper ...")
     return parser

@@ -1,8 +1,10 @@
-"""`dd-lightning evaluate MODEL [--text docs] [--reviews frozen]`: measures a trained model.
+"""Run a task's validation on a trained model.
 
-MODEL is a run folder, a checkpoint of it, or what `dd-lightning export` wrote. The task's own
-validation always (accuracy, recall, bits per byte, ...); on request bits per byte of held-out text,
-and film reviews told apart by the model's features; what simpler methods reach beside it.
+For the small text task, --text adds the bits per byte of held-out text, and --reviews the accuracy
+of classifying film reviews. Both are shown beside simple baselines.
+
+Example:
+  dd-lightning evaluate runs/a --text docs
 """
 
 from __future__ import annotations
@@ -23,9 +25,9 @@ from dd_lightning.tasks.evaluation.probe import FineTuning
 def parse(argv: list[str] | None) -> argparse.Namespace:
     """The command line."""
     parser = OneLineParser(prog="dd-lightning evaluate", description=__doc__)
-    parser.add_argument("model", type=Path)
+    parser.add_argument("model", type=Path, help="a run folder, a checkpoint or an export")
     parser.add_argument("--run", type=Path, help="run folder; default: that of the file, or above")
-    parser.add_argument("--untrained", action="store_true", help="the same model as it began")
+    parser.add_argument("--untrained", action="store_true", help="use the initial weights")
     parser.add_argument("--text", nargs="*", default=[], metavar="SOURCE", help="docs, sotu")
     parser.add_argument("--passages", type=int, default=128, help="of each source, 1 kB each")
     parser.add_argument(
@@ -33,7 +35,12 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--folds", type=int, default=1, help="of fine-tuning, 1..5")
     parser.add_argument("--epochs", type=int, default=2, help="of fine-tuning")
-    parser.add_argument("--cache-dir", type=Path, default=Path(os.environ.get("DD_DATA", "data")))
+    parser.add_argument(
+        "--cache-dir",
+        type=Path,
+        default=Path(os.environ.get("DD_DATA", "data")),
+        help="folder of prepared data; default: DD_DATA, else data",
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     return parser.parse_args(argv)
 

@@ -1,7 +1,10 @@
-"""`dd-lightning goodput`: how much of a fleet's time is training, at a failure rate and a size.
+"""Simulate how much of a fleet's time is training, by its size and its failure rate.
 
 Nothing is trained: failures, returns and rounds of up to millions of chips are simulated. Without
 arguments it shows every size of the paper's table.
+
+Example:
+  dd-lightning goodput --chips 150000 --learners 1,8
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
-"""`dd-lightning prepare task.data.source=sotu`: prepares a task's data before a run.
+"""Prepare the data of a small task before a run, and print its folder and size as JSON.
 
-Done already, it only checks every shard against its checksum. Prints the folder as JSON.
+This takes the settings of `dd-lightning launch`. If the data is there already, every shard is
+checked against its checksum. The pretraining tasks stream their files, and need no preparing.
+
+Example:
+  dd-lightning prepare task=text task.data.source=folder task.data.path=my_texts
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig
 
-from dd_lightning.errors import report_error
+from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.tasks.data import read_manifest
 
@@ -39,6 +43,9 @@ def prepare_data(task: DictConfig) -> dict[str, object]:
 
 def main(argv: list[str]) -> None:
     """Takes the settings of `dd-lightning launch`. Raises ValueError for a wrong one."""
+    if {"-h", "--help"} & set(argv):  # Hydra's would be that of `launch`
+        print(f"usage: dd-lightning prepare [KEY=VALUE ...]\n\n{__doc__}")
+        raise SystemExit(ExitCode.FINISHED)
     sys.argv = ["dd-lightning prepare", *argv]
     use_our_yaml_reader()
     _job()

@@ -1,4 +1,4 @@
-"""`dd-lightning replay`: a run played again from its tape; is every merge the same, bit for bit?
+"""Compute a run again from its event log, and check that every merge is the same, bit for bit.
 
 Contributors and the steps of snapshots and applies are the tape's; every gradient, counter, weight
 and merge is computed anew and compared, up to the first difference. Exit code: 0 equal, 1 not, 2
@@ -7,6 +7,10 @@ the tape cannot be replayed, as one of an earlier version whose arithmetic has c
 With --merge, --outer, --quorum or --set it also answers "what if": the
 same arrivals at the same steps under another merge rule, outer optimizer or quorum, reported
 beside the original (validation loss of both, and each round's contributors, norm and agreement).
+
+Examples:
+  dd-lightning replay runs/a
+  dd-lightning replay runs/a --merge average
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from dd_lightning.algorithm import MERGE_RULES
 from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, CannotReplay, read_outer, read_set
@@ -151,7 +156,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("tape", type=Path, help="a tape.jsonl, or the run folder that has it")
     parser.add_argument("--json", action="store_true", help="one line of JSON, with every round")
-    parser.add_argument("--merge", metavar="RULE", help="what if: average | rda")
+    parser.add_argument("--merge", metavar="RULE", help=f"what if: {' | '.join(MERGE_RULES)}")
     parser.add_argument(
         "--outer", metavar="SPEC", help="what if: lr=1.0,momentum=0, or torch.optim.Adam,lr=0.01"
     )

@@ -1,7 +1,10 @@
-"""`dd-lightning report RUN|MULTIRUN`: summary, figures and a page, made from the tape.
+"""Write summary.json, figures and report.html from a run's event log.
 
-Of a multirun also the study: its runs grouped by the settings that were swept, with mean and spread
-over the seeds, as a page, Markdown and CSV.
+For the folder of a sweep, also compare its runs by the settings that were swept, with mean and
+spread over the seeds, as a page, Markdown and CSV.
+
+Example:
+  dd-lightning report runs/a
 """
 
 from __future__ import annotations

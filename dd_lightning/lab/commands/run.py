@@ -1,7 +1,11 @@
-"""`dd-lightning run SCRIPT ARGUMENTS`: trains with any Lightning program, once for each learner.
+"""Train with your own script, started once for each learner.
 
-It starts a syncer and so many copies of the program, on this machine or on a cluster, shows them,
-and ends all with Ctrl-C. The program's Trainer needs strategy="decoupled_diloco", and nothing else.
+This starts a syncer and the copies of the script, here or on a cluster, shows their progress, and
+ends them all on Ctrl-C. The script needs strategy="decoupled_diloco" (Lightning, Fabric), the
+callback for Hugging Face's Trainer, or a dd_lightning.Learner.
+
+Example:
+  dd-lightning run --learners 4 algorithm.sync_every=48 train.py --lr 3e-4
 """
 
 from __future__ import annotations

@@ -1,0 +1,91 @@
+"""Reads settings from the classes that take them, for `configuration_reference.py`.
+
+A setting's meaning is its entry under `Args:`, else the comment beside or above its field.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import pkgutil
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+SYNCER = "protocol.SyncerConfig"
+OF_FILES = {  # by file of conf/ and prefix: the classes that no `_target_` names
+    "config": {"study.": "lab.report.StudyPlan"},
+    "algorithm/auto": {"algorithm.": "protocol.AlgorithmConfig"},
+    "timeouts/default": {"timeouts.": "protocol.Timeouts"},
+    "network/none": {"network.links.PAIR.": "lab.network.Link"},
+    "task/text": {"task.data.": "tasks.text.TextData"},
+    "task/text_moe": {"task.data.": "tasks.text.TextData"},
+    "task/vision": {"task.data.": "tasks.vision.VisionData"},
+    "task/vision_language": {"task.data.": "tasks.vision_language.VisionLanguageData"},
+}
+OF_ARGUMENTS = {  # a module's arguments that are mappings
+    "optimizer": "tasks.optimizer.OptimizerConfig",
+    "gpt": "tasks.text.GPTConfig",
+    "moe": "tasks.text.MoEConfig",
+    "vit": "tasks.vision.ViTConfig",
+    "resnet": "tasks.vision.ResNetConfig",
+    "contrast": "tasks.vision_language.settings.ContrastConfig",
+}
+NOT_FOR_USERS = {
+    *("algorithm", "timeouts"),  # groups, with sections of their own
+    *("data_slot", "num_data_slots", "run_id", "proxied", "shard", "undecided", "scale"),  # we set
+    "max_message_mib",  # deprecated
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """A setting."""
+
+    name: str  # dotted
+    default: str  # as it is written
+    meaning: str
+
+
+def keys_behind(file: str, given: Mapping[str, str]) -> list[Key]:
+    """Every setting of the classes that read this file, whose own keys and values are `given`."""
+    classes = list(OF_FILES.get(file, {}).items())
+    for name, value in given.items():
+        if name.endswith("._target_"):
+            classes.append((name.removesuffix("_target_"), value.removeprefix("dd_lightning.")))
+    for argument, path in OF_ARGUMENTS.items():
+        if any(name.startswith(f"task.module.{argument}.") for name in given):
+            classes.append((f"task.module.{argument}.", path))
+    keys: dict[str, Key] = {}
+    for prefix, path in classes:
+        for key in keys_of_class(path):
+            keys.setdefault(prefix + key.name, Key(prefix + key.name, key.default, key.meaning))
+    return list(keys.values())
+
+
+def keys_of_class(path: str) -> Iterator[Key]:
+    """The arguments of `dd_lightning.PATH`, with those that it hands on to its bases."""
+    for kind in pkgutil.resolve_name(f"dd_lightning.{path}").__mro__:
+        if not kind.__module__.startswith("dd_lightning"):
+            return
+        parameters = inspect.signature(kind).parameters.values()
+        source = inspect.getsource(kind)
+        for one in parameters:
+            is_named = one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
+            if is_named and one.name not in NOT_FOR_USERS:
+                default = "???" if one.default is one.empty else one.default
+                written = json.dumps(default, default=str).replace('"', "") or '""'
+                yield Key(one.name, written, _meaning(one.name, source))
+        if all(one.kind is not one.VAR_KEYWORD for one in parameters):
+            return
+
+
+def _meaning(name: str, source: str) -> str:
+    docstring = source.split('"""')[1]
+    found = (
+        re.search(rf"^ {{8}}(?:\w+, )*{name}(?:, \w+)*: (.*(?:\n {{12}}.*)*)", docstring, re.M)
+        or re.search(rf"^    {name}: .*?  # (.*)", source, re.M)
+        or re.search(rf"((?:^    # .*\n)+)    {name}: ", source, re.M)
+    )
+    words = found[1].replace("# ", "").split() if found else []
+    return " ".join(words).replace("None", "null").removesuffix(".")
