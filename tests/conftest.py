@@ -4,10 +4,13 @@ and the scripts' parts are tested by name, as `bench_overhead`."""
 from __future__ import annotations
 
 import gc
+import pickle
 import signal
 import sys
 from pathlib import Path
 
+from hydra._internal.sources_registry import SourcesRegistry
+from hydra.core.plugins import Plugins
 from hypothesis import settings
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job in the background
@@ -15,6 +18,21 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job
 for folder in ("benchmarks", "studies", ""):
     sys.path.append(str(Path(__file__).parents[1] / "scripts" / folder))
 settings.register_profile("quick", max_examples=20)  # of `make test`, for what is expensive
+
+
+def pytest_configure() -> None:
+    """Parse each packaged YAML file once: tests compose hundreds of configurations from them."""
+    Plugins.instance()  # registers the sources
+    packaged = SourcesRegistry.instance().resolve("pkg")
+    load, parsed = packaged.load_config, {}
+
+    def load_once(source, config_path):
+        key = (source.provider, source.path, config_path)
+        if key not in parsed:
+            parsed[key] = pickle.dumps(load(source, config_path))
+        return pickle.loads(parsed[key])  # a copy, since Hydra changes it
+
+    packaged.load_config = load_once
 
 
 def pytest_collection_finish() -> None:

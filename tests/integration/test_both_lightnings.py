@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.lightnings import PACKAGES, stand_in
 from dd_lightning.records import read_tape
 from tests.syncer_process import END_S, RUN_S, SETTINGS, Syncer
 
@@ -73,9 +75,19 @@ assert parser.parse_args(["--strategy=DecoupledDiLoCoStrategy"]).strategy.init_a
 """
 
 
-@pytest.mark.parametrize(
-    "package", ["pytorch_lightning", pytest.param("lightning.pytorch", marks=pytest.mark.slow)]
-)
+def test_a_stand_in_leads_to_the_real_class():
+    real = DecoupledDiLoCoStrategy
+    early = stand_in(real.__name__, real.__module__, "strategies:Strategy")
+
+    class Own(early):
+        pass
+
+    assert Own.__bases__ == (real,) and issubclass(Own, early) and early.__doc__ == real.__doc__
+    assert isinstance(early("tcp://127.0.0.1:1", "a"), early | None) and not isinstance(1, early)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("package", PACKAGES)
 def test_the_strategy_is_a_class_when_it_is_imported_before_lightning(package):
     script = SORTED_IMPORTS.replace("PACKAGE", package)
     subprocess.run([sys.executable, "-c", script], check=True, timeout=RUN_S)
