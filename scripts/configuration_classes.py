@@ -36,6 +36,11 @@ NOT_FOR_USERS = {
     *("data_slot", "num_data_slots", "run_id", "proxied", "shard", "undecided", "scale"),  # we set
     "max_message_mib",  # deprecated
 }
+UNUSED = {  # what a shared class takes, and this task does not use or sets itself
+    "task/clip": ("task.data.text",),
+    "task/vlm": ("task.data.zero_shot",),
+    "task/vision_language": ("task.module.gpt.vocabulary", "task.module.gpt.max_length"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +65,7 @@ def keys_behind(file: str, given: Mapping[str, str]) -> list[Key]:
     for prefix, path in classes:
         for key in keys_of_class(path):
             keys.setdefault(prefix + key.name, Key(prefix + key.name, key.default, key.meaning))
-    return list(keys.values())
+    return [key for name, key in keys.items() if not name.startswith(UNUSED.get(file, ()))]
 
 
 def keys_of_class(path: str) -> Iterator[Key]:

@@ -12,10 +12,10 @@ import argparse
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import yaml
+from configuration_classes import SYNCER, Key, keys_behind, keys_of_class
 
 from dd_lightning.commands import timeouts
 
@@ -23,14 +23,15 @@ ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "configuration.md"
 DETAILED = {  # files whose keys are listed, and what stands before a key when it is set
     "config": "",
-    "algorithm/paper": "algorithm.",
+    "algorithm/auto": "algorithm.",
     "algorithm/data_parallel": "algorithm.",
-    "network/us_eu": "network.",
+    "network/none": "network.",
     "chaos/none": "chaos.",
     "chaos/poisson": "chaos.",
     "launcher/local": "launcher.",
     "launcher/slurm": "launcher.",
     "launcher/ray": "launcher.",
+    "launcher/sites": "launcher.",
     "learner/single": "learner.",
     "simulate/default": "simulate.",
     "trainer/default": "trainer.",
@@ -39,15 +40,15 @@ DETAILED = {  # files whose keys are listed, and what stands before a key when i
 HEAD = """# Configuration reference
 
 Keys are set as `key=value` behind `dd-lightning launch`, groups as `group=choice`;
-`dd-lightning launch --cfg job` prints what a run would take. The default `algorithm=auto` is
-`paper` with [some values chosen for the run](algorithm.md#presets). A key is explained where it
-first appears. `scripts/configuration_reference.py` generates this page.
+`dd-lightning launch --cfg job` prints what a run would take. The default choices are {defaults}.
+A key is explained where it first appears. `scripts/configuration_reference.py` generates this page.
 """
 FAMILIES = {  # of files whose common keys are listed once
     "launchers for clusters": ("launcher/slurm", "launcher/ray"),
     "pretraining tasks": ("task/causal_lm", "task/classifier", "task/clip", "task/vlm"),
     "small tasks": ("task/text", "task/vision", "task/vision_language"),
 }
+BASES = {"algorithm/auto": "algorithm/paper"}  # listed with the keys that they inherit
 NOT_KEYS = ("defaults", "hydra")
 
 
@@ -70,7 +71,10 @@ def main() -> int:
 
 def configuration_reference(conf: Path) -> str:
     """The page as Markdown, from the folder with `config.yaml` and the groups."""
-    parts = [HEAD]
+    groups = yaml.safe_load((conf / "config.yaml").read_text())["defaults"]
+    chosen = [pair for one in groups if isinstance(one, dict) for pair in one.items()]
+    defaults = [f"`{group}={one}`" for group, one in chosen if one not in (None, "default")]
+    parts = [HEAD.format(defaults=", ".join(defaults))]
     tasks = {f"task/{path.stem}": "task." for path in sorted((conf / "task").glob("*.yaml"))}
     keys = {name: _explained(conf, name, prefix) for name, prefix in (DETAILED | tasks).items()}
     family_of = {name: family for family, names in FAMILIES.items() for name in names}
@@ -88,6 +92,13 @@ def configuration_reference(conf: Path) -> str:
             own = [key for key in own if key not in common[family]]
             about += f" [More keys](#all-{family.replace(' ', '-')})."
         parts.append(_section(f"{name}.yaml", about, own, told))
+    about = "Add these with a plus, as `+task.module.optimizer.final_ratio=0`."
+    parts.append(_section("Keys that no file sets", about, _unset(keys), told))
+    about = (
+        "Set as `key=value`, or in the file of `--config`, beside `algorithm.*` and `timeouts.*`."
+    )
+    syncer = list(keys_of_class(SYNCER))
+    parts.append(_section("dd-lightning syncer", about, syncer, told))
     parts.append("## Choices of the groups\n")
     for group in sorted({path.parent for path in conf.glob("*/*.yaml")}):
         if [path.stem for path in group.glob("*.yaml")] == ["default"]:
@@ -105,10 +116,38 @@ def configuration_reference(conf: Path) -> str:
 def _explained(conf: Path, name: str, prefix: str) -> list[Key]:
     """The keys of a file, by the names with which they are set."""
     meanings = {f"timeouts.{key}": about["meaning"] for key, about in timeouts().items()}
-    return [
-        Key(prefix + key.name, key.default, meanings.get(prefix + key.name, key.meaning))
-        for key in keys_of(conf / f"{name}.yaml")
-    ]
+    inherited = _explained(conf, BASES[name], prefix) if name in BASES else []
+    keys = {key.name: key for key in inherited}
+    for key in keys_of(conf / f"{name}.yaml"):
+        dotted = prefix + key.name
+        meaning = meanings.get(dotted, key.meaning)
+        if dotted in keys:
+            meaning = keys[dotted].meaning + (f". Default: {meaning}" if meaning else "")
+        keys[dotted] = Key(dotted, key.default, meaning)
+    return list(keys.values())
+
+
+def _unset(keys: dict[str, list[Key]]) -> list[Key]:
+    """What the classes behind the files take, and the files leave at its default."""
+    users: dict[Key, list[str]] = {}
+    for file, own in keys.items():
+        if file == "task/text_moe":
+            own = [*keys["task/text"], *own]
+        given = {key.name: key.default for key in own}
+        given |= {
+            f"{key.name}.{inner}": ""
+            for key in own
+            for inner in re.findall(r"(\w+): ", key.default)
+        }
+        for key in keys_behind(file, given):
+            if not any(f"{name}.".startswith(f"{key.name}.") for name in given):
+                users.setdefault(key, []).extend(re.findall(r"^task/(.*)", file))
+    found = []
+    for key, tasks in users.items():
+        is_of_some = tasks and key.meaning and ".optimizer." not in key.name
+        only = f" ({', '.join(tasks)})" if is_of_some else ""
+        found.append(Key(key.name, key.default, key.meaning + only))
+    return sorted(found, key=lambda key: key.name)
 
 
 def _section(title: str, about: str, keys: list[Key], told: set[tuple[str, str]]) -> str:
@@ -130,7 +169,10 @@ def _choice(path: Path) -> str:
     """What a choice is, without the command that only names it."""
     about, command = _head_comment(path), f"dd-lightning launch {path.parent.name}={path.stem} "
     if about.startswith(command):
-        return re.sub(r"^(\S+=\S+)", r"Needs `\1`.", about.removeprefix(command).strip())
+        about = about.removeprefix(command).strip()
+        if "study" in yaml.safe_load(path.read_text()):
+            about = re.split(r"(?<=[.?]) (?=[A-Z])", about)[0]  # docs/results describes a study
+        return re.sub(r"^(\S+=\S+)", r"Needs `\1`.", about)
     return about
 
 
@@ -150,15 +192,6 @@ def _cell(text: str) -> str:
 
 
 # --- Keys of a YAML file, with their comments -----------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Key:
-    """A setting in a YAML file."""
-
-    name: str  # dotted
-    default: str  # as it is written
-    meaning: str
 
 
 def keys_of(path: Path) -> list[Key]:

@@ -33,6 +33,8 @@ class OptimizerConfig:
             "constant" stays.
         total_steps: 0 takes the Trainer's own limit.
         weight_decay: on matrices only; norms are left alone.
+        final_ratio: the last learning rate, as a share of the peak.
+        decay_share: share of the steps over which "wsd" decays.
         eps: of AdamW.
     """
 

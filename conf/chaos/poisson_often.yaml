@@ -1,5 +1,4 @@
-# For experiment=bench_failures: fourteen kills in about its first 225 s, so that 130 s of steps are
-# left after the last. With this seed each of four learners is killed three times, the syncer twice.
+# For experiment=bench_failures: with this seed each learner is killed three times, the syncer twice.
 name: poisson_often
 poisson:
   mean_s: null

@@ -1,7 +1,6 @@
 # @package _global_
-# dd-lightning launch experiment=bench_failures    (scripts/bench_failures.py compares with none)
-# Four learners of the smoke model until 7.5 million tokens are merged: four to five minutes. Each
-# is killed about three times and the syncer twice. Steps of 60 ms: four fit on two cores.
+# dd-lightning launch experiment=bench_failures
+# For scripts/benchmarks/bench_failures.py: four learners train under kills to 7.5 million tokens.
 # A constant learning rate: both runs end at equal merged tokens, not at equal steps.
 defaults:
   - override /algorithm: short_run

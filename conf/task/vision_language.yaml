@@ -1,8 +1,6 @@
 # OpenMoji's drawings and their English names (pip install 'dd-lightning[vision,data]'), split by
 # base emoji: an image and its name find each other among those held out. Images of your own:
 # task.data.source=webdataset task.data.path=URLS (tars, or a table of paths and captions).
-# A step of 32 pairs takes one core about 40 ms (caption 55, both 65): 700 steps of a learner half a
-# minute. Then recall at 1 is 2.5 % of 476 names, by chance 0.2 %; only 3343 pairs are learnt from.
 name: vision_language  # in reports
 
 module:
@@ -13,7 +11,7 @@ module:
   text_length: ${task.data.text_length}
   vit: {patch: 8, width: 64, depth: 3, heads: 4, expansion: 2}
   gpt: {width: 64, depth: 2, heads: 4}  # of the text encoder, and of the captioner
-  contrast: {width: 64, temperature: 0.35, min_temperature: 0.3}  # colder overfits names
+  contrast: {width: 64, temperature: 0.35, min_temperature: 0.3}  # a lower temperature overfits
   optimizer:
     kind: adamw                  # or muon: for matrices, with AdamW for the rest
     muon_lr: 2e-2                # of the matrices under kind=muon

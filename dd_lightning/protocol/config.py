@@ -265,7 +265,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     checkpoint_history: int = 12  # older ones beside those, further apart with age
     keep_every_tokens: int | None = None  # a snapshot that stays, whenever so many more are merged
     mirror_every_s: float | None = None  # None: 20 times checkpoint_every_s
-    merge_threads: int = 1
+    merge_threads: int = 1  # cores that share each merge
     insecure: bool = False  # allow plaintext off loopback
     advertise: str | None = None  # host that learners are told to dial instead of the store's
     run_id: str = ""

@@ -114,7 +114,8 @@ class CaptionStreamDataModule(_ImageDataModule):
     and `attention_mask`, all `[B, L]`, and the `pixel_values` of all its images, if it has any.
 
     Args:
-        image_column, caption_column, image_folder: see `ImageFormats`.
+        image_column, caption_column: a table's column; None: found by its usual names.
+        image_folder: where the images that a table names are.
         zero_shot: images in classes. They are a second validation loader, of `pixel_values`,
             `labels` and `class_names`.
         classes: of `zero_shot`; see `class_names`.

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
+import yaml
 from configuration_reference import DETAILED, configuration_reference, keys_of
+from hydra import compose, initialize_config_module
+from omegaconf import OmegaConf
 
 pytestmark = pytest.mark.unit
 ROOT = Path(__file__).parents[2]
@@ -33,6 +37,18 @@ def test_a_key_that_tasks_share_stands_once_and_none_is_lost():
         for key in keys_of(file):
             name = f"`task.{key.name}"
             assert f"{name}` | `{key.default}`" in page or f"{name}={key.default}`" in page
+
+
+def test_the_defaults_are_those_of_a_run_and_keys_without_a_file_are_there():
+    page = configuration_reference(ROOT / "conf")
+    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
+        run = OmegaConf.to_container(compose("config"))
+    for group in ("algorithm", "network"):
+        for name, value in run[group].items():
+            printed = re.search(rf"`{group}\.{name}(?:` \| `|=)(.*?)`", page)[1]
+            assert yaml.safe_load(printed) == value, name
+    for name in ("token_dtype", "caption_column", "final_ratio", "merge_threads", "insecure"):
+        assert re.search(rf"[`.]{name}[`=]", page), name
 
 
 def test_comments_are_found_beside_above_and_below(tmp_path):

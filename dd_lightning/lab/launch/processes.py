@@ -43,7 +43,7 @@ SCRUBBED = (
     "PL_GLOBAL_SEED",
 )
 OURS = "DD_"  # most of these name the run that the launcher itself may be a part of
-HANDED_ON = ("DD_DATA", "DD_MAX_PREPARED_BYTES", "DD_PACE", "DD_CHECK_MERGES")
+HANDED_ON = ("DD_DATA", "DD_MAX_PREPARED_BYTES", "DD_PACE", "DD_CHECK_MERGES", "DD_MAY_DIFFER")
 
 
 def scrubbed_environment(threads: int, extra: Mapping[str, str] | None = None) -> dict[str, str]:
