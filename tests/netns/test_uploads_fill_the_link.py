@@ -13,7 +13,15 @@ from pathlib import Path
 import pytest
 
 from dd_lightning.protocol import Pong, Progress, Timeouts
-from dd_lightning.transport import PIECES, Arrival, LearnerChannel, Rendezvous, SyncerChannel
+from dd_lightning.transport import (
+    PIECES,
+    Arrival,
+    LearnerChannel,
+    StoreServer,
+    SyncerChannel,
+    lookup,
+    rendezvous_values,
+)
 from tests.netns.namespaces import ADDRESSES, Link, Shape, inside, joined_namespaces, unavailable
 from tests.transport_samples import contribution
 
@@ -72,17 +80,20 @@ class Syncer:
                     self.uploads += 1
 
 
-def own_bit_s(link: Link) -> tuple[float, float]:
+def own_bit_s(link: Link, advertise: str = "") -> tuple[float, float]:
     """What payloads carry, one after the other; and the longest time without a report."""
     with ExitStack() as close:
         with inside(link.names[1]):
             channel = close.enter_context(closing(SyncerChannel(ADDRESSES[1], insecure=True)))
+            values = rendezvous_values("run", channel.port, advertise=advertise)
+            store = StoreServer(f"tcp://{ADDRESSES[1]}:0", values, True, channel.origins)
+        close.callback(store.close)
         syncer = Syncer(channel)
         polling = close.enter_context(ThreadPoolExecutor(1)).submit(syncer.run)
         close.callback(setattr, syncer, "stops", True)
         with inside(link.names[0]):
             learner = LearnerChannel(
-                Rendezvous(ADDRESSES[1], channel.port),
+                lookup(store.address, 30),
                 most_bytes=PAYLOAD_BYTES,
                 silence_s=lambda: TIMEOUTS.silence,
                 connect_timeout_s=30,
@@ -120,10 +131,12 @@ def test_uploads_get_nine_tenths_of_what_plain_sockets_get(loss: float, rate_bit
             # as on most machines, BBR is not the default: the channel has to ask for it
             Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text("reno")
         own, silent_s = own_bit_s(link)
+        direct, _ = own_bit_s(link, advertise=ADDRESSES[1])
         plain = plain_bit_s(link)
     print(
         f"loss {loss}: {own / 1e6:.0f} Mbit/s, plain sockets {plain / 1e6:.0f}, ratio "
-        f"{own / plain:.2f}; at most {silent_s:.2f} s between two reports"
+        f"{own / plain:.2f}; at most {silent_s:.2f} s between two reports; "
+        f"one port has {own / direct:.2f} of the rate to the channel's own"
     )
     assert own >= 0.9 * plain
     assert silent_s < TIMEOUTS.lease

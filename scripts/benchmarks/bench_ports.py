@@ -1,0 +1,109 @@
+"""Encrypted uploads through the syncer's one port, beside those to the channel's own port.
+
+    python scripts/benchmarks/bench_ports.py [--turns 9] [--mbit 1000]
+
+Both ends are threads of this process, on loopback. Without --mbit the CPU limits the rate, which is
+the relay's worst case; with it the kernel paces the learner's connections.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import socket
+import statistics
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from dd_lightning import transport
+from dd_lightning.protocol import Progress, StateChunk, StatePayload, checksum
+from dd_lightning.transport import Arrival, LearnerChannel, Rendezvous, SyncerChannel
+from dd_lightning.transport.tcp import connection_of
+
+HOST = "127.0.0.1"
+PAYLOAD_BYTES, PAYLOADS = 64 << 20, 4
+SO_MAX_PACING_RATE = 47
+WAIT_S = 120.0
+
+
+class Receiver:
+    """The syncer's end, which counts what arrives."""
+
+    def __init__(self, channel: SyncerChannel) -> None:
+        self.channel, self.arrived, self.stop = channel, 0, threading.Event()
+
+    def run(self) -> None:
+        while not self.stop.is_set():
+            for event in self.channel.poll(0.05):
+                if isinstance(event, Arrival):
+                    self.channel.trust(event.session, PAYLOADS * PAYLOAD_BYTES)
+                    self.arrived += 1
+
+
+def upload(learner: LearnerChannel, receiver: Receiver, data: bytes) -> tuple[float, float]:
+    """Seconds, and CPU seconds of both ends, for `PAYLOADS` payloads."""
+    payload = StatePayload(parts=(), num_bytes=len(data), digest=checksum(data))
+    chunk = StateChunk(generation=1, transfer=1, chunk=0, last=True, step=1, payload=payload)
+    receiver.arrived = sent = 0
+    began_s, cpu_s = time.monotonic(), time.process_time()
+    learner.send(Progress(generation=1, step=1, odometer=1))
+    while receiver.arrived <= PAYLOADS:
+        if receiver.arrived and sent < PAYLOADS and learner.can_upload():
+            sent += learner.send(chunk, data)
+        if (events := learner.poll(0.005)) or time.monotonic() > began_s + WAIT_S:
+            raise SystemExit(f"the upload has not ended: {events}")
+    return time.monotonic() - began_s, time.process_time() - cpu_s
+
+
+def pace(learner: LearnerChannel, mbit: float) -> None:
+    """Divide that rate among the connections that carry pieces."""
+    each = round(mbit * 1e6 / 8 / len(transport.PIECES))
+    for role in transport.PIECES:
+        with connection_of(learner._descriptors[role]) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, each)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--turns", type=int, default=9)
+    parser.add_argument("--mbit", type=float, help="the link's rate; default: no limit")
+    options, data = parser.parse_args(), os.urandom(PAYLOAD_BYTES)
+    with contextlib.ExitStack() as close:
+        folder = Path(close.enter_context(tempfile.TemporaryDirectory()))
+        transport.new_keys(folder, ["0"], "me")
+        keys = transport.load_dial_keys(folder / "learner-0.key")
+        channel = SyncerChannel(
+            HOST, keys=transport.load_syncer_keys(folder / "syncer.key", folder)
+        )
+        close.callback(channel.close)
+        values = transport.rendezvous_values("bench", channel.port)
+        store = transport.StoreServer(f"tcp://{HOST}:0", values, origins=channel.origins)
+        close.callback(store.close)
+        receiver = Receiver(channel)
+        close.enter_context(ThreadPoolExecutor(1)).submit(receiver.run)
+        close.callback(receiver.stop.set)
+        ports = [channel.port, transport.parse_address(store.address).port]
+        taken: dict[int, list[tuple[float, float]]] = {port: [] for port in ports}
+        for turn in range(options.turns):
+            for port in ports[:: (-1) ** turn]:
+                learner = LearnerChannel(Rendezvous(HOST, port), most_bytes=len(data), keys=keys)
+                with contextlib.closing(learner):
+                    if options.mbit:
+                        pace(learner, options.mbit)
+                    taken[port].append(upload(learner, receiver, data))
+    direct, relayed = taken.values()
+    for index, name in enumerate(("a second", "a CPU second")):
+        ratios = [one[index] / other[index] for one, other in zip(direct, relayed, strict=True)]
+        mbit = 8e-6 * PAYLOADS * len(data) / statistics.median(one[index] for one in direct)
+        print(
+            f"direct: {mbit:,.0f} Mbit {name}; one port: {statistics.median(ratios):.2f} of that "
+            f"({min(ratios):.2f} to {max(ratios):.2f})"
+        )
+
+
+if __name__ == "__main__":
+    main()
