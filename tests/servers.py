@@ -17,7 +17,11 @@ import pytest
 from dd_lightning.transport import free_pair
 
 START_S = 90.0
-PACKAGES = {"minio": "minio-server", "prometheus": "prometheus"}
+PACKAGES = {
+    "minio": "minio-server",
+    "prometheus": "prometheus",
+    "kube-apiserver": "kubernetes-server etcd",
+}
 S3_KEYS = {"AWS_ACCESS_KEY_ID": "dummy-key", "AWS_SECRET_ACCESS_KEY": "dummy-secret"}
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -31,7 +35,7 @@ def program(name: str) -> str:
     prefix = Path(tempfile.gettempdir()) / f"dd-lightning-{os.getuid()}-{name}"
     if not (prefix / "bin" / name).exists():
         command = ["micromamba", "create", "-qy", "-p", str(prefix), "-c", "conda-forge"]
-        subprocess.run([*command, PACKAGES[name]], check=True, timeout=600)
+        subprocess.run([*command, *PACKAGES[name].split()], check=True, timeout=600)
     return str(prefix / "bin" / name)
 
 

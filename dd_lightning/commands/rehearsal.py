@@ -187,7 +187,7 @@ def _all_reduce(ones: torch.Tensor, group: dist.ProcessGroup | None) -> float:
 
 
 def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
-    """Reach both ports of each syncer with the learner's key, and measure the way there."""
+    """Reach each syncer with the learner's key, and measure the way there."""
     if not target:
         raise SettingError("DD_SYNCER is not set; give it or --syncer, as tcp://HOST:PORT.")
     keys = load_dial_keys(Path(key).expanduser()) if key else None

@@ -3,16 +3,24 @@
 # --index-url that pytorch.org shows for "CPU".
 FROM python:3.12-slim
 
+# Triton, which torch uses on a GPU, needs a C compiler
+RUN apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
+
 ARG TORCH_INDEX=""
-RUN pip install --no-cache-dir ${TORCH_INDEX:+--index-url "${TORCH_INDEX}"} torch torchvision
+RUN pip install --no-cache-dir ${TORCH_INDEX:+--index-url "${TORCH_INDEX}"} \
+    torch==2.14.1 torchvision==0.29.1
 
 WORKDIR /opt/dd-lightning
-COPY . .
+COPY pyproject.toml README.md LICENSE ./
+COPY dd_lightning dd_lightning
+COPY tasks tasks
+COPY conf conf
 # s3fs is for --mirror s3://...; /app is the user's home, for lightning_logs and caches
-RUN pip install --no-cache-dir ".[kit,metrics]" s3fs \
+RUN pip install --no-cache-dir ".[kit,text,hf,metrics]" s3fs \
     && useradd --uid 1000 --create-home --home-dir /app dd
 
 # The learners' image adds your project: FROM dd-lightning, then COPY --chown=1000 . /app
+# Put **/*.key and **/*.site into its .dockerignore: they are private keys.
 WORKDIR /app
 USER 1000
 CMD ["dd-lightning", "doctor"]

@@ -4,11 +4,11 @@ groups:
   - name: dd-lightning
     rules:
       - alert: DDSyncerDown
-        expr: up{job="dd-lightning"} == 0
+        expr: up{job="dd-lightning"} == 0 or absent(up{job="dd-lightning"})  # a pod that is gone
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "The syncer at {{ $labels.instance }} does not answer"
+          summary: "The syncer {{ $labels.instance }} does not answer"
           description: "Unless the run is over, its learners train apart. Start it with --resume."
       - alert: DDNoMerge
         expr: dd_last_merge_age_seconds > 600

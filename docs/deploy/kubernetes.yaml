@@ -2,13 +2,13 @@
 # with eight GPUs each. README.md beside this file has the commands that belong to it.
 #
 # Each Job restarts its own pods, so nobody else notices. A Job that fails ends the whole JobSet.
+# It succeeds when all Jobs have, so learners can save their model after the syncer has ended.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
   name: dd
 spec:
   network: {enableDNSHostnames: true, subdomain: dd}  # the syncer is always at dd-syncer-0-0.dd
-  successPolicy: {operator: All, targetReplicatedJobs: [syncer]}  # the run ends with its syncer
   replicatedJobs:
     - name: syncer
       replicas: 1
@@ -22,8 +22,8 @@ spec:
             rules:
               - action: Ignore  # an eviction is no failure
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: FailJob  # a wrong setting (2), or `dd-lightning stop` (130)
-                onExitCodes: {operator: In, values: [2, 130]}
+              - action: FailJob  # a wrong setting
+                onExitCodes: {operator: In, values: [2]}
           template:
             spec:
               restartPolicy: Never
@@ -33,27 +33,30 @@ spec:
                 - name: syncer
                   image: dd-lightning:cpu
                   command: [bash, -c]
-                  args:  # --mirror is for the day on which the volume is lost
+                  args:
                     - |
-                      install -m 600 /keys/syncer.key /tmp/syncer.key
-                      exec dd-lightning syncer --listen tcp://0.0.0.0:29400 --run-dir /run/dd \
-                        --auto-resume --mirror s3://my-bucket/run --metrics 0.0.0.0:9400 \
-                        --key /tmp/syncer.key --allow /keys/allowed.yaml \
-                        learners=4 max_steps=100000 timeouts.rejoin=3600 timeouts.finish=3600
+                      [ -e /run/dd/tape.jsonl ] && resume=launcher.resume=last
+                      chmod -f 600 /run/dd/keys/*.key /run/dd/sites/*  # fsGroup has opened them
+                      set -m; trap 'kill $!' TERM
+                      dd-lightning run --sites site-0,site-1,site-2,site-3 --folder /run/dd $resume \
+                        launcher.listen=tcp://0.0.0.0:29400 launcher.address=tcp://dd-syncer-0-0.dd:29400 \
+                        launcher.mirror=s3://my-bucket/run launcher.metrics=0.0.0.0:9400 \
+                        train.py --checkpoints /checkpoints &
+                      wait $!; wait $!; code=$?  # SIGTERM ends the first wait
+                      [ $code = 130 ] || exit $code  # `dd-lightning stop` is no failure
+                  env: [{name: DD_RETURNS, value: "true"}]  # whoever is evicted is started again
                   envFrom: [{secretRef: {name: dd-bucket, optional: true}}]  # its credentials
                   ports:
                     - {containerPort: 29400}
-                    - {containerPort: 29401}
                     - {containerPort: 9400, name: metrics}
                   startupProbe: {httpGet: {path: /healthz, port: metrics}, failureThreshold: 30}
-                  livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10}
+                  livenessProbe:  # ten minutes: the report is made after the syncer has ended
+                    {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10, failureThreshold: 60}
                   resources: {requests: {cpu: "4", memory: 32Gi}}
                   volumeMounts:
-                    - {name: run, mountPath: /run/dd}
-                    - {name: keys, mountPath: /keys, readOnly: true}
+                    - {name: run, mountPath: /run/dd, subPath: run}
               volumes:
                 - {name: run, persistentVolumeClaim: {claimName: dd-syncer}}
-                - {name: keys, secret: {secretName: dd-syncer}}
     - name: learner
       replicas: 4  # learners: each is one Job, with a pod for each of its nodes
       template:
@@ -71,24 +74,22 @@ spec:
                 - name: learner
                   image: my-project  # FROM dd-lightning, with train.py in /app
                   env:
-                    - {name: DD_SYNCER, value: "tcp://dd-syncer-0-0.dd:29400"}
-                    - {name: DD_RETURNS, value: "true"}  # whoever is evicted is started again
-                    - {name: DD_KEY, value: /tmp/learner.key}
-                    - name: DD_LEARNER
+                    - {name: DD_RETURNS, value: "true"}
+                    - name: INDEX
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/job-index']"}}
                   command: [bash, -c]
                   args:
                     - |
-                      install -m 600 /keys/learner-$DD_LEARNER.key $DD_KEY
+                      install -m 600 /secret/site /tmp/my.site
                       exec torchrun --nnodes 2 --nproc-per-node 8 --node-rank $JOB_COMPLETION_INDEX \
-                        --master-addr dd-learner-$DD_LEARNER-0.dd --master-port 29500 \
-                        train.py --checkpoints /checkpoints/$DD_LEARNER
-                  resources: {limits: {nvidia.com/gpu: 8}}
-                  volumeMounts:
-                    - {name: checkpoints, mountPath: /checkpoints}
-                    - {name: keys, mountPath: /keys, readOnly: true}
+                        --master-addr dd-learner-$INDEX-0.dd --master-port 29500 --shutdown-timeout 110 \
+                        --no-python dd-lightning join /tmp/my.site --folder /checkpoints
+                  resources: {requests: {cpu: "32", memory: 256Gi}, limits: {nvidia.com/gpu: 8}}
+                  volumeMounts:  # each sees only its own folder and key
+                    - {name: checkpoints, mountPath: /checkpoints, subPathExpr: site-$(INDEX)}
+                    - {name: sites, mountPath: /secret/site, subPathExpr: site-$(INDEX).site}
                     - {name: shm, mountPath: /dev/shm}  # for NCCL and DataLoader workers
               volumes:
                 - {name: checkpoints, persistentVolumeClaim: {claimName: dd-learners}}
-                - {name: keys, secret: {secretName: dd-learners}}
+                - {name: sites, secret: {secretName: dd-sites}}
                 - {name: shm, emptyDir: {medium: Memory, sizeLimit: 32Gi}}

@@ -5,19 +5,19 @@ resources:
   accelerators: H100:8
   use_spot: true
   job_recovery: {strategy: EAGER_NEXT_REGION, max_restarts_on_errors: 20}
-envs: {DD_SYNCER: null, DD_LEARNER: null, DD_RETURNS: "true"}
-secrets: {LEARNER_KEY: null}
-workdir: .
+envs: {SITE: null, ADDRESS: null, DD_RETURNS: "true"}
+secrets: {SITE_FILE: null}
+workdir: .  # all of it is uploaded: keep keys elsewhere
 file_mounts:
-  /checkpoints: {name: my-dd-learners, store: s3, mode: MOUNT_CACHED}
+  /checkpoints: {name: "my-dd-${SITE}", store: s3, mode: MOUNT_CACHED}
   ~/wheels: ./wheels  # from `pip wheel`, see README.md
 setup: |  # the machine's own Python may be older than 3.11
   pip install uv && uv venv --python 3.12 ~/venv && source ~/venv/bin/activate
-  uv pip install ~/wheels/dd_lightning-*.whl  # and what your project needs
+  uv pip install "$(echo ~/wheels/dd_lightning-*.whl)[kit]"  # and what your project needs
 run: |
   source ~/venv/bin/activate; umask 077
-  export DD_KEY=~/learner.key; echo "$LEARNER_KEY" > $DD_KEY
+  printenv SITE_FILE > ~/my.site
   torchrun --nnodes $SKYPILOT_NUM_NODES --node-rank $SKYPILOT_NODE_RANK \
-    --nproc-per-node $SKYPILOT_NUM_GPUS_PER_NODE \
+    --nproc-per-node $SKYPILOT_NUM_GPUS_PER_NODE --shutdown-timeout 110 \
     --master-addr "$(echo "$SKYPILOT_NODE_IPS" | head -n 1)" --master-port 29500 \
-    train.py --checkpoints /checkpoints/$DD_LEARNER
+    --no-python dd-lightning join ~/my.site address=tcp://$ADDRESS

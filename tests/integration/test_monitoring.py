@@ -94,6 +94,7 @@ def test_promtool_accepts_the_rules_and_each_fires_for_its_cause(tmp_path) -> No
     }
     rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
     assert [rule["alert"] for rule in rules] == list(causes)
+    up, gone = {'up{job="dd-lightning"}': "1+0x60"}, ("DDSyncerDown", {})
     firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
     tests = [
         {
@@ -108,7 +109,7 @@ def test_promtool_accepts_the_rules_and_each_fires_for_its_cause(tmp_path) -> No
                 },
             ],
         }
-        for alert, series in causes.items()
+        for alert, series in [*((name, up | one) for name, one in causes.items()), gone]
     ]
     file = tmp_path / "tests.yaml"
     file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": tests}))
