@@ -1,8 +1,7 @@
 # @package _global_
 # dd-lightning launch experiment=heterogeneous
 # Four learners and four whose steps take 18 % longer, all with 10 % jitter, a round at every step:
-# wait for everybody, for nobody, or a moment longer than for the first. Equal merged tokens (400
-# steps of each on average); first_only merges too little for that, and gets 440 steps of each.
+# wait for everybody, for nobody, or a moment longer than for the first. A cosine schedule.
 defaults:
   - _self_
   - override /study: small_text
@@ -26,9 +25,11 @@ algorithm:
   quorum: ${study.arms.${study.arm}.quorum}
   grace_rule: ${study.arms.${study.arm}.grace_rule}
   wait: ${study.arms.${study.arm}.wait}
-trainer: {max_steps: 440}
-task: {module: {gpt: {positions: learned}}}  # the twelfth tensor, for 12 fragments
-budget: {tokens: 819200}
+trainer: {max_steps: 300}
+task:
+  module:
+    gpt: {positions: learned}  # the twelfth tensor, for 12 fragments
+    optimizer: {schedule: cosine}
 
 hydra:
   sweeper:
