@@ -46,6 +46,7 @@ from dd_lightning.learner.schedules import schedules_of
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
 from dd_lightning.lightnings import PACKAGES
+from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
 
 OF_TUNER = (".lr_find_", ".scale_batch_size_")  # checkpoints by which a search is undone
@@ -476,7 +477,10 @@ class LearnerHooks(Strategy):
         self._start()
         if not self._automatic and not learner.holds_other_weights():
             self._boundary()
-        learner.finish(self._trainer.should_stop)
+        # where its epochs have ended before its steps, the others still pass over their own data
+        trainer = self._trainer
+        is_short = learner.bound == BY_STEPS and trainer.global_step < trainer.max_steps
+        learner.finish(trainer.should_stop or is_short)
 
     def on_train_end(self) -> None:
         super().on_train_end()

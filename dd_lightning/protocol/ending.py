@@ -290,6 +290,9 @@ class RunEnding:
         end = self.progress.end
         if end is None or end.max_steps is None:
             return False
+        planned = self.run.config.max_steps or self.run.steps_planned
+        if self.progress.follows(member) and member.join.max_steps == planned:
+            return False  # the others had fewer steps than the run
         return member.bound != BY_ITSELF and not self.progress.ends(member)
 
     def _tell_stragglers(self, now: float) -> None:
@@ -369,9 +372,10 @@ class RunEnding:
             self._close_accounts()
         status, reason = self.decided
         run.end_problem(WAITING)
-        run.actions.append(
-            Done(status, reason + ("" if self.is_moving else self.planned.never_came))
-        )
+        if not self.is_moving and (never_came := self.planned.never_came):
+            run.warn_once("never came", never_came)
+            reason += f"; {never_came}"
+        run.actions.append(Done(status, reason))
 
     def _close_accounts(self) -> None:
         run = self.run

@@ -24,7 +24,7 @@ class PlannedLearners:
         if not (unseen := self._unseen()):
             return ""
         came = f"{min(len(run.generations), count)} of {count} planned learners came"
-        return f"; {came} (never came: {some_names(unseen, 8)})"
+        return f"{came} (never came: {some_names(unseen, 8)})"
 
     def are_awaited(self, now: float, since_s: float | None = None) -> bool:
         """Nobody is there: whether the run waits on. It says for whom, and how long."""

@@ -111,7 +111,7 @@ BELOW = """\
 round {next_round:,.0f} ({open_rounds:.0f} open), quorum {quorum:.0f}, grace {grace_s:.2f| s}, \
 merges {merges:,.0f} (versions {span})
 {merges_per_min:.1f} merges/min, effective H {effective_h:.1f} of {sync_every:,.0f}, \
-run clock {run_clock:,.0f}, rounds in flight at most {max_in_flight:.0f}, \
+the run's step {progress:,.0f}, rounds in flight at most {max_in_flight:.0f}, \
 merges per fragment {per_fragment}
 tokens merged {tokens_merged:,.0f}, {sent}, validation loss {validation_loss:.4f}
 checkpoint {checkpoint.file}{ago}, refused {refusals:,.0f}, \

@@ -34,6 +34,7 @@ FATES = ("merged", "lost", "pending")
 # name: the status's key, and help. Those that end in _total count from this start of the syncer.
 OF_RUN = {
     "epoch": ("epoch", "Starts of the syncer."),
+    "progress_steps": ("progress", "The step of the schedule that the run has reached."),
     "run_clock_steps": ("run_clock", "The run's clock, in inner steps."),
     "merges_total": ("merges_of_start", "Merges."),
     "last_merge_age_seconds": ("merge_age_s", "Since the last merge, or the syncer's start."),
@@ -45,6 +46,7 @@ OF_RUN = {
 }
 OF_LEARNER = {
     "steps": ("step", "Inner steps done."),
+    "learning_rate": ("learning_rate", "The highest rate of its last step."),
     "steps_per_second": ("steps_per_s", "Inner steps a second."),
     "tokens_per_second": ("tokens_per_s", "Tokens a second while it steps."),
     "loss": ("loss", "Training loss over its last 20 steps."),

@@ -7,7 +7,6 @@ import signal
 import socket
 
 import pytest
-from tests.proxies import forwarder
 
 from dd_lightning.cli import main
 from dd_lightning.lab.sites.home import add_site
@@ -15,6 +14,7 @@ from dd_lightning.lab.sites.site_file import site_path
 from dd_lightning.records.site_reports import final_report
 from dd_lightning.transport import locate, revoke_keys
 from tests.forked import Forked
+from tests.proxies import forwarder
 from tests.sites import commands, status_of, write_run
 from tests.slurm_cluster import SlurmCluster
 from tests.syncer_process import until

@@ -160,6 +160,11 @@ def test_another_length_is_named_at_the_join_and_where_it_is_cut_off():
     assert "learner 1 is stopped at step 80 of 200" in cut
 
 
+def test_a_learner_with_fewer_steps_does_not_end_the_run():
+    fleet = fleet_of(spec(), spec(steps=10, start=1)).run()
+    assert fleet.lives[0].steps == STEPS
+
+
 def test_an_unfinished_run_waits_for_a_queued_learner_which_goes_on_where_it_is():
     fleet = fleet_of(spec(), spec(start=5000), spec(start=1e9), planned=["0", "1", "2"])
     fleet.at(50.5, lambda now: fleet.current["0"].goodbye(now))

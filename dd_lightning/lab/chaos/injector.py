@@ -345,7 +345,7 @@ class RunChaos:
             return
         self._status = found
         status = json.loads(found)
-        steps = {name: row["step"] for name, row in status["learners"].items()}
+        steps = {name: row.get("position", row["step"]) for name, row in status["learners"].items()}
         self._left.saw(status["t_s"], steps)
 
     # ------------------------------------------------------------------ firing

@@ -217,7 +217,8 @@ def _watch(folder: Path, values: dict[str, Any]) -> Any:
 def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
     """Print the last lines; the run's objective, or None where it goes on without us."""
     lines = [] if outcome.status in (RUNNING, "failed") else result_lines(folder)
-    print(*lines, last_line(folder, outcome.status), sep="\n", flush=True)
+    planned = list(values.get("launcher", {}).get("sites") or ())[: values.get("learners")]
+    print(*lines, last_line(folder, outcome.status, planned), sep="\n", flush=True)
     if outcome.status == RUNNING:
         return None
     if outcome.status == "interrupted":

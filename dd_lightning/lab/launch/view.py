@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -51,11 +52,17 @@ def result_lines(folder: Path) -> list[str]:
     return lines
 
 
-def last_line(folder: Path, status: str) -> str:
-    """How the run ended and where it is; and why its model looks ruined, if it does."""
+def last_line(folder: Path, status: str, planned: Sequence[str] = ()) -> str:
+    """How the run ended and where it is; why its model looks ruined, and which of the `planned`
+    learners never came."""
     file = folder / SUMMARY
-    ruined = file.is_file() and msgspec.json.decode(file.read_bytes()).get("ruined")
-    return f"{status}: {folder}, but {ruined}" if ruined else f"{status}: {folder}"
+    summary = msgspec.json.decode(file.read_bytes()) if file.is_file() else {}
+    line = f"{status}: {folder}"
+    if ruined := summary.get("ruined"):
+        line += f", but {ruined}"
+    if absent := [name for name in planned if name not in summary.get("per_learner", planned)]:
+        line += f"; never came: {', '.join(absent)}"
+    return line
 
 
 class View:
