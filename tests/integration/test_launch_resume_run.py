@@ -118,9 +118,13 @@ def test_a_run_that_was_interrupted_while_its_syncer_was_away_goes_on(launch, te
     assert [e["epoch"] for e in events(folder, "syncer_start")] == [1, 2]
     joins = [e for e in events(folder, "join") if e["state_from"] == "checkpoint"]
     assert {e["learner"] for e in joins} == {"0", "1"}
-    assert all(one["steps"] >= 200 for one in summary["per_learner"].values())
+    assert last_positions(folder) == {"0": 200, "1": 200}
     rows = [(e["file"], e["initial"], e["final"]) for e in events(folder, "evaluation")]
     assert len(rows) == len(set(rows)) and rows[0][1] and rows[-1][2]
+
+
+def last_positions(folder):
+    return {row["learner"]: row["position"] for row in events(folder, "learner_stats")}
 
 
 def test_a_folder_without_a_run_is_refused_by_name(tmp_path):
@@ -141,6 +145,6 @@ def test_a_finished_run_is_extended(launch, text, tmp_path):
     summary = json.loads((folder / "summary.json").read_text())
     assert summary["status"] == "finished" and summary["rounds"] > before["rounds"]
     assert summary["loss"]["validation"] < before["loss"]["validation"]
-    assert [one["steps"] for one in summary["per_learner"].values()] == [100, 100]
+    assert last_positions(folder) == {"0": 100, "1": 100}
     assert "tokens merged: " in said.read_text()
     assert f"final validation loss: {summary['loss']['validation']:.4f}" in said.read_text()

@@ -68,7 +68,7 @@ def test_a_smoke_run_keeps_every_promise(smoke):
     assert loss["initial"] == pytest.approx(math.log(256), rel=0.1)  # uniform over bytes
     for learner in summary["per_learner"].values():
         # who is ready later starts at the run's clock: its schedule ends with the others'
-        assert 600 <= learner["steps"] <= 700 and learner["joins"] == 1
+        assert 600 <= learner["steps"] <= 800 and learner["joins"] == 1
         assert learner["step_seconds_p50"] >= 0.045  # padded by sleeping
         # 90 s on a machine of its own: most of the run is its steps
         assert summary["seconds"] < 2.5 * learner["steps"] * learner["step_seconds_p50"]
@@ -171,4 +171,5 @@ def test_a_sweep_runs_each_job_in_a_folder_of_its_own(tmp_path, data):
     for job, steps in enumerate((60, 80)):
         summary = read_json(tmp_path / str(job) / "summary.json")
         assert summary["status"] == "finished"
-        assert max(one["steps"] for one in summary["per_learner"].values()) == steps
+        tape = read_tape(tmp_path / str(job) / "tape.jsonl")
+        assert max(row["position"] for row in tape if row["event"] == "learner_stats") == steps

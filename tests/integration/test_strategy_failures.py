@@ -352,7 +352,7 @@ def test_a_learner_whose_every_step_overflows_ends_with_a_word(syncer):
 
 @pytest.mark.parametrize("early", [True, False])
 def test_whoever_stops_early_ends_nobody_else(syncer, early):
-    syncer(config(2, timeouts={"finish": 0.2}))
+    syncer(config(2, timeouts={"finish": 0.2}, algorithm={"clock": "own"}))
     steps, planned = {}, 100 if early else 5000
 
     class Stop(pl.Callback):

@@ -50,7 +50,7 @@ def test_the_papers_outer_step_is_warned_of_in_the_first_ninth_of_a_long_run(tmp
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=compare_text"]
     command += ["arm=decoupled", "seed=11", "trainer.max_steps=7200", "budget.tokens=780000"]
     command += ["task.module.optimizer.kind=muon", "task.module.optimizer.schedule=cosine"]
-    command += ["algorithm=paper", f"hydra.sweep.dir={tmp_path}"]
+    command += ["algorithm=paper", "algorithm.clock=own", f"hydra.sweep.dir={tmp_path}"]
     subprocess.run(command, check=True, timeout=800)
     (run,) = runs_in(tmp_path)
     assert warns_of_overshoot(run)
