@@ -31,8 +31,10 @@ data:
   text_field: text               # column of parquet, key of jsonl
   sequence_length: 1024          # tokens
   batch_size: 8                  # sequences a step and rank
-  num_workers: 0                 # loader processes of each rank
+  num_workers: auto              # loader processes of each rank; auto: up to 2 on a GPU, else 0
   validation_samples: 512        # null: all
   shuffle_buffer: 1000           # samples that are shuffled together
+  shuffle_bytes: 134217728       # the most memory that these take in a loader process
+  order: mixed                   # or sequential: the order and the held-out part of 0.2.0
   max_skipped: 0.1               # share of bad samples above which the run fails
   seed: ${seed}

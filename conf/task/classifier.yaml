@@ -11,6 +11,7 @@ module:
   label_smoothing: 0.0
   train: ${task.data.train}      # for the number of classes
   classes: ${task.data.classes}
+  columns: ["${task.data.image_column}", "${task.data.label_column}"]  # for the number of classes
   compile: false                 # torch.compile, block by block
   activation_checkpointing: false  # recompute each block in the backward pass
   peak_tflops: null              # of a device, for the MFU; null: by its name
@@ -26,12 +27,16 @@ module:
 
 data:
   _target_: dd_lightning.tasks.streaming.ClassStreamDataModule
-  train: ""                      # a folder of classes, or webdataset shards with .cls
+  train: ""                      # images in classes: docs/data.md
   validation: null               # null: the validation files beside train, else a held-out part
-  classes: null                  # null: the folders' names; a number, a list, or a file of names
+  classes: null                  # null: the data's own names; a number, a list, or a file of names
+  image_column: null             # of Parquet or Arrow; null: a usual name
+  label_column: null             # of Parquet or Arrow; null: a usual name
   batch_size: 64                 # images a step and rank
-  num_workers: 0                 # loader processes of each rank
+  num_workers: auto              # loader processes of each rank; auto: up to 8 on a GPU, else 0
   validation_samples: 512        # null: all
   shuffle_buffer: 1000           # samples that are shuffled together
+  shuffle_bytes: 134217728       # the most memory that these take in a loader process
+  order: mixed                   # or sequential: the order and the held-out part of 0.2.0
   max_skipped: 0.1               # share of bad samples above which the run fails
   seed: ${seed}

@@ -26,12 +26,15 @@ module:
 
 data:
   _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
-  train: ""                      # webdataset shards, or a CSV or TSV of path and caption
+  train: ""                      # images with captions: docs/data.md
   validation: null               # null: the validation files beside train, else a held-out part
   zero_shot: null                # a folder of classes, for zero-shot accuracy
+  image_folder: null             # of the paths in a table or JSON file; null: near that file
   batch_size: 64                 # pairs a step and rank
-  num_workers: 0                 # loader processes of each rank
+  num_workers: auto              # loader processes of each rank; auto: up to 8 on a GPU, else 0
   validation_samples: 512        # null: all
   shuffle_buffer: 1000           # samples that are shuffled together
+  shuffle_bytes: 134217728       # the most memory that these take in a loader process
+  order: mixed                   # or sequential: the order and the held-out part of 0.2.0
   max_skipped: 0.1               # share of bad samples above which the run fails
   seed: ${seed}

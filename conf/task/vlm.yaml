@@ -36,9 +36,12 @@ data:
   text: null                     # plain text that is mixed in, as causal_lm's train
   text_batch_size: 0             # its sequences in each step and rank
   text_length: 128               # their tokens
+  image_folder: null             # of the paths in a table or JSON file; null: near that file
   batch_size: 16                 # samples a step and rank
-  num_workers: 0                 # loader processes of each rank
+  num_workers: auto              # loader processes of each rank; auto: up to 8 on a GPU, else 0
   validation_samples: 512        # null: all
   shuffle_buffer: 1000           # samples that are shuffled together
+  shuffle_bytes: 134217728       # the most memory that these take in a loader process
+  order: mixed                   # or sequential: the order and the held-out part of 0.2.0
   max_skipped: 0.1               # share of bad samples above which the run fails
   seed: ${seed}

@@ -125,7 +125,7 @@ def _messages(turn: Mapping[str, Any]) -> Messages:
 
 
 def _parts(content: Any) -> list[dict[str, Any]]:
-    parts = []
+    parts: list[dict[str, Any]] = []
     for part in content if isinstance(content, list) else [] if content is None else [content]:
         kind = part.get("type") if isinstance(part, Mapping) else None
         if isinstance(part, str | int | float) and part is content:

@@ -49,10 +49,13 @@ def dataset_files(
     """
     found: dict[str, list[File]] = {TRAIN: [], VALIDATION: [], TEST: []}
     path, where = os.path.expanduser(path), f"{setting} names the data set {path!r}"
+    where += "" if os.path.exists(path) else " (here there is no file of that name)"
+    # A bare name may be a mistyped path, on a machine that never reaches the hub.
+    ask = partial(_asked, path=path, where=where, waits=bool(subsets or split or revision))
     with _library(where) as datasets:
-        load = partial(_asked, datasets.load_dataset_builder, path, revision, where)
+        load = partial(ask, datasets.load_dataset_builder, revision=revision)
         if list(subsets) == [ALL]:
-            names = _asked(datasets.get_dataset_config_names, path, revision, where)
+            names = ask(datasets.get_dataset_config_names, revision=revision)
             subsets = subsets if ALL in names else names
         progress = ProgressLog(f"listing {path}", "subsets", len(subsets))
         for subset in subsets or [None]:  # type: ignore[list-item]
@@ -81,10 +84,7 @@ def _library(where: str) -> Iterator[Any]:
     try:
         import datasets
     except ImportError as error:
-        raise SettingError(
-            f"{where}. If a file or folder is meant, there is none; a data set needs "
-            "pip install 'dd-lightning[datasets]'"
-        ) from error
+        raise SettingError(f"{where}, which needs pip install 'dd-lightning[datasets]'") from error
     config = datasets.config
     before = config.USE_PARQUET_EXPORT, config.HF_UPDATE_DOWNLOAD_COUNTS
     config.USE_PARQUET_EXPORT = config.HF_UPDATE_DOWNLOAD_COUNTS = False
@@ -94,16 +94,14 @@ def _library(where: str) -> Iterator[Any]:
         config.USE_PARQUET_EXPORT, config.HF_UPDATE_DOWNLOAD_COUNTS = before
 
 
-def _asked(
-    call: Callable[..., Any], path: str, revision: str | None, where: str, **more: Any
-) -> Any:
-    """The library's answer; an outage is waited out, and a wrong name is refused at once."""
+def _asked(call: Callable[..., Any], path: str, where: str, waits: bool, **more: Any) -> Any:
+    """The library's answer; a wrong name is refused at once, and an outage unless it `waits`."""
     import datasets
     from datasets.exceptions import DataFilesNotFoundError, DatasetNotFoundError
 
     def ask() -> Any:
         try:
-            return call(path, revision=revision, **more)
+            return call(path, **more)
         except Exception as error:
             if isinstance(error, ValueError | RuntimeError):
                 advice = "a subset is named as {path: ..., subset: NAME}, by a list, or as `all`"
@@ -111,6 +109,8 @@ def _asked(
                 os.path.isdir(path) or datasets.config.HF_HUB_OFFLINE
             ):
                 advice = "check the name or path; a gated or private set needs HF_TOKEN"
+            elif not waits and isinstance(error, OSError):
+                raise fetch.FetchError(f"{where}, but the hub fails: {error}") from error
             elif isinstance(error, FileNotFoundError) and "LocalEntryNotFound" in str(error):
                 raise ConnectionError(str(error)) from None  # the library's word for a status 5xx
             else:

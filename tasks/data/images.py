@@ -334,7 +334,7 @@ def _conversation(messages: Messages, images: Sequence[bytes]) -> Example:
     return Example(images[0] if images else b"", answers, messages=messages, more=tuple(images[1:]))
 
 
-def _caption_lines(cell: object) -> bytes:
+def _caption_lines(cell: Any) -> bytes:
     """A line for a string, whatever paragraphs it has, or for each string of a list."""
     captions = cell if isinstance(cell, list) else [cell]
     if not all(isinstance(one, str) for one in captions):

@@ -49,6 +49,7 @@ class ClassifierModule(PretrainingModule):
         min_crop: share of an image's area that a random training crop has at least.
         flip: mirror half of the training images.
         label_smoothing: of the training loss.
+        columns: the `image_column` and `label_column` of `train`.
         training: arguments of `PretrainingModule`.
     """
 
@@ -64,6 +65,7 @@ class ClassifierModule(PretrainingModule):
         min_crop: float = 0.08,
         flip: bool = True,
         label_smoothing: float = 0.0,
+        columns: Sequence[str | None] = (None, None),
         **training: Any,
     ) -> None:
         require_packages("ClassifierModule")
@@ -80,7 +82,7 @@ class ClassifierModule(PretrainingModule):
         if not isinstance(pretrained, bool) and not Path(hub.located(pretrained)).is_file():
             raise SettingError(f"pretrained is {pretrained!r}; allowed: true, false, a file.")
         self._name, self._pretrained = model, pretrained
-        self._data = train, classes
+        self._data = train, classes, "train", columns[0], columns[1]
         self._classes = classes if isinstance(classes, int) else None
         self._size = int(check_number("image_size", image_size, 1))
         self._min_crop = 1.0 if min_crop == 1 else check_number("min_crop", min_crop, 0, 1)

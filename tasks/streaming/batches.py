@@ -22,7 +22,7 @@ from dd_lightning.tasks.data.records import (
 
 from .feeds import Feed, Mixture
 from .shares import Source
-from .stream import Mixing, RecordStream
+from .stream import MIXTURE_LANES, Mixing, RecordStream
 
 MakeFeed = Callable[[RecordStream, Inspector, int | None], Feed]
 
@@ -101,6 +101,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
 
     def _mixture(self, ingredient: Ingredient, reader: int, readers: int) -> Mixture:
         plan, feeds = self._plan, []
+        lanes = min(self._mixing.lanes, max(2, MIXTURE_LANES // len(ingredient.sources)))
         for source in ingredient.sources:
             # slots first: they stay disjoint whatever ranks and loader processes each learner has
             part = source.share(source.part, plan.data_slot, plan.num_data_slots)
@@ -111,7 +112,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
                 ingredient.formats,
                 plan.seed,
                 self._window,
-                self._mixing,
+                self._mixing._replace(lanes=lanes),
                 source.held_out,
             )
             inspector = Inspector(source.name, len(stream.files), Account(), self._max_skipped)

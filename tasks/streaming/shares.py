@@ -162,7 +162,8 @@ class Source:
 
         def in_file(place: Fraction) -> Fraction:
             layer, rest = divmod(place * layers, 1)
-            within = min(max((rest * int(self.borders[-1]) - start) / (end - start), 0), 1)
+            within = (rest * int(self.borders[-1]) - start) / (end - start)
+            within = min(max(within, Fraction(0)), Fraction(1))
             # rounded up in some files and down in others
             low, high = ((at * steps + number % layers) // layers for at in (layer, layer + 1))
             return Fraction(low + within * (high - low)) / steps

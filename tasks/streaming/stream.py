@@ -36,7 +36,8 @@ from .lanes import Cursor, Lane, pieces_of, shuffled_on_disk
 from .shares import Source
 
 log = logging.getLogger(__name__)
-LANES = 16
+LANES = 16  # of a source,
+MIXTURE_LANES = 64  # and of all components of a mixture together
 FEW_LANES = 8  # fewer mix too little, so that a small source is shuffled on disk
 SHUFFLE_BYTES = 2**27
 LANES_MEMORY = 3  # times `Mixing.memory_bytes`, for all open lanes
@@ -183,7 +184,7 @@ class RecordStream:
             each = share / (sum(piece.width for piece in pieces) or 1)
             for some in (pieces[index::count] for index in range(count)):
                 lanes.append(Lane(file, chunks, some, each * sum(piece.width for piece in some)))
-        is_worth = self.source.is_small and len(lanes) < FEW_LANES
+        is_worth = self.source.is_small and len(lanes) < min(FEW_LANES, max(2, self.mixing.lanes))
         for index, lane in enumerate(lanes if self.mixing.is_thorough else ()):
             if lane.chunks.has_paths or (is_worth and lane.chunks.access != "range"):
                 seed, most = [*self._seed, _ON_DISK, epoch, index], DISK_BYTES // len(lanes)

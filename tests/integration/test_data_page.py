@@ -62,6 +62,13 @@ def test_each_command_finds_its_data(values, arguments):
     assert account.sources and account.held_out and not account.count("skipped")
 
 
+def test_a_stored_configuration_without_an_order_is_read_as_0_2_0_read_it(values):
+    given = values(*COMMANDS[0])
+    assert build_data(given).order == "mixed"
+    del given["task"]["data"]["order"]
+    assert build_data(given).order == "sequential"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", COMMANDS, ids=" ".join)
 def test_each_command_trains_and_gives_its_account(values, arguments, tmp_path):

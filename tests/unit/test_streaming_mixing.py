@@ -149,6 +149,15 @@ def test_a_bound_that_overrides_the_shuffle_buffer_says_so(stream, root, caplog)
     assert caplog.text.count("shuffle_buffer is 20, but only 10 samples") == 1
 
 
+@pytest.mark.parametrize("suffix", ["parquet", "arrow"])
+@pytest.mark.parametrize(("memory", "warns"), [(30_000, True), (300_000, False)])
+def test_large_row_groups_are_not_all_open_at_once(stream, root, caplog, suffix, memory, warns):
+    write_sorted(root, suffix, [25] * 8, width=1000)
+    files = {n // 25 for n in numbers_in(train(stream(shuffle_bytes=memory, batch_size=5), 1))}
+    assert len(files) <= 2 if warns else len(files) == 8
+    assert ("stored in large groups" in caplog.text) == warns
+
+
 def test_one_image_at_a_time_has_its_full_size(stream, root, monkeypatch):
     decoded, decode = [], images.decode_image
 

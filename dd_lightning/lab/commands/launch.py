@@ -58,6 +58,7 @@ from dd_lightning.lab.launch import (
     watch_run,
     without_effect,
 )
+from dd_lightning.lab.launch.settings import with_order
 from dd_lightning.lab.launch.site_settings import SITES, with_sites
 from dd_lightning.lab.launch.view import last_line
 from dd_lightning.lab.report import objective_of
@@ -258,6 +259,8 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
         values = read_run(folder, resume, changes)
         for sentence in without_effect(overrides):
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
+    else:
+        values = with_order(values, "mixed")
     settings = check_settings(values)
     if settings.resume is None and (folder / TAPE).exists():
         raise SettingError(

@@ -366,8 +366,16 @@ def data_share(values: Mapping[str, Any], learner: str, slot: int, slots: int) -
 
 def is_streamed(values: Mapping[str, Any]) -> bool:
     """Whether the task's data is one of ours that takes `train=False` and `validation=False`."""
-    target = values["task"].get("data", {}).get("_target_", "")
+    target = (values["task"].get("data") or {}).get("_target_", "")
     return target.startswith("dd_lightning.tasks.streaming.")
+
+
+def with_order(values: Mapping[str, Any], order: str) -> dict[str, Any]:
+    """Give streamed data this `order`, unless it has one. Every new run stores one, so a run's
+    configuration without it is of 0.2.0, which read in the sequential order."""
+    if not is_streamed(values) or "order" in values["task"]["data"]:
+        return dict(values)
+    return merged(values, {"task": {"data": {"order": order}}})
 
 
 def at_home(values: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -29,6 +29,7 @@ from dd_lightning.lab.launch.settings import (
     data_files,
     data_share,
     learner_values,
+    with_order,
 )
 from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, REFUSED
 from dd_lightning.protocol import read_struct
@@ -50,7 +51,8 @@ def build_data(
     """The data of `task.data`, for one learner's share of it (see `takes_slots`). Raises ValueError
     for a setting that it refuses."""
     share = {"data_slot": data_slot, "num_data_slots": num_data_slots}
-    return _build(at_home(values), "data", **(share if takes_slots(values) else {}))
+    values = with_order(at_home(values), "sequential")
+    return _build(values, "data", **(share if takes_slots(values) else {}))
 
 
 def takes_slots(values: Mapping[str, Any]) -> bool:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 
@@ -28,6 +29,7 @@ from .reading import (
     Row,
     opened,
     peek,
+    read_at,
     require,
 )
 
@@ -45,8 +47,10 @@ def open_arrow(file: File, reading: Reading) -> Iterator[Chunks]:
             if peek(stream).startswith(b"ARROW1"):
                 reader = arrow.ipc.open_file(stream)
                 batches = map(reader.get_batch, range(reader.num_record_batches))
+                memory = (file.size or 0) // max(1, reader.num_record_batches)
             else:
                 batches = reader = arrow.ipc.open_stream(stream)
+                memory = _next_batch_bytes(stream)
         columns = reading.columns(reader.schema.names)
 
         def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
@@ -63,9 +67,20 @@ def open_arrow(file: File, reading: Reading) -> Iterator[Chunks]:
                         yield Record(name, size, done, row, reading.decode, number, at)
                     first, offset = first + len(batch), offset + batch.nbytes
 
-        # `datasets` writes 100 images or 1,000 texts a batch; only reading one would tell its size
-        memory = min(file.size or 0, 2**23 if reading.image_path is None else 2**26)
-        yield with_schema(Chunks(1, read, "stream", memory), reader.schema, columns, reading)
+        yield with_schema(Chunks(1, read, "stream", 2 * memory), reader.schema, columns, reading)
+
+
+def _next_batch_bytes(stream: IO[bytes]) -> int:
+    """`bodyLength` of a stream's next message, which pyarrow tells only after reading the body."""
+    head = read_at(stream, start := stream.tell(), 256)[8:]
+    stream.seek(start)
+    try:  # the fourth field of a flatbuffer's root table
+        (table,) = struct.unpack_from("<I", head)
+        fields = table - struct.unpack_from("<i", head, table)[0]
+        size, at = struct.unpack_from("<H8xH", head, fields)
+        return struct.unpack_from("<Q", head, table + at)[0] if size >= 12 and at else 0
+    except struct.error:  # it has no rows
+        return 0
 
 
 def own_rows(batch: Any, first: int, owns: Callable[[int], bool]) -> Iterator[tuple[int, Row, int]]:
