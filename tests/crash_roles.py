@@ -39,6 +39,7 @@ SETTINGS = (
     "algorithm.sync_every=6",
     "algorithm.quorum=2",
     "algorithm.min_learners=2",
+    "algorithm.clock=own",  # the accounts are compared with exactly STEPS steps
     "timeouts.reanchor=20",
     "timeouts.rejoin=8",
     "timeouts.resume=60",

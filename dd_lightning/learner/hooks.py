@@ -131,6 +131,12 @@ class LearnerHooks(Strategy):
         return self._slot.count
 
     @property
+    def steps(self) -> int:
+        """The position in the schedule, which follows the run: compute a rate from this, and not
+        from `global_step`. Outside a fit it is `global_step`."""
+        return self._trainer.global_step if self._session is None else self._session.steps
+
+    @property
     def boundary_s(self) -> float | None:
         """Seconds that the last step boundary took, waits not counted; None before the first."""
         return None if self._session is None else self._session.boundary_s

@@ -357,6 +357,8 @@ class Donations(SyncerPlugin):
     def admitted(self, member: Member) -> dict[str, Any]:
         """Whether a state is promised: to who lacks one, and does not begin at step 0."""
         donated = member.join.wants_state and self.run.initialized and member.start_step > 0
+        if member.pace.begins_at is not None and member.pace.begins_at == member.join.max_steps:
+            donated = False  # it has no step left
         member.join_row_waits = donated
         return {"donated": donated}
 

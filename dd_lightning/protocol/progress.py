@@ -65,7 +65,6 @@ class RunProgress:
     def __init__(self, run: RunState) -> None:
         self.run = run
         self.end: End | None = None
-        self._step_s = 0.0  # of the learner that sets the pace
         self._bunch = 0  # by so many steps the reports may be behind
         self._clocks = 0  # sent in this epoch
         self._undone: set[str] = set()  # learners whose position a rollback has made void
@@ -73,7 +72,7 @@ class RunProgress:
     @property
     def slack(self) -> int:
         """By how many steps a learner may differ from the run before it is corrected."""
-        jitter = int(JITTER_S / self._step_s) if self._step_s else 0
+        jitter = int(JITTER_S / self.run.step_s) if self.run.step_s else 0
         return max(2, self.run.config.algorithm.sync_every // 3, jitter)
 
     def follows(self, member: Member) -> bool:
@@ -183,7 +182,7 @@ class RunProgress:
         if not (voters := [one for one in self._voters(now) if not self.ends(one)]):
             return
         self._bunch = max(one.pace.bunch for one in voters)
-        self._step_s = -_reached_by_most(voters, lambda one: -(one.steps.value or 0.0))
+        self.run.step_s = -_reached_by_most(voters, lambda one: -(one.steps.value or 0.0))
         if run.config.budget_tokens is not None and self.follows(voters[0]):
             run.progress = self.target(voters[0])
             return
@@ -196,7 +195,7 @@ class RunProgress:
     def is_ahead(self, member: Member) -> bool:
         """Whether the learner steps faster than the run moves. Rounds do not follow it."""
         step_s = member.steps.value or math.inf
-        return self.follows(member) and 1.5 * step_s < self._step_s
+        return self.follows(member) and 1.5 * step_s < self.run.step_s
 
     def _correct(self, member: Member, message: Progress, now: float) -> None:
         run, pace = self.run, member.pace
@@ -205,16 +204,18 @@ class RunProgress:
         is_on_its_way = pace.sent is not None and pace.sent != message.clock
         if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
             return
-        ratio = (member.steps.value or self._step_s) / self._step_s if self._step_s else 1.0
+        ratio = (
+            (member.steps.value or self.run.step_s) / self.run.step_s if self.run.step_s else 1.0
+        )
         ratio = 1.0 if abs(ratio - 1) < SAME_PACE else ratio
         scale, overtime = 1.0, 0  # positions for each step of the learner that sets the pace
         if (budget := run.config.budget_tokens) and (length := member.join.max_steps):
-            tokens = sum(map(_tokens_per_s, self._voters(now))) * self._step_s
+            tokens = sum(map(_tokens_per_s, self._voters(now))) * self.run.step_s
             scale = length * tokens / budget or 1.0
             overtime = math.ceil(OVERTIME * length + 2 * run.config.algorithm.sync_every * scale)
         target = self.target(member)
-        error, slack = pace.position - target, self.slack * max(1.0, scale)
-        slack *= 2 if overtime else 1  # merged tokens come in lumps
+        # under a budget more is allowed, since merged tokens come in lumps
+        error, slack = pace.position - target, self.slack * (max(2.0, scale) if overtime else 1)
         if not -slack <= error <= slack + self._bunch or (overtime and message.clock is None):
             self._send(member, now, target, ratio * scale, error > 3 * slack, overtime)
             if ratio == 1:
@@ -248,10 +249,10 @@ class RunProgress:
             return
         if run.config.budget_tokens is not None and not run.has_met_budget:
             return
-        stride = (member.steps.value or 0.0) / self._step_s if self._step_s else 0.0
+        stride = (member.steps.value or 0.0) / self.run.step_s if self.run.step_s else 0.0
         if run.has_met_budget or position <= run.progress + 2 * (self.slack + stride):
             run.progress = max(run.progress, position)
-            tell_s = now + self.slack * self._step_s
+            tell_s = now + self.slack * self.run.step_s
             self.end = End(now, position, member.join.max_steps, tell_s)
             run.is_at_its_end = all(map(self.ends, run.members.values()))
 

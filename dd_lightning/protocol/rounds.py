@@ -15,6 +15,7 @@ from dataclasses import replace
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol.actions import Forget, Merge, MergeResult
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
+from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merge_choice import MergeChoice
@@ -73,8 +74,16 @@ class Rounds:
         run.book.next_round += 1
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
         fragment = round_.fragment
+        answers_s = now if round_.reanchor else answers_at(run, asked, now)
+        round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
-            self.ask(round_, member, now)
+            if (at_s := asked_at(member, answers_s)) <= now:
+                self.ask(round_, member, now)
+            else:
+                round_.unanswered[member.learner] = SentPull(
+                    member.generation, at_s, at_s, is_deferred=True
+                )
+                self.room.promise(round_, member, self.lacks_base(member, fragment))
         for held in run.final_inbox.pop(fragment, {}).values():
             if self._is_still_new(held):
                 round_.finals[held.learner] = held
@@ -163,10 +172,11 @@ class Rounds:
             self.run.say(member.session, pull)
 
     def _pace_of(self, member: Member) -> int:
-        """How many steps the fastest learner makes in one of this learner's."""
-        steps = (one.steps.value for one in self.run.members.values() if one.state == TRAINING)
-        fastest_s = min(filter(None, steps), default=math.inf)
-        return max(1, round(min((member.steps.value or 0.0) / fastest_s, len(self.run.versions))))
+        """For how many of the fastest learner's steps pulls may reach this one at once."""
+        training = [one for one in self.run.members.values() if one.state == TRAINING]
+        fastest_s = min(filter(None, (one.steps.value for one in training)), default=math.inf)
+        between_s = max(member.steps.value or 0.0, head_start_s(self.run, training))
+        return max(1, round(min(between_s / fastest_s, len(self.run.versions))))
 
     def expect_back(self, member: Member, header: ContributionHeader, now: float) -> None:
         """Its connection was cut in that upload. It stays on the round's roster for a while, no
@@ -174,6 +184,12 @@ class Rounds:
         round_, timeouts = self.run.book.open.get(header.fragment), self.run.config.timeouts
         if round_ is not None and round_.key == header.key and member.learner in round_.unanswered:
             round_.unanswered[member.learner].back_by_s = now + min(timeouts.rejoin, timeouts.lease)
+
+    def send_deferred(self, member: Member) -> None:
+        """The learner has made its last step: there is no later moment to ask it at."""
+        for round_ in self.run.book.open.values():
+            if (asked := round_.unanswered.get(member.learner)) and asked.is_deferred:
+                self.send_pull(round_, member)
 
     def ask_again(self, member: Member, now: float) -> None:
         """After a re-attach: what the learner was asked before may never have arrived."""
@@ -704,13 +720,18 @@ class Rounds:
                     self.strike(round_, learner, now)
                     if run.book.open.get(round_.fragment) is not round_:
                         break  # too few are left for the quorum: it was cancelled
-                elif now >= asked.sent_s + self.pull_timeout(member, step):
-                    asked.sent_s = now
+                elif now >= self._sends_at(asked, member, step):
+                    asked.sent_s, asked.is_deferred = now, False
                     self.send_pull(round_, member)
+            if round_.grace_from_s is not None and now >= round_.grace_from_s:
+                round_.grace_from_s = None
             self.close_if_ready(round_, now)
             deadline = round_.deadline
             if round_.closed_s is None and deadline is not None and now >= deadline:
                 self._close(round_, now)
+
+    def _sends_at(self, asked: SentPull, member: Member, step: float) -> float:
+        return asked.sent_s + (0.0 if asked.is_deferred else self.pull_timeout(member, step))
 
     def patience_s(self, round_: Round, member: Member) -> float:
         """How long a round waits for a member. The answer comes after the step that it is in, and
@@ -739,6 +760,8 @@ class Rounds:
         member, which its answer to another round may have shortened."""
         for round_ in self.run.book.open.values():
             ends = [self._waits_until(round_, learner) for learner in round_.unanswered]
+            ends += [one.sent_s for one in round_.unanswered.values() if one.is_deferred]
+            ends += [] if round_.grace_from_s is None else [round_.grace_from_s]
             if round_.deadline is not None and not self.run.is_held_back(round_):
                 ends.append(round_.deadline)
             if min(ends, default=math.inf) <= now:
@@ -753,10 +776,12 @@ class Rounds:
         for round_ in run.book.open.values():
             if round_.deadline is not None:
                 times.append(round_.deadline)
+            if round_.grace_from_s is not None:
+                times.append(round_.grace_from_s)
             for learner, asked in round_.unanswered.items():
                 member = run.members[learner]
                 times.append(self._waits_until(round_, learner))
-                times.append(asked.sent_s + self.pull_timeout(member, step))
+                times.append(self._sends_at(asked, member, step))
         return times
 
     # ------------------------------------------------------------------ rows of the tape

@@ -55,6 +55,7 @@ class SentPull:
     first_s: float
     sent_s: float
     back_by_s: float = math.inf  # its upload was cut: so long it may come back for the rest
+    is_deferred: bool = False  # the pull leaves at `first_s` (`head_start.py`)
 
 
 @dataclass(slots=True)
@@ -80,6 +81,7 @@ class Round:
     quorum_s: float | None = None
     grace_s: float | None = None
     closed_s: float | None = None
+    grace_from_s: float | None = None  # no grace window begins before the head start is over
 
     @property
     def key(self) -> RoundKey:
@@ -112,7 +114,8 @@ class Round:
         """Whether as many as the quorum have contributed, or all who can."""
         if self.awaiting:
             return False
-        return self.complete or (not self.reanchor and len(self.contributions) >= self.quorum)
+        waits = self.reanchor or self.grace_from_s is not None
+        return self.complete or (not waits and len(self.contributions) >= self.quorum)
 
     @property
     def deadline(self) -> float | None:
@@ -379,6 +382,7 @@ class RunState:
         self.started = False  # rounds may open
         self.clock = RunClock(config.quorum)
         self.progress = 0  # steps of the schedule that the run has made (`progress.py`)
+        self.step_s = 0.0  # of the learner that sets the pace
         self.steps_planned: int | None = None  # of the first learner, by which `auto` was decided
         self._prepare_rounds()
         self.early: dict[int, dict[str, Contribution]] = {}  # unasked, for rounds still to open

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 from dd_lightning.algorithm import in_flight_bound
+from dd_lightning.protocol.head_start import head_start_s
 from dd_lightning.protocol.members import (
     GONE,
     JOINING,
@@ -167,7 +168,7 @@ class Schedule:
         return in_flight_bound(
             median_rho(training),
             median_step(training),
-            run.grace.spent.value or 0.0,
+            (run.grace.spent.value or 0.0) + head_start_s(run, training),
             transfers[len(transfers) // 2] if transfers else 0.0,
             run.config.algorithm.sync_every,
             fragments,

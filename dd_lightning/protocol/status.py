@@ -146,8 +146,8 @@ class Advice:
             return
         if slow_step:
             cause = (
-                f"its step ({step:.3f} s, median {median:.3f} s). Give it a smaller batch, or let "
-                f"rounds wait for it with algorithm.grace_cap={math.ceil(step / median) + 1}"
+                f"its step ({step:.3f} s, median {median:.3f} s). Give it a smaller batch, or "
+                "raise algorithm.sync_every: it needs three steps between two merges"
             )
         elif member.rho_s is not None:
             cause = f"its link (pull to contribution {member.rho_s:.3f} s)"

@@ -377,6 +377,7 @@ class SyncerCore:
             return
         member.account.saw(message.odometer)
         member.step = max(member.step, message.step)
+        self.rounds.send_deferred(member)
         self.ending.finish(member, now)
         self._move(member, FINISHING, now)
         if message.reason != STOPPED_EARLY:

@@ -55,7 +55,7 @@ def drawn(tmp_path_factory):
             f"task.data.path={pictures}", f"task.data.batch_size={BATCH}",
             f"task.data.num_shards={SHARDS}", "task.module.vit.depth=1", "chaos=plan",
             f"chaos.faults=[{faults}]", "chaos.not_before=start", "checkpoint.every_s=0.5",
-            base=QUICK,
+            "algorithm.clock=own", base=QUICK,
         )  # fmt: skip
     tape = list(read_tape(folder / "run" / "tape.jsonl"))
     return [life for _, life in lives.values()], tape, streams

@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 def run(simulate):
     """Three learners of three speeds, K = 1: some contributions come too late."""
     speeds = ["simulate.speeds=[1,0.8,0.5]", "simulate.distribution=normal", "simulate.jitter=0.1"]
-    folder, _ = simulate("learners=3", "network=us_eu", "trainer.max_steps=36", *speeds)
+    folder, _ = simulate(
+        "learners=3", "network=us_eu", "trainer.max_steps=36", "algorithm.clock=own", *speeds
+    )
     return folder
 
 

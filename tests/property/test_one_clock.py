@@ -140,6 +140,7 @@ def test_at_a_third_of_the_speed_most_tokens_are_merged():
     specs = [spec(speed, jitter=0.05) for speed in (1, 1, 1 / 3)]
     fleet = fleet_of(*specs, algorithm=algorithm).run()
     assert fleet.share_merged("2") >= 0.8 and not fleet.warnings
+    assert fleet.share_merged("0") >= 0.94  # a step of 24 is lost without the slow one too
 
 
 def test_under_the_own_clock_each_learner_makes_its_steps():
