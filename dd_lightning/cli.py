@@ -26,6 +26,7 @@ COMMANDS = {
     "prepare": ("dd_lightning.lab.commands.prepare", "prepare a task's data before a run"),
     "status": ("dd_lightning.commands.status", "show a running run, from any machine"),
     "checkpoint": ("dd_lightning.commands.checkpoint", "save a whole run at one moment"),
+    "rollback": ("dd_lightning.commands.rollback", "take a run back to an earlier checkpoint"),
     "stop": ("dd_lightning.commands.stop", "end a running run; its learners leave"),
     "report": ("dd_lightning.lab.commands.report", "write the report of a run or a sweep"),
     "dashboard": ("dd_lightning.lab.commands.dashboard", "show runs in Aim"),

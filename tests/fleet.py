@@ -27,6 +27,7 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.rollback import rolled_back
 from tests.fleet_checks import check_core, check_learner
 from tests.fleet_cuts import FleetCuts
 from tests.fleet_learner import TICK, Life, Rounded, Spec
@@ -78,6 +79,7 @@ class Fleet:
         self.warnings: list[str] = []
         self.done: act.Done | None = None
         self.epoch, self.syncer_up = 1, True
+        self.rolled_back_in = 0  # the epoch of the last rollback
         self.theta: list[torch.Tensor] = []
         self.buffer: list[torch.Tensor] = []
         self.saves: list[dict] = []  # checkpoints that are on disk
@@ -199,6 +201,17 @@ class Fleet:
                 self.at(self.now + back_after, lambda t, life=life: life.connect(t))
         self.at(self.now + back_after, lambda t: self.restart_syncer(older))
 
+    def roll_back(self, back_after: float, older: int) -> None:
+        """The syncer ends, its folder goes back so many checkpoints, and it is resumed."""
+        self.kill_syncer(back_after)
+        newest, target = self.saves[-1], self.saves[max(0, len(self.saves) - 1 - older)]
+        self.epoch += 1
+        state, _ = rolled_back(target["state"], newest["state"], self.epoch, self.epoch)
+        self.saves = [
+            newest | {"state": state, "theta": target["theta"], "buffer": target["buffer"]}
+        ]
+        self.rolled_back_in = self.epoch
+
     def restart_syncer(self, older: int = 0) -> None:
         self.epoch += 1
         self.disturbed_s = self.now
@@ -207,6 +220,7 @@ class Fleet:
         self.make_core(restored=saved["state"] if saved else None, resumed=True)
         if saved:
             self.load(saved)
+            assert self.core.run.tokens_merged == saved["state"]["tokens_merged"]
         else:
             self.theta, self.buffer, self.intervals, self.history = [], [], {}, []
             self.left_out = {}
@@ -398,6 +412,7 @@ class Fleet:
             del self.history[p][min(self.history[p])]
         for held in used:
             c = held.header
+            assert c.base[0] > self.rolled_back_in, "work from before a rollback was merged"
             row = self.intervals.setdefault((held.incarnation, p), [])
             begin = c.odometer - c.tokens
             assert all(begin >= end or c.odometer <= start for start, end, _ in row), (

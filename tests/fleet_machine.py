@@ -167,6 +167,15 @@ class FleetMachine(RuleBasedStateMachine):
         if self.strikes():
             self.fleet.kill_syncer(back_after, older)
 
+    @precondition(lambda self: self.fleet.syncer_up)
+    @rule(after=SECONDS, back_after=st.sampled_from([1.0, 15.0]), older=st.integers(0, 2))
+    def the_run_is_rolled_back(self, after, back_after, older) -> None:
+        self.fleet.advance(after)
+        self.a_checkpoint_is_asked_for()
+        self.fleet.advance(3.0)
+        if self.fleet.saves and self.strikes():
+            self.fleet.roll_back(back_after, older)
+
     # ------------------------------------------------------------------ what must hold
 
     @invariant()

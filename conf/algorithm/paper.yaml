@@ -22,6 +22,6 @@ max_in_flight: auto  # rounds open at once; auto: from round trip and step time
 min_learners: null  # the first round waits for so many learners; null: K
 max_learners: null  # most learners at once, each with its own part of the data; null: `learners`
 on_lost_quorum: degrade  # fewer than K learners are left: degrade (K shrinks to them) | wait
-max_norm_ratio: 10  # the guard refuses updates so many times the usual size; null: off
+max_norm_ratio: 5  # the guard refuses updates so many times the usual size; null: off
 max_stale: 20  # a returning learner that missed more merges loads the global model at once
 clock: run  # what schedules and the end follow: run (its progress) | own (each learner's steps)

@@ -88,7 +88,9 @@ class _Line:
         self.address, self._keys = address, keys
         self._channel: OperatorChannel | None = None
 
-    def ask(self, what: str, timeout_s: float, cut: int) -> dict[str, Any] | OSError:
+    def ask(
+        self, what: str, timeout_s: float, cut: int = 0, body: dict[str, Any] | None = None
+    ) -> dict[str, Any] | OSError:
         """The answer's body, connecting included; or why there is none."""
         deadline = time.monotonic() + timeout_s
         try:
@@ -96,7 +98,7 @@ class _Line:
                 found = lookup(self.address, min(timeout_s, CONNECT_S))
                 left_s = min(max(0.01, deadline - time.monotonic()), CONNECT_S)
                 self._channel = OperatorChannel(found, connect_timeout_s=left_s, keys=self._keys)
-            return self._channel.ask(what, max(0.01, deadline - time.monotonic()), cut)
+            return self._channel.ask(what, max(0.01, deadline - time.monotonic()), cut, body)
         except OSError as error:
             if not isinstance(error, Declined):  # after that the connection still works
                 self.close()
@@ -143,13 +145,7 @@ class Asker:
             OSError: it cannot be reached, or did not answer.
         """
         bodies, errors = self._statuses()
-        count = int((bodies[0]["shard"] or "0/1").partition("/")[2])
-        lacking = ""
-        if count > len(self._lines):
-            lacking = (
-                f"the run has {count} syncers; give all addresses, or its folder "
-                f"(given: {self._where})"
-            )
+        count, lacking = len(self._lines), self._lacking(bodies[0])
         if what == "status":
             status = bodies[0] if len(self._lines) == 1 else _one_status(bodies, errors)
             status["warnings"] += [f"this is a part of the run: {lacking}"] if lacking else []
@@ -169,6 +165,33 @@ class Asker:
                 "where one still runs, end it there."
             )
         return bodies[0]
+
+    def count_syncers(self) -> int:
+        """How many the run has. Raises as `ask`, unless all of them answer."""
+        bodies, errors = self._statuses()
+        if errors:
+            raise errors[0]
+        if lacking := self._lacking(bodies[0]):
+            raise Declined(lacking)
+        return len(bodies)
+
+    def ask_each(self, what: str, fields: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+        """Ask one syncer after the other, each with a `Query.body` of its own. Raises as `ask`."""
+        bodies = []
+        for line, own in zip(self._lines, fields, strict=True):
+            if isinstance(answer := line.ask(what, self.timeout_s, body=dict(own)), OSError):
+                raise answer
+            bodies.append(answer)
+        return bodies
+
+    def _lacking(self, status: Mapping[str, Any]) -> str:
+        """What to say if the run has syncers whose addresses are not known."""
+        count = int((status["shard"] or "0/1").partition("/")[2])
+        if count <= len(self._lines):
+            return ""
+        return (
+            f"the run has {count} syncers; give all addresses, or its folder (given: {self._where})"
+        )
 
     @property
     def _where(self) -> str:
@@ -264,6 +287,8 @@ def _one_status(parts: Sequence[Mapping[str, Any]], away: Sequence[OSError]) -> 
     }
     whole["averaged"] = sorted(set(whole["averaged"]))
     missing = [f"a syncer is away, and its part is stalled: {_one_line(one)}" for one in away]
+    if len({part["rollbacks"] for part in parts}) > 1:
+        missing.append("only some syncers were rolled back: repeat `dd-lightning rollback`")
     whole["warnings"] += missing
     whole["problems"] = list(dict.fromkeys(whole["problems"] + missing))
     whole["merge_age_s"] = max(part["merge_age_s"] for part in parts)

@@ -80,6 +80,7 @@ class Attachment:
         self.has_final_weights = False  # the run has ended together
         self.finish_reason = ""  # told to finish, and why
         self.is_released = False
+        self.rollbacks: int | None = None  # as the last welcome said
         self.stay_s = 0.0  # when it was last told that more of its last work will be asked for
         self.cuts = CutOrders(self.say)
         self._core: LearnerCore | None = None  # once admitted
@@ -141,6 +142,7 @@ class Attachment:
         for taken in self._taken:
             self.say(taken)
         self.is_donated = welcome.donated
+        self.rollbacks = welcome.rollbacks
         part, self._part = self._part, None
         if part is not None and welcome.cut:
             restore_cut(self._core, part["ledger"], welcome, self.comm.codec.encode)
@@ -156,6 +158,7 @@ class Attachment:
                     stacklevel=2,
                 )
         if welcome.reload:
+            log.warning("this learner reloads the global weights, and resets its optimizer")
             self._core.reload()
 
     def take(self, delivery: Delivery) -> bool:

@@ -172,6 +172,7 @@ class Joining:
             start_step=int(restored.get("start_step", 0)),
             state_from="checkpoint" if restored else "cold",
             state_step=step,
+            state_epoch=int(restored.get("epoch", 0)),
             wants_state=self.wants_state,
             data_position=int(restored.get("data_position", 0)),
             skips=options.skip_to is not None,

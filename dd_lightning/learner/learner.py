@@ -483,7 +483,17 @@ class Learner:
         schedules.follow(*counts())
         self._rates = StepRates(optimizers, schedules, counts)
         self._hooks += self._rates.hooks
+        self._reset_after_reload()
         if session.steps and not self.has_checkpoint and not any(one.state for one in optimizers):
+            self._warm_up()
+
+    def _reset_after_reload(self) -> None:
+        """The optimizers' state belongs to the weights that a reload has replaced."""
+        if self._joined.reset_inner:
+            self._joined.copies.settle()
+            for optimizer in self.optimizers:
+                optimizer.state.clear()
+            self._joined.reset_inner = False
             self._warm_up()
 
     def _warm_up(self) -> None:
@@ -553,11 +563,7 @@ class Learner:
         else:
             session.poll()
             self._count_skipped()
-        if session.reset_inner:
-            for optimizer in self.optimizers:
-                optimizer.state.clear()
-            session.reset_inner = False
-            self._warm_up()
+        self._reset_after_reload()
         if adapter.must_exit():
             error = Terminated(LEFT_CODE)
             self.leave(error)

@@ -74,6 +74,7 @@ class LearnerSession:
         self.bound = first.join.bound  # what ends its loop
         self.rate: float | None = None  # the learning rate of its last step
         self._first = first
+        self._rollbacks: set[int | None] = set()  # their number, when all syncers last agreed
         self._others: Callable[[Attachment], list[Attachment]] | None = others
         self._inner: InnerExchange | None = None
         self._told_to_stop = told_to_stop
@@ -517,6 +518,8 @@ class LearnerSession:
         Θ is loaded anew, all of the model is, and the inner optimizer begins anew."""
         self.copies.settle()
         admitted = [one for one in self.syncers if one.is_admitted]
+        if self._awaits_rollback(admitted):
+            return False
         reloads = any(one.core.reload_is_due for one in admitted)
         self.reset_inner |= reloads
         sent = 0
@@ -527,6 +530,19 @@ class LearnerSession:
             one.hand_over(out)
             sent += len(out)
         return sent > 0
+
+    def _awaits_rollback(self, syncers: Sequence[Attachment]) -> bool:
+        """Whether only some parts of the model are back yet. Steps with the others would spoil
+        them, so nothing is exchanged until all can be loaded at one boundary."""
+        counts = {one.rollbacks for one in syncers} - {None}
+        if counts == self._rollbacks or not all(one.core.loaded for one in syncers):
+            return False
+        if len(counts) > 1 or any(
+            one.core.reloading and not one.core.reload_is_due for one in syncers
+        ):
+            return True
+        self._rollbacks = counts
+        return False
 
     def _report(
         self, state: str = "training", seconds: float | None = None, loss: float | None = None

@@ -8,7 +8,8 @@ merge settles the tokens that its contribution covers; what is passed over is lo
 overlap   trained between a merged snapshot and the apply that overwrote it
 absent    overwritten, and in no merge
 mixed     the share that `apply: mix` does not keep
-rollback  merged after the checkpoint that a syncer was restarted from, and held by nobody
+rollback  merged after the checkpoint that a syncer was restarted from, and held by nobody;
+          or undone by `dd-lightning rollback`
 dead      held by a process that ended and was followed by another
 unsent    held by a learner when it left
 unrecorded  trained before the syncer's records were lost: in the weights, but in no known merge

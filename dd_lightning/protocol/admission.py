@@ -315,7 +315,9 @@ class Admission:
         # A process that was restored from its part of a consistent cut holds something to build on
         # only where the run was restored from that cut too.
         holds_work = message.continues and (resume is not None or not message.cut)
-        undone = resume is None and message.continues and message.epoch < run.lineage_epoch
+        # By its weights too: it may have lost its connection between a welcome and the reload.
+        held_epoch = min([message.epoch, *(epoch for epoch, _ in message.versions)])
+        undone = resume is None and message.continues and held_epoch < run.lineage_epoch
         continues = holds_work and not undone and len(message.versions) == len(run.versions)
         account = self._account(message, carries_on=resume is not None)
         for other in run.accounts.values():
@@ -369,6 +371,8 @@ class Admission:
             self._hand_over(member, continues)
         # its connection broke while it waited for all of Θ
         member.reload |= bool(message.generation and message.odometer and not message.continues)
+        if message.state_from == "checkpoint" and resume is None:  # its optimizer may be spoilt
+            member.reload |= message.state_epoch < run.rollback_epoch
         if undone:  # it lived on beside a restore of the run to an earlier state
             member.reload = True
             for fragment in range(len(run.versions)):
@@ -524,6 +528,7 @@ class Admission:
             position=member.pace.begins_at,
             peer_address=member.peer_address,
             reload=member.reload,
+            rollbacks=run.rollbacks if run.rollbacks or not run.start.rebuilt_ms else None,
             waits_for_room=needs_places_ahead(run),
             started=run.start.began_ms,
             release=__version__,

@@ -97,7 +97,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     min_learners: int | str | None = None  # rounds start with so many training; all; None: K
     max_learners: int | None = None  # data slots; None: the planned learners, else 64
     on_lost_quorum: str = "degrade"
-    max_norm_ratio: float | None = 10.0  # the guard; None: off
+    max_norm_ratio: float | None = 5.0  # the guard; None: off
     max_stale: int = 20  # merges behind after which a returning learner takes Θ at once
     clock: str = "run"  # what schedules and the end follow: the run's progress | own steps
 

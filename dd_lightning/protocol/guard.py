@@ -23,7 +23,7 @@ WARM_UP = 2  # merges of a fragment before its history is trusted
 ABOVE_PEAK = 2.0  # times the largest usual update so far: passes, as when a schedule restarts
 ABOVE_WEIGHTS = 3.0  # times the weights: an update that no schedule explains
 LEAST_WEIGHTS = 0.1  # the size assumed of smaller weights, which may have begun at zero
-BUFFER_SLACK = 3.0  # running statistics vary more than updates
+BUFFER_SLACK = 6.0  # running statistics vary more than updates
 ABSURD = 1e12  # the ratio that counts where nothing tells what is usual
 
 

@@ -207,6 +207,7 @@ class Join(Message):
     may_differ: tuple[Name, ...] = ()  # patterns of those fields in which learners may differ
     has_files: bool = False  # such as a tokenizer's: it answers `FilesWanted`
     uses_adam: bool = True  # for all its parameters; `algorithm.merge=auto` asks
+    state_epoch: Count = 0  # in which its checkpoint was written
 
 
 class Initial(OfGeneration):
@@ -426,6 +427,7 @@ class Welcome(Message):
     started: int = 0  # Unix time in ms at which this start of the syncer began
     position: int | None = None  # where a new process that follows the run begins its schedule
     pace: int = 1  # as in `Pull`, until one comes
+    rollbacks: int | None = None  # that the run has had; None: the syncer has lost its records
 
 
 class Refused(Message):
@@ -685,14 +687,15 @@ class StateOver(OfGeneration):
 class Query(Message):
     """Operator to syncer, over a control connection that never joined. Answered by `Answer`.
 
-    `what`: "status" | "last_cut" | "checkpoint" | "stop"; any other is answered with an error.
+    `what`: "status" | "last_cut" | "checkpoint" | "stop" | "rollback_plan" | "rollback" |
+    "rollback_result"; any other is answered with an error.
     """
 
     number: Count
     what: Annotated[str, msgspec.Meta(max_length=40)]
     cut: Count = 0  # of "checkpoint": the number that several syncers are to give it; 0: the next
     padding: bytes = b""  # ignored: `dd-lightning doctor --learner` measures the upload rate by it
-    body: dict[str, Any] = {}  # of "report", which a site sends: `records/site_reports.py`
+    body: dict[str, Any] = {}  # of a site's "report" (`records/site_reports.py`), or a rollback
 
 
 class Answer(Message):

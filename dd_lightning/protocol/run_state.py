@@ -391,6 +391,8 @@ class RunState:
         self.resumed = False  # an earlier epoch of the run has been
         self.restored_training: int | None = None  # learners that trained at the checkpoint
         self.lineage_epoch = 0  # last restore from a cut: what learners did before it may be undone
+        self.rollbacks = 0
+        self.rollback_epoch = 0  # the first after the last of them
         self.learners_epoch = 0  # a learner's, which this one is not above: start again above it
         # what operators see
         self.problems: set[str] = set()  # keys of the warnings that last, and need somebody
@@ -661,6 +663,8 @@ class RunState:
             "plan_done": self.is_plan_done,
             "reanchor": sorted(self.reanchor),
             "lineage_epoch": self.lineage_epoch,
+            "rollbacks": self.rollbacks,
+            "rollback_epoch": self.rollback_epoch,
             "health": self.health.state(),
             "loss_watch": self.loss_watch.state(),
             "tokens_merged": self.tokens_merged,
@@ -700,5 +704,10 @@ class RunState:
         self.reanchor = set(range(layout.num_fragments))
         self.restored_training = max(1, state["training"])
         self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones
+        self.rollbacks = state.get("rollbacks", 0)
+        self.rollback_epoch = state.get("rollback_epoch", 0)
+        if state.get("is_rollback"):  # these weights stand, whatever the learners hold
+            self.lineage_epoch = self.rollback_epoch = self.epoch
+            self.reanchor.clear()
         self.health.restore(state.get("health", {}))
         self.loss_watch.restore(state.get("loss_watch", {}))

@@ -238,6 +238,7 @@ def run_status(
         else [],
         "warnings": list(run.warned.values()),
         "problems": _problems(run, is_ending),
+        "rollbacks": run.rollbacks,
         "ruined": run.loss_watch.ruined,
         "notes": list(run.notes),
         "learners": {name: _learner(one, run, now) for name, one in sorted(run.members.items())},

@@ -432,6 +432,9 @@ class RunReader(Observer):
     def on_syncer_start(self, event: Event) -> None:
         self.status, self._parameters_sha256 = "failed", None  # a resumed run has not ended yet
 
+    def on_rollback(self, event: Event) -> None:
+        self._evaluation = {"loss": None, "metrics": {}, "t_s": event["t_s"]}  # of other weights
+
     def on_run_end(self, event: Event) -> None:
         self.status = event["status"]
         digest = event.get("parameters_sha256")

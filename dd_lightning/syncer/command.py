@@ -23,6 +23,7 @@ from dd_lightning.protocol import MOVED
 from dd_lightning.records import RunningSummary, TapeError, write_summary
 from dd_lightning.syncer.mirror import Replaced
 from dd_lightning.syncer.rebuilding import ask_learners
+from dd_lightning.syncer.rollback import LiveRollback
 from dd_lightning.syncer.run import SyncerRun
 from dd_lightning.syncer.settings import SyncerSettings, parse
 from dd_lightning.transport import Address
@@ -61,11 +62,13 @@ def main(argv: list[str] | None = None) -> int:
 
 
 class _Process:
-    """The syncer's starts in this process: one, unless learners turn out to be in a later epoch."""
+    """The syncer's starts in this process: one, and one more after each rollback or where learners
+    turn out to be in a later epoch."""
 
     def __init__(self, settings: SyncerSettings, close: contextlib.ExitStack) -> None:
         self._next: SyncerSettings | None = settings
         self._run_dir = settings.run_dir
+        self._rollback = LiveRollback(settings.run_dir)
         self._monitor: Monitor | None = None
         self._summary: RunningSummary | None = None
         self._said: dict[str, Any] | None = {}  # for the one line on stdout; None: it is printed
@@ -85,6 +88,7 @@ class _Process:
         while (settings := self._next) is not None:
             self._next = None
             status = self._start(settings)
+            self._rollback.carry_out()
             if self._next is not None:
                 gc.collect()  # the model is not in memory twice
         return status
@@ -92,6 +96,7 @@ class _Process:
     def _start(self, settings: SyncerSettings) -> str:
         with contextlib.ExitStack() as close:
             run = SyncerRun(settings, close)
+            run.server.rollback = self._rollback
             if self._monitor is not None:
                 run.server.watch = self._monitor.publish
                 close.callback(self._monitor.publish, None)
@@ -108,7 +113,7 @@ class _Process:
             except Exception:
                 log.exception("the syncer failed")
                 return "failed"
-            if run.ruined:
+            if run.ruined and outcome.status != MOVED:
                 log.error("%s: %s, but %s", outcome.status, outcome.reason, run.ruined)
             else:
                 log.info("%s: %s", outcome.status, outcome.reason)

@@ -245,16 +245,17 @@ class SyncerRun:
 
     def next_start(self) -> SyncerSettings | None:
         """Where this start has ended because its learners were in a later epoch, as after an older
-        backup was restored: the settings of the one that follows it at once."""
+        backup was restored, or for a rollback: the settings of the one that follows it at once."""
         run, settings = self._core.run, self._settings
-        if not run.learners_epoch or self.server.was_told_to_end:
+        rolls_back = self.server.rollback is not None and self.server.rollback.is_ordered
+        if not (run.learners_epoch or rolls_back) or self.server.was_told_to_end:
             return None
         has_checkpoint = bool(list_checkpoints(self._folder))
         return dataclasses.replace(
             settings,
             listen=self.address,
             resume=True,
-            cut=settings.cut if run.merges == self._merges_before else None,
+            cut=settings.cut if run.merges == self._merges_before and not rolls_back else None,
             past=Past(),
             weights_from=() if has_checkpoint else settings.weights_from,
             least_epoch=run.learners_epoch + 1,

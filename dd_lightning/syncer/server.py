@@ -11,10 +11,12 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
+import msgspec
 from torch import Tensor
 
 from dd_lightning.algorithm import Opened
@@ -47,11 +49,13 @@ from dd_lightning.protocol import (
     Welcome,
     WriteCheckpoint,
 )
+from dd_lightning.protocol.members import FINISHING
 from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.syncer.checkpoints import Saved, cut_file, cut_of, note_last_cut, write_manifest
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError
 from dd_lightning.syncer.module import Merged, RoundStream
+from dd_lightning.syncer.rollback import LiveRollback, Order, plan
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.status import Operators, StatusFile, StatusReport, TapeFeed, UnknownPeers
 from dd_lightning.transport import (
@@ -136,6 +140,7 @@ class SyncerServer:
     Attributes:
         begin_copy: starts a copy to the mirror, whose end is given to `deliver`.
         watch: is given each status.
+        rollback: takes an operator's order; None: nobody would start this syncer again.
     """
 
     def __init__(
@@ -157,6 +162,7 @@ class SyncerServer:
         self.begin_copy: Callable[[], None] = lambda: None
         self.watch: Callable[[dict[str, Any]], None] = lambda status: None
         self._core, self._channel, self._stream, self._feed = core, channel, stream, feed
+        self.rollback: LiveRollback | None = None
         self._outgoing = SendQueue(channel)
         self._clock, self._folder = clock, folder
         self._status = StatusFile(folder / "status.json", feed.warn, runtime.disk)
@@ -175,12 +181,14 @@ class SyncerServer:
             self.request_stop,
             lambda: cuts.number,
             SiteReports(folder.parent, lambda text: core.run.warn_once(text, text)),
+            self._roll_back,
         )
         self._cuts = cuts
         self._results: SimpleQueue[Merged | Saved | Mirrored | Warn] = SimpleQueue()
         self._codec: PayloadCodec | None = None  # once the layout is known
         self._attached: set[str] = set()  # sessions that were welcomed and have not closed
         self._asked_to_end: tuple[str, str] | None = None  # (status, reason)
+        self._was_told = False  # that no start is to follow in this process
         self._end_by_s: float | None = None
         self._aborted: BaseException | None = None
         self._thread = runtime.thread(self._run, "syncer-server")
@@ -204,7 +212,7 @@ class SyncerServer:
     @property
     def was_told_to_end(self) -> bool:
         """By a signal or an operator."""
-        return self._asked_to_end is not None
+        return self._was_told
 
     def deliver(self, result: Merged | Saved | Mirrored | Warn) -> None:
         """A job is done, or something is to be said once (called in the training thread, or in that
@@ -215,10 +223,12 @@ class SyncerServer:
     def request_stop(self, reason: str) -> None:
         """End the run and let everyone go; safe in a signal handler, which may interrupt
         anything."""
+        self._was_told = True
         self._asked_to_end = self._asked_to_end or ("interrupted", reason)
 
     def request_move(self, reason: str) -> None:
         """End only this start: learners train on and find the next one. As safe."""
+        self._was_told = True
         self._asked_to_end = self._asked_to_end or (MOVED, reason)
 
     def abort(self, error: BaseException) -> None:
@@ -485,6 +495,20 @@ class SyncerServer:
         except OSError as error:
             raise ValueError(f"no cut can be taken now: {error}") from error
         return self._cuts.request(now, number)
+
+    def _roll_back(self, query: Query) -> dict[str, Any]:
+        """Answer a query of `dd-lightning rollback`. Raises ValueError or OSError."""
+        if self.rollback is not None and query.what == "rollback_result":
+            return self.rollback.result()
+        is_over = self.is_ending or self._core.ending.decided or self._core.run.in_state(FINISHING)
+        if self.rollback is None or is_over:
+            raise ValueError("it cannot go back now; when the run has ended, roll its folder back")
+        order = msgspec.convert(query.body, Order)
+        if query.what == "rollback_plan":
+            return asdict(plan(self._folder, order.to))
+        self.rollback.order(order.to, order.number)
+        self._asked_to_end = (MOVED, "an operator's rollback")
+        return {}
 
     def _cut_done(self, action: CutDone) -> None:
         try:

@@ -28,7 +28,9 @@ from dd_lightning.version import __version__
 MOST_A_SECOND = 5
 FRESH_S = 0.2  # a status so old is given again
 MOST_SESSIONS = 64  # operators at a time
-WHAT = ("status", "last_cut", "checkpoint", "stop")
+ROLLBACK = ("rollback_plan", "rollback", "rollback_result")
+OF_OPERATORS = ("checkpoint", "stop", *ROLLBACK)
+WHAT = ("status", "last_cut", *OF_OPERATORS)
 log = logging.getLogger(__name__)
 RATE_S = 1.0  # bytes a second are measured over at least so long
 STATUS_S = 1.0  # between two writes of status.json
@@ -57,6 +59,7 @@ class Operators:
         request_cut: as `Cuts.request`.
         request_stop: ends the run, for this reason.
         last_cut: its number.
+        rollback: answers the queries of a rollback, or raises ValueError or OSError.
     """
 
     def __init__(
@@ -67,11 +70,12 @@ class Operators:
         request_stop: Callable[[str], None],
         last_cut: Callable[[], int],
         sites: SiteReports | None = None,
+        rollback: Callable[[Query], dict[str, Any]] | None = None,
     ) -> None:
         self.refused = 0  # queries that got no proper answer
         self._channel, self._make_status, self._last_cut = channel, status, last_cut
         self._request_cut, self._request_stop = request_cut, request_stop
-        self._sites = sites
+        self._sites, self._rollback = sites, rollback
         self._status: dict[str, Any] = {}
         self._status_s = float("-inf")
         self._sessions: dict[str, _Operator] = {}
@@ -98,7 +102,7 @@ class Operators:
                 self._answer(session, query.number, error=f"the report is not stored: {error}")
         elif query.what == "last_cut":
             self._answer(session, query.number, {"number": self._last_cut()})
-        elif query.what in ("stop", "checkpoint") and not self._channel.is_operator(session):
+        elif query.what in OF_OPERATORS and not self._channel.is_operator(session):
             self.refused += 1
             name = self._channel.key_name(session)
             log.warning("%s with the key of %s is refused: it is no operator's", query.what, name)
@@ -110,6 +114,11 @@ class Operators:
         elif query.what == "stop":
             self._answer(session, query.number, {"stopping": True})
             self._request_stop("an operator's stop")
+        elif query.what in ROLLBACK and self._rollback is not None:
+            try:
+                self._answer(session, query.number, self._rollback(query))
+            except (ValueError, OSError, msgspec.ValidationError) as error:
+                self._answer(session, query.number, error=str(error))
         elif query.what != "checkpoint":
             self.refused += 1
             error = f"what is {query.what!r}; allowed: {' | '.join(WHAT)}"

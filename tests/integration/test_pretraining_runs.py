@@ -86,6 +86,7 @@ def play(folder, task, *overrides):
     assert outcome.status == "finished" and not outcome.problems, outcome.problems
     summary = json.loads((folder / "summary.json").read_text())
     assert summary["loss"]["validation"] < summary["loss"]["initial"]
+    assert "guard" not in summary and "ruined" not in summary
     return summary
 
 

@@ -18,7 +18,7 @@ from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
 from dd_lightning.records import SUMMARY
 
-ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow
+ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
 ARGUMENTS = "task.arguments"  # of a script, which decides itself how long it trains
 CHANGEABLE = (*ENDS, ARGUMENTS, "launcher.mirror", "launcher.metrics")
 
@@ -39,13 +39,16 @@ def is_extended(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
     return is_script or any(changes[name] != _get(stored, name) for name in changes.keys() & ENDS)
 
 
-def with_changes(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+def with_changes(
+    stored: Mapping[str, Any], changes: Mapping[str, Any], may_shorten: bool = False
+) -> dict[str, Any]:
     """The run's configuration with the changes. Raises ValueError for an earlier end."""
     values = copy.deepcopy(dict(stored))
     for name, value in changes.items():
         group, key = name.split(".")
         before = values[group].get(key)
-        if name in ENDS and isinstance(value, int | float) and value < (before or 0):
+        is_earlier = name in ENDS and isinstance(value, int | float) and value < (before or 0)
+        if is_earlier and not may_shorten:
             raise SettingError(
                 f"{name} is {value}, but the run that is resumed has {before}; allowed: as much or "
                 "more. To end a run early, use `dd-lightning stop`."
@@ -60,7 +63,9 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
         syncer = yaml.safe_load((folder / SYNCER_CONFIG).read_text())
         syncer["max_steps"] = settings.syncer.max_steps
         syncer["budget_tokens"] = settings.syncer.budget_tokens
-        config = with_changes(yaml.safe_load((folder / CONFIG).read_text()), changes)
+        config = with_changes(
+            yaml.safe_load((folder / CONFIG).read_text()), changes, may_shorten=True
+        )
         for name, values in ((SYNCER_CONFIG, syncer), (CONFIG, config)):
             text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
             write_atomically(folder / name, text)

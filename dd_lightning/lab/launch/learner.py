@@ -71,9 +71,7 @@ def main(argv: list[str] | None = None) -> None:
     learner = os.environ.get("DD_LEARNER")
     about = "its id, a number or a name; default: DD_LEARNER"
     parser.add_argument("--learner", default=learner, required=learner is None, help=about)
-    parser.add_argument(
-        "--checkpoint", type=Path, help="a file to start from, if it has no newer one"
-    )
+    parser.add_argument("--checkpoint", type=Path, help="go on from this file, not from its newest")
     arguments = parser.parse_args(argv)
     if "DD_SYNCER" not in os.environ:
         parser.error("DD_SYNCER is not set; give the syncer's address or the run folder")
@@ -122,7 +120,7 @@ def train(
         values: the resolved configuration of the whole run.
         folder: of this learner; it continues from the newest readable checkpoint there.
         syncer: address, tcp://HOST:PORT.
-        checkpoint: to continue from where the folder has none.
+        checkpoint: to continue from instead.
         runtime: of a simulated learner.
         callbacks: of a simulated learner, instead of checkpoints and `callbacks_of_run`.
     """
@@ -177,7 +175,7 @@ def train(
         logger=False if csv is None else CSVLogger(str(folder), name="csv", **csv),
         callbacks=[DataSlot(folder, takes_slots(values), share, site), *callbacks],
     )
-    last = newest_whole(folder / CHECKPOINTS) or checkpoint
+    last = checkpoint or newest_whole(folder / CHECKPOINTS)
     trainer.fit(module, datamodule=data, ckpt_path=None if last is None else str(last))
 
 

@@ -265,7 +265,11 @@ class ProcessStarter:
         else:
             module = "dd_lightning.lab.launch.learner"
             command = _python("-m", module, str(self._config), "--learner", learner)
-            if settings.cut is not None and (cut := own / CUTS / f"{settings.cut}.ckpt").is_file():
+            cut, has_newer = (
+                own / CUTS / f"{settings.cut}.ckpt",
+                any(own.glob("checkpoints/*.ckpt")),
+            )
+            if settings.cut is not None and cut.is_file() and not has_newer:
                 command += ["--checkpoint", str(cut)]
         return self._start(learner_role(learner), command, environment, log=own / "learner.log")
 

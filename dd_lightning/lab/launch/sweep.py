@@ -41,6 +41,7 @@ from dd_lightning.lab.launch.site_settings import with_sites
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.report import JOB
 from dd_lightning.records import SUMMARY, TAPE
+from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__
 
 
@@ -75,7 +76,7 @@ def read_run(folder: Path, resume: str, changes: Mapping[str, Any] | None = None
             f"it). Leave {SETTING} out to start a new one."
         )
     stored: dict[str, Any] = yaml.safe_load((folder / CONFIG).read_text())
-    values = with_changes(stored, changes or {})
+    values = with_changes(stored, changes or {}, may_shorten=(folder / "syncer" / UNDONE).is_dir())
     if read_status(folder) == "finished" and not is_extended(stored, changes or {}):
         raise SettingError(
             f"{where}, whose run has finished: there is nothing to go on with. To extend it, add "

@@ -1,0 +1,56 @@
+"""The state with which a run goes on after a rollback.
+
+The model's side comes from the older checkpoint: versions, clocks and progress. The learners' side
+comes from the newest: who they are, how far their data is read, and what they have processed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import asdict
+from typing import Any
+
+from dd_lightning.protocol.accounts import PastLives
+
+GO_ON = ("generations", "slots", "positions", "accounts", "past", "training", "health", "config")
+
+
+def rolled_back(
+    target: Mapping[str, Any], newest: Mapping[str, Any], epoch: int, number: int
+) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Return the core's state after the rollback, and the tape's `lost` rows for what it undoes.
+
+    Those tokens are negative where it returns to what an earlier rollback had left behind.
+
+    Args:
+        target, newest: the core's states in two checkpoints.
+        epoch: above all that the run has had.
+        number: of this rollback, the same at all syncers of the run.
+    """
+    state = deepcopy({"past": {}, **target, **{key: newest[key] for key in GO_ON if key in newest}})
+    for mark in ("cut", "snapshot"):  # of the older file alone
+        state.pop(mark, None)
+    state |= {"epoch": epoch, "finished": [], "plan_done": False}
+    state |= {"rollbacks": number, "is_rollback": True}
+    undone, lost, zeros = _merged(newest), [], [0] * len(state["versions"])
+    undone.subtract(_merged(target))
+    for (learner, fragment), tokens in sorted(undone.items()):
+        if tokens:  # booked on the learner's sum: the process that trained them may be long gone
+            past = state["past"].setdefault(learner, asdict(PastLives(zeros, zeros)))
+            past["merged"][fragment] -= tokens
+            past["lost"][fragment] += tokens
+            who = {"learner": learner, "generation": state["generations"].get(learner, 0)}
+            lost.append(who | {"fragment": fragment, "tokens": tokens, "cause": "rollback"})
+    return state, lost
+
+
+def _merged(state: Mapping[str, Any]) -> Counter[tuple[str, int]]:
+    """Return the merged tokens by learner and fragment."""
+    merged: Counter[tuple[str, int]] = Counter()
+    accounts = [(row["learner"], row) for row in state["accounts"]]
+    for learner, row in (*accounts, *state.get("past", {}).items()):
+        for fragment, tokens in enumerate(row["merged"]):
+            merged[learner, fragment] += tokens
+    return merged

@@ -1,0 +1,190 @@
+"""Takes a run's folder back to an earlier checkpoint, or branches a new run from one.
+
+Either writes one new checkpoint that holds the old weights, so a rollback happens in one rename.
+An ordinary `--resume` goes on from it, and makes every learner reload.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+import zipfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+
+from dd_lightning.errors import SettingError
+from dd_lightning.files import replacing
+from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
+from dd_lightning.syncer.folder import RunLock, list_checkpoints, number_of, read_started
+from dd_lightning.syncer.history import UNDONE, checkpoint_at, read_core, read_history
+from dd_lightning.theta import FORMAT, STATE_KEY
+
+log = logging.getLogger(__name__)
+BRANCHED = ("config.yaml", "syncer.yaml", TAPE)  # files of a run that a branch begins with
+
+
+class Order(msgspec.Struct, frozen=True):
+    """The body of an operator's query."""
+
+    to: int | str  # a step, or a checkpoint's name
+    number: int = 0  # of this rollback, the same at all syncers
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Where one syncer would go back to.
+
+    Attributes:
+        file: the checkpoint's name.
+        rollbacks: how many the run has had.
+        unfrozen: tensors that were first trained after it, so that it has no values of them.
+    """
+
+    file: str
+    step: int
+    rollbacks: int
+    unfrozen: list[str]
+
+
+def plan(folder: Path, to: int | str) -> Plan:
+    """Find a checkpoint in a run's `syncer/`, by step or by name. Raises SettingError."""
+    name = checkpoint_at(folder, to).name if isinstance(to, int) else Path(to).name
+    history = read_history(folder)
+    steps = {one.file: one.step for one in (*history, *read_history(folder / UNDONE))}
+    if name not in steps or not history:
+        allowed = ", ".join(f"{file} (step {step})" for file, step in steps.items()) or "none"
+        raise SettingError(f"--to-checkpoint is {to!r}; the run's checkpoints: {allowed}.")
+    newest, target = _load(folder / history[0].file), _load(_path(folder, name))
+    unfrozen = sorted(newest["state_dict"].keys() - target["state_dict"].keys())
+    return Plan(name, steps[name], newest[STATE_KEY]["core"].get("rollbacks", 0), unfrozen)
+
+
+class LiveRollback:
+    """An operator's order to a live syncer. It is carried out between two starts in one process."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._run_dir = run_dir
+        self._order: tuple[str, int] | None = None
+        self._result: dict[str, Any] | str = "it was restarted meanwhile; see `dd-lightning status`"
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether a rollback is still to be carried out."""
+        return self._order is not None
+
+    def order(self, to: int | str, number: int) -> None:
+        """Take the order. Raises SettingError or OSError."""
+        name = plan(self._run_dir / "syncer", to).file
+        _protect(self._run_dir / "syncer", name)
+        self._order, self._result = (name, number), {}
+
+    def carry_out(self) -> None:
+        """Roll the folder back, if that is ordered. If it fails, the run goes on as it was."""
+        order, self._order = self._order, None
+        if order is None:
+            return
+        try:
+            self._result = roll_back(self._run_dir, *order)
+            log.info("rolled back from step %(from_step)d to step %(to_step)d", self._result)
+        except (ValueError, OSError, RuntimeError) as error:  # torch.save raises the last
+            self._result = f"the rollback has failed: {error}"
+            log.error("%s", self._result)
+
+    def result(self) -> dict[str, Any]:
+        """Return the tape's row of the rollback, empty until it is done. Raises ValueError."""
+        if isinstance(self._result, str):
+            raise ValueError(self._result)
+        return self._result
+
+
+def _protect(folder: Path, name: str) -> None:
+    """Keep a live syncer from deleting this checkpoint when it writes its last. Raises OSError."""
+    kept = folder / UNDONE / name
+    kept.parent.mkdir(exist_ok=True)
+    if not kept.exists():
+        try:
+            os.link(folder / name, kept)
+        except OSError:  # a file system without hard links
+            shutil.copyfile(folder / name, kept)
+
+
+def roll_back(run_dir: Path, name: str, number: int) -> dict[str, Any]:
+    """Go back to a checkpoint, and move the later ones to `undone/`. Returns the tape's row.
+
+    Raises:
+        RunLocked: the syncer is running.
+        SettingError, OSError: the checkpoint is damaged, or the new one cannot be written.
+    """
+    folder, lock = run_dir / "syncer", RunLock(run_dir / "syncer", claim=False)
+    try:
+        later = [one for one in list_checkpoints(folder) if number_of(one) > number_of(Path(name))]
+        row = _write(folder, name, run_dir, number, lock.epoch, {})
+        (folder / UNDONE).mkdir(exist_ok=True)
+        for path in later:
+            path.replace(folder / UNDONE / path.name)
+        if (folder / name).exists():
+            (folder / UNDONE / name).unlink(missing_ok=True)
+        (run_dir / SUMMARY).unlink(missing_ok=True)  # the run has not ended any more
+        return row
+    finally:
+        lock.release()
+
+
+def branch(run_dir: Path, name: str, number: int, into: Path, ids: Mapping[str, str]) -> None:
+    """Begin a new run from a checkpoint; the old run is only read.
+
+    Args:
+        ids: `run_id` and `first_run` of the new run.
+    """
+    (into / "syncer" / UNDONE).mkdir(parents=True)
+    for file in BRANCHED:
+        if (run_dir / file).exists():
+            shutil.copyfile(run_dir / file, into / file)
+    if started := read_started(run_dir / "syncer"):
+        settings = {key: value for key, value in started.settings.items() if key != "run_id"}
+        changes = {"run_id": ids["run_id"], "is_mirrored": False, "settings": settings}
+        msgspec.structs.replace(started, **changes).write(into / "syncer")
+    _write(run_dir / "syncer", name, into, number, started.epoch + 1 if started else 1, ids)
+
+
+def _write(
+    folder: Path, name: str, into: Path, number: int, least_epoch: int, ids: Mapping[str, str]
+) -> dict[str, Any]:
+    """Write the checkpoint that the run in `into` goes on from, then the rows of its tape."""
+    source, newest = _path(folder, name), read_history(folder)[0]
+    with zipfile.ZipFile(source) as archive:
+        if archive.testzip() is not None:
+            raise SettingError(f"{source} is damaged; go back to another checkpoint.")
+    row = {"from_step": newest.step, "to_step": plan(folder, name).step, "left": newest.file}
+    checkpoint, epoch = _load(source), max(least_epoch, newest.number[0] + 1)
+    state = checkpoint[STATE_KEY]
+    core, lost = rolled_back(state["core"], read_core(folder / newest.file), epoch, number)
+    core |= ids
+    core["config"]["run_id"] = core["run_id"]
+    state.pop("held", None)  # of a cut
+    state |= {"format": FORMAT, "core": core, "run_id": core["run_id"], "config": core["config"]}
+    with replacing(into / "syncer" / f"step-{epoch}-{core['merges']}.ckpt", fsync=True) as file:
+        torch.save(checkpoint, file)
+    if (into / TAPE).exists():
+        now = last_second(into / TAPE)
+        with contextlib.closing(TapeWriter(into / TAPE)) as tape:
+            tape.write("rollback", now, **row)
+            for fields in lost:
+                tape.write("lost", now, **fields)
+    return row
+
+
+def _path(folder: Path, name: str) -> Path:
+    return folder / name if (folder / name).exists() else folder / UNDONE / name
+
+
+def _load(path: Path) -> dict[str, Any]:
+    return dict(torch.load(path, map_location="cpu", weights_only=True, mmap=True))
