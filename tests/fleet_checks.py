@@ -94,6 +94,8 @@ def check_learner(fleet: Any, life: Any) -> None:
     if account is None or account.ended or life.core is None or not life.alive:
         return
     core = life.core
+    if core.epoch < fleet.core.run.rollback_epoch:
+        return  # it has not heard of the rollback, and all that it sends is refused
     seen = (core.odometer, len(life.applied), tuple(account.ends), tuple(account.marks))
     if fleet.checked.get(id(life)) == seen:
         return

@@ -102,8 +102,10 @@ def test_a_live_run_goes_back_and_its_learner_follows(tmp_path, start, loop, par
         summary = json.loads((folder / "summary.json").read_text())
         assert summary["rollbacks"][0]["to_step"] <= 40 < summary["rollbacks"][0]["from_step"]
         for index, row in enumerate(summary["per_learner"]["a"]["ledger"]):
-            lost = [one for one in tape if one["event"] == "lost" and one["fragment"] == index]
-            assert row["lost"] == sum(one["tokens"] for one in lost)
+            rows = [one for one in tape if one.get("fragment") == index]
+            undone = next(one["tokens"] for one in rows if one.get("cause") == "rollback")
+            accepted = sum(one["tokens"] for one in rows if one.get("verdict") == "accepted")
+            assert row["merged"] == accepted - undone
             assert row["processed"] == row["merged"] + row["lost"]
 
 

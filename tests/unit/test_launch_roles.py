@@ -58,6 +58,9 @@ def test_a_cut_is_restored_until_there_is_a_checkpoint_after_it(commands, tmp_pa
         assert starter.start_syncer(resume=True)[-2:] == ["--cut", "c2"]
     assert starter.start_learner("0")[-2:] == ["--checkpoint", str(cut)]
     assert "--checkpoint" not in starter.start_learner("1")  # it was not in the cut
+    (cut.parents[1] / "checkpoints").mkdir()
+    (cut.parents[1] / "checkpoints" / "last.ckpt").touch()
+    assert "--checkpoint" not in starter.start_learner("0")  # it has trained on since
     later = syncer / "step-2-41.ckpt"
     zipfile.ZipFile(later, "w").close()
     os.utime(later, (time.time() + 10.0,) * 2)

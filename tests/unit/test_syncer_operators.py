@@ -95,7 +95,8 @@ def test_not_too_many_at_a_time(desk):
 def test_a_wrong_question_is_told_what_is_allowed(desk):
     assert (
         desk.ask("statuz").error
-        == "what is 'statuz'; allowed: status | last_cut | checkpoint | stop"
+        == "what is 'statuz'; allowed: status | last_cut | checkpoint | stop | rollback_plan | "
+        "rollback | rollback_result"
     )
     assert desk.operators.refused == 1
 
@@ -140,3 +141,7 @@ def test_a_learners_key_may_look_but_neither_stop_nor_save(what) -> None:
     refusal, status = (answer for _, answer in desk.line.sent)
     assert "allowed: an operator's key" in refusal.error and not status.error
     assert desk.stops == desk.cuts == []
+
+
+def test_a_learners_key_cannot_roll_the_run_back():
+    assert "an operator's key" in Desk().ask("rollback", session="learner 0").error
