@@ -142,6 +142,17 @@ def contribution_weight(tokens: int, steps: int, sync_every: int, rule: str = "t
     return weight if steps <= 2 * sync_every else weight * (2 * sync_every / steps)
 
 
+def length_gain(steps: Sequence[int], weights: Sequence[float]) -> float:
+    """Return the factor, 1 to 2, that gives a merged update the length of the usual steps.
+
+    A slow learner has moved less, so in a weighted mean it shortens what the others did. The usual
+    steps are the weighted median; contributions with over half of them count as whole.
+    """
+    pairs, total = list(zip(steps, weights, strict=True)), sum(weights)
+    usual = max(one for one in steps if 2 * sum(w for s, w in pairs if s >= one) >= total)
+    return total / sum(w if 2 * s > usual else w * s / usual for s, w in pairs)
+
+
 # --------------------------------------------------------------------- merge rules
 
 

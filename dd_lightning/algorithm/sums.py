@@ -187,6 +187,18 @@ class WeightedSum:
             out.copy_(torch.mv(rows.t(), factors))
 
 
+class Scaled:
+    """A tensor times a factor."""
+
+    def __init__(self, source: Source, factor: float) -> None:
+        self.shape, self.dtype = source.shape, source.dtype
+        self._source, self._factor = source, factor
+
+    def put(self, index: int, out: Tensor) -> None:
+        self._source.put(index, out)
+        out.mul_(self._factor)
+
+
 def computed(source: Source, threads: int = 1, dtype: torch.dtype | None = None) -> Tensor:
     """All of it, as a new tensor."""
     found = large_empty(source.shape.numel(), dtype or source.dtype)

@@ -35,6 +35,8 @@ from dd_lightning.algorithm import (
     step_in_pieces,
     weighted_average,
 )
+from dd_lightning.algorithm.merge import length_gain
+from dd_lightning.algorithm.sums import Scaled
 from dd_lightning.crash_points import reach
 from dd_lightning.deprecated import also_from_layout
 from dd_lightning.protocol import (
@@ -165,6 +167,7 @@ class Merger:
         self._sync_every = algorithm.sync_every
         self._is_auto = algorithm.merge == AUTO
         self._never_waits = algorithm.wait == "never"
+        self._keeps_length = algorithm.shares_clock and algorithm.weights == "tokens"
         self._steps_in_pieces = "_target_" not in algorithm.outer
         self._threads = threads
         layout = theta.layout
@@ -321,6 +324,11 @@ class Merger:
             compared=compared,
             threads=self._threads,
         )
+        held = [one.contribution for one in candidates]
+        steps, weights = [one.header.steps for one in held], [one.weight for one in held]
+        if self._keeps_length and (gain := length_gain(steps, weights)) != 1:
+            longer = {name: Scaled(one, gain) for name, one in merged.gradients.items()}
+            return merged._replace(gradients=longer, norm=gain * merged.norm)
         return merged._replace(norm=candidates[0].norm) if len(candidates) == 1 else merged
 
     def _step(
