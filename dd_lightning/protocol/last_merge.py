@@ -63,11 +63,13 @@ class LastMerge(SyncerPlugin):
         return all(one.has_handed_in or one.released for one in run.in_state(FINISHING))
 
     def holds_back(self, round_: Round) -> bool:
-        """A regular round that was open when the last learner finished waits for the answers that
+        """A regular round that was open when the run came to its end waits for the answers that
         are on their way. Else some learners' last steps would be merged apart from the others'."""
         finishing = self.run.in_state(FINISHING)
-        if round_.last or not finishing or self.run.training:
+        if round_.last or not finishing or (self.run.training and not self.is_due):
             return False
+        if round_.unanswered and self.is_due:
+            return True
         return any(self._owes(one, round_) and self._now < self._answer_s(one) for one in finishing)
 
     @staticmethod

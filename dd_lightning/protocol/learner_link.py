@@ -253,7 +253,10 @@ class LearnerLink:
                 f"{welcome.peer_address!r}, DD_VIA says {self._via!r}. Give it the proxy's address."
             )
             return
-        if not self.generation and not self.first_join.step:
+        if not self.generation and welcome.position is not None:
+            shift = welcome.position - self.first_join.step
+            self.first_join = replace(self.first_join, start_step=shift)
+        elif not self.generation and not self.first_join.step:
             self.first_join = replace(self.first_join, start_step=welcome.start_step)
         # for a syncer that has lost its records
         self.first_join = replace(self.first_join, data_slot=welcome.data_slot)

@@ -101,6 +101,8 @@ class RunProgress:
         if join.continues and not (join.cut and not member.counts_at_once):
             return None
         own = join.step + join.start_step
+        if join.generation:  # an earlier welcome has placed it
+            return max(0, own)
         if not run.initialized or (run.start.rebuilt_ms and not run.started):  # only learners know
             run.progress = max(run.progress, own)
         target, length = self.target(member), join.max_steps or math.inf

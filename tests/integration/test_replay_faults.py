@@ -354,7 +354,7 @@ def test_what_is_not_replayed_is_refused_by_name(capsys, restarted, tmp_path):
 
 def test_a_donor_that_is_not_on_the_tape_is_refused(capsys, restarted, tmp_path):
     def change(event):
-        if event["event"] == "join" and event["learner"] == "1":
+        if event["event"] == "join" and event["learner"] == "0":
             event["state_from"] = "peer"
         return event
 
