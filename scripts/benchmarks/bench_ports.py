@@ -1,9 +1,9 @@
 """Encrypted uploads through the syncer's one port, beside those to the channel's own port.
 
-    python scripts/benchmarks/bench_ports.py [--turns 9] [--mbit 1000]
+    python scripts/benchmarks/bench_ports.py [--turns 9]
 
-Both ends are threads of this process, on loopback. Without --mbit the CPU limits the rate, which is
-the relay's worst case; with it the kernel paces the learner's connections.
+Both ends are threads of this process, on loopback.
+The CPU limits the rate, which is the relay's worst case.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import socket
 import statistics
 import tempfile
 import threading
@@ -22,11 +21,9 @@ from pathlib import Path
 from dd_lightning import transport
 from dd_lightning.protocol import Progress, StateChunk, StatePayload, checksum
 from dd_lightning.transport import Arrival, LearnerChannel, Rendezvous, SyncerChannel
-from dd_lightning.transport.tcp import connection_of
 
 HOST = "127.0.0.1"
 PAYLOAD_BYTES, PAYLOADS = 64 << 20, 4
-SO_MAX_PACING_RATE = 47
 WAIT_S = 120.0
 
 
@@ -59,18 +56,9 @@ def upload(learner: LearnerChannel, receiver: Receiver, data: bytes) -> tuple[fl
     return time.monotonic() - began_s, time.process_time() - cpu_s
 
 
-def pace(learner: LearnerChannel, mbit: float) -> None:
-    """Divide that rate among the connections that carry pieces."""
-    each = round(mbit * 1e6 / 8 / len(transport.PIECES))
-    for role in transport.PIECES:
-        with connection_of(learner._descriptors[role]) as connection:
-            connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, each)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--turns", type=int, default=9)
-    parser.add_argument("--mbit", type=float, help="the link's rate; default: no limit")
     options, data = parser.parse_args(), os.urandom(PAYLOAD_BYTES)
     with contextlib.ExitStack() as close:
         folder = Path(close.enter_context(tempfile.TemporaryDirectory()))
@@ -92,8 +80,6 @@ def main() -> None:
             for port in ports[:: (-1) ** turn]:
                 learner = LearnerChannel(Rendezvous(HOST, port), most_bytes=len(data), keys=keys)
                 with contextlib.closing(learner):
-                    if options.mbit:
-                        pace(learner, options.mbit)
                     taken[port].append(upload(learner, receiver, data))
     direct, relayed = taken.values()
     for index, name in enumerate(("a second", "a CPU second")):

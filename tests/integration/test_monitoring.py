@@ -82,6 +82,9 @@ def test_promtool_accepts_the_rules_and_each_fires_for_its_cause(tmp_path) -> No
             'dd_learner_state{learner="0",state="training"}': "1+0x60",
             'dd_learner_stalled{learner="0"}': "1+0x60",
         },
+        "DDLearnerFaulty": {'dd_learner_faults{learner="0"}': "0+0x40 1+0x20"},
+        "DDLearnerLossHigh": {'dd_learner_loss_high{learner="0"}': "1+0x60"},
+        "DDRunRuined": {"dd_ruined": "0+0x40 1+0x20"},
         "DDCheckpointOld": {
             "dd_checkpoint_age_seconds": "0+60x60",
             "dd_last_merge_age_seconds": "1+0x60",
