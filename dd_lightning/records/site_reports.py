@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -39,10 +39,16 @@ def kind_of(warning: str) -> str:
 
 
 class SiteReports:
-    """Stores the reports that reach a syncer, and passes their warnings on to `warn`."""
+    """Stores the reports that reach a syncer, and passes their warnings on to `warn`.
 
-    def __init__(self, run: Path, warn: Callable[[str], None]) -> None:
-        self._run, self._warn = run, warn
+    Args:
+        known: the run's warnings so far. A learner sends some of its log's itself.
+    """
+
+    def __init__(
+        self, run: Path, warn: Callable[[str], None], known: Callable[[], Iterable[str]] = tuple
+    ) -> None:
+        self._run, self._warn, self._known = run, warn, known
         self._warned: dict[str, set[str]] = defaultdict(set)
         self._files: dict[str, set[str]] = defaultdict(set)
         self._listings: dict[str, tuple[str, list[tuple[int, int]]]] = {}
@@ -56,8 +62,10 @@ class SiteReports:
         if len(self._files[site] | accounts.keys()) > MOST_FILES:
             raise ValueError(f"a site may send {MOST_FILES} data accounts")
         self._files[site] |= accounts.keys()
+        remarks = {one.partition(": ")[2] for one in self._known() if one.startswith("learner ")}
         for text in report.warnings:
-            self._warn_once(site, text)
+            if text not in remarks:
+                self._warn_once(site, text)
         folder = self._run / "learners" / site
         folder.mkdir(parents=True, exist_ok=True)
         for name, account in accounts.items():

@@ -180,7 +180,11 @@ class SyncerServer:
             self._request_cut,
             self.request_stop,
             lambda: cuts.number,
-            SiteReports(folder.parent, lambda text: core.run.warn_once(text, text)),
+            SiteReports(
+                folder.parent,
+                lambda text: core.run.warn_once(text, text),
+                lambda: core.run.warned.values(),
+            ),
             self._roll_back,
         )
         self._cuts = cuts

@@ -107,10 +107,11 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         if site.setup is not None:
             launcher["setup"] = site.setup
         validates = values["trainer"].get("limit_val_batches") != 0
-        if is_streamed(values) and dataset != RUN_DATASET and not validates:
-            held_out = site.task.get("data", {}).get("validation", False)
-            if site.dataset_of(self.name, ""):  # these files are new: nothing of them is held out
-                values["task"]["data"] = values["task"]["data"] | {"validation": held_out}
+        data = site.task.get("data", {})
+        has_own_files = dataset != RUN_DATASET and ("train" in data or site.dataset is not None)
+        if is_streamed(values) and has_own_files and not validates:  # nothing of them is held out
+            held_out = data.get("validation", False)
+            values["task"]["data"] = values["task"]["data"] | {"validation": held_out}
         proxy = self.proxy if site.proxy is None else site.proxy
         address = site.address or self.address
         return msgspec.structs.replace(self, settings=values, address=address, proxy=proxy)
