@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -192,3 +193,11 @@ _Loader.yaml_implicit_resolvers = {
 for _tag, _pattern in _NUMBERS.items():
     _Loader.add_implicit_resolver(_tag, re.compile(rf"(?:{_pattern})\Z"), list("-+.0123456789"))
 _Loader.add_constructor(f"{_TAG}int", _Loader.construct_integer)
+
+
+def read_stored(path: Path) -> Any:
+    """A file that a run has written, by PyYAML's own rules, by which it was written."""
+    try:
+        return yaml.safe_load(path.read_bytes())
+    except (OSError, yaml.YAMLError) as error:
+        raise SettingError(f"{path} cannot be read: {error}") from error

@@ -195,4 +195,7 @@ def build_config(config: type, name: str, fields: Mapping[str, Any]) -> Any:
     allowed = sorted(config.__dataclass_fields__)
     if unknown := sorted(set(fields) - set(allowed)):
         raise SettingError(f"{name} has no field {', '.join(unknown)}; allowed are {allowed}")
+    for key, value in fields.items():
+        if config.__dataclass_fields__[key].type == "float" and not isinstance(value, Real):
+            raise SettingError(f"{name}.{key} is {value!r}, allowed is a number")
     return config(**fields)

@@ -38,6 +38,7 @@ from torch.utils import serialization
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.crash_points import reach
+from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
 from dd_lightning.protocol import CutDone, WriteCheckpoint
 from dd_lightning.syncer.folder import Disk, list_checkpoints, newest_checkpoint, number_of
@@ -325,7 +326,10 @@ def read_manifest(folder: Path, cut: str) -> dict[str, Any]:
         ValueError: there is no such cut.
     """
     path = folder / CUTS / f"{cut}.json"
-    manifest = json.loads(path.read_text()) if path.is_file() else {}
+    try:
+        manifest = json.loads(path.read_text()) if path.is_file() else {}
+    except ValueError as error:
+        raise SettingError(f"{path} is damaged ({error}); choose another cut.") from error
     if not manifest.get("complete") or not (folder / cut_file(cut)).is_file():
         there = ", ".join(complete_cuts(folder)) or "none is there"
         fix = "`dd-lightning checkpoint RUN` takes one of a running run."

@@ -41,7 +41,8 @@ def test_every_help_has_an_example_whose_flags_it_explains(name, capsys, monkeyp
     assert ended.value.code == 0 and said.startswith(f"usage: dd-lightning {name}")
     (examples,) = re.findall(r"^Examples?:\n((?: .*\n)+)", said, re.MULTILINE)
     assert f"dd-lightning {name}" in examples
-    own = re.sub(rf"\.py .*|{name} new .*", "", examples)  # not a script's, nor a subcommand's
+    of_others = r".*dd-lightning|\.py .*| new .*"  # a wrapper's, a script's, a subcommand's
+    own = re.sub(of_others, "", examples)
     flags = re.findall(r"--[\w-]+", own)
     assert [flag for flag in flags if flag not in said.replace(examples, "")] == []
 

@@ -1,14 +1,16 @@
 """A wrong setting is one line, a bug keeps its traceback, and the manual lists what is read."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
 from dd_lightning import SettingError
 from dd_lightning.cli import main
 from dd_lightning.errors import ExitCode
-from dd_lightning.lab.launch import build_module, scrubbed_environment
-from dd_lightning.syncer import RunLocked
+from dd_lightning.lab.commands.prepare import prepare_data
+from dd_lightning.lab.launch import build_module, load_trained, scrubbed_environment
+from dd_lightning.syncer import RunLocked, read_manifest
 from dd_lightning.tasks.data.fetch import FetchError, Inaccessible
 from tests.pages import DOCS, ROOT
 
@@ -79,6 +81,40 @@ def test_a_bug_in_a_task_is_raised_as_it_is(size, kind):
 def test_arguments_that_a_task_does_not_take_are_wrong_settings(given, name):
     with pytest.raises(SettingError, match=f"task.module: .*'{name}'"):
         build(**given)
+
+
+@pytest.mark.parametrize("target", ["no_such.Module", "json.Module", "Module", ""])
+def test_a_class_that_is_not_there_is_a_wrong_setting(target):
+    with pytest.raises(SettingError, match=r"_target_ is .*PYTHONPATH"):
+        build(_target_=target)
+
+
+def test_a_module_that_fails_while_it_is_imported_is_a_bug(tmp_path, monkeypatch):
+    (tmp_path / "failing_task.py").write_text("import no_such_dependency")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(ModuleNotFoundError, match="no_such_dependency"):
+        build(_target_="failing_task.Module")
+
+
+def test_text_for_a_number_is_a_wrong_setting():
+    with pytest.raises(SettingError, match=r"gpt\.dropout is 'x'"):
+        build(_target_="dd_lightning.tasks.text.GPTModule", gpt={"dropout": "x"})
+
+
+def test_streamed_data_is_not_prepared(tmp_path):
+    data = {"_target_": "dd_lightning.tasks.streaming.TextStreamDataModule", "train": str(tmp_path)}
+    with pytest.raises(SettingError, match="no shards to prepare"):
+        prepare_data(SimpleNamespace(name="causal_lm", data=data))
+
+
+def test_damaged_files_of_a_run_are_named(tmp_path):
+    (tmp_path / "cuts").mkdir()
+    for name in ("config.yaml", "cuts/c1.json"):
+        (tmp_path / name).write_bytes(b"\x80")
+    with pytest.raises(SettingError, match=r"config\.yaml cannot be read"):
+        load_trained(tmp_path)
+    with pytest.raises(SettingError, match=r"c1\.json is damaged"):
+        read_manifest(tmp_path, "c1")
 
 
 def test_what_an_optimizer_of_torch_refuses_is_a_wrong_setting(tmp_path, capsys):

@@ -64,6 +64,7 @@ from dd_lightning.lab.launch.view import last_line
 from dd_lightning.lab.report import objective_of
 from dd_lightning.protocol import did_you_mean
 from dd_lightning.records import TAPE
+from dd_lightning.yaml_files import read_stored
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
 ENGINE_OPTIONS = ("launcher.syncer", "launcher.learner", "launcher.sites.")
@@ -247,7 +248,7 @@ def _is_on_cluster(folder: Path, values: dict[str, Any]) -> bool:
 
 def _of_folder(folder: Path, values: dict[str, Any]) -> dict[str, Any]:
     """The configuration of the run that was started in `folder`, if one was; else `values`."""
-    stored = yaml.safe_load((folder / CONFIG).read_text()) if (folder / CONFIG).is_file() else None
+    stored = read_stored(folder / CONFIG) if (folder / CONFIG).is_file() else None
     return stored if isinstance(stored, dict) and "launcher" in stored else values
 
 

@@ -17,7 +17,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig
 
-from dd_lightning.errors import ExitCode, report_error
+from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.tasks.data import read_manifest
 
@@ -25,6 +25,8 @@ from dd_lightning.tasks.data import read_manifest
 def prepare_data(task: DictConfig) -> dict[str, object]:
     """Build and verify the data of `cfg.task`; what to tell about it."""
     datamodule = instantiate(task.data, _convert_="all")
+    if not hasattr(datamodule, "fetch_shards"):
+        raise SettingError(f"task={task.name} has no shards to prepare: launch it as it is.")
     datamodule.prepare_data()
     datamodule.fetch_shards()
     folder = datamodule.folder

@@ -43,6 +43,7 @@ from dd_lightning.lab.report import JOB
 from dd_lightning.records import SUMMARY, TAPE
 from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__
+from dd_lightning.yaml_files import read_stored
 
 
 def read_status(folder: Path) -> str | None:
@@ -75,7 +76,7 @@ def read_run(folder: Path, resume: str, changes: Mapping[str, Any] | None = None
             f"{where}, which holds no run; allowed: the folder of a run (the one with {TAPE} in "
             f"it). Leave {SETTING} out to start a new one."
         )
-    stored: dict[str, Any] = yaml.safe_load((folder / CONFIG).read_text())
+    stored: dict[str, Any] = read_stored(folder / CONFIG)
     values = with_changes(stored, changes or {}, may_shorten=(folder / "syncer" / UNDONE).is_dir())
     if read_status(folder) == "finished" and not is_extended(stored, changes or {}):
         raise SettingError(

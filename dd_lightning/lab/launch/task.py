@@ -19,9 +19,10 @@ import lightning.pytorch as pl
 import torch
 import yaml
 from hydra.errors import InstantiationException
-from hydra.utils import get_class, get_object, instantiate
+from hydra.utils import get_object, instantiate
 from lightning.pytorch.accelerators import CUDAAccelerator
 
+from dd_lightning.algorithm import refuse
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.lab.launch.settings import (
     Experiment,
@@ -36,6 +37,7 @@ from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import load_theta, put_together, read_checkpoint
+from dd_lightning.yaml_files import read_stored
 
 VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
 
@@ -57,11 +59,26 @@ def build_data(
 
 def takes_slots(values: Mapping[str, Any]) -> bool:
     """Whether the datamodule separates the learners' data itself, else the strategy must."""
-    datamodule = get_class(values["task"]["data"]["_target_"])
+    datamodule = _target_of(values, "data")
     return {"data_slot", "num_data_slots"} <= inspect.signature(datamodule).parameters.keys()
 
 
+def _target_of(values: Mapping[str, Any], part: str) -> Any:
+    """Import what `_target_` names. A wrong name is a SettingError, and a failing module a bug."""
+    path = values["task"][part]["_target_"]
+    try:
+        return instantiate({"_target_": path}, _partial_=True).func
+    except InstantiationException as error:
+        cause = error.__cause__ and error.__cause__.__cause__
+    is_missing = isinstance(cause, ModuleNotFoundError) and f"{path}.".startswith(f"{cause.name}.")
+    if cause is None or is_missing:
+        fix = "Install its package, or put its folder on PYTHONPATH."
+        raise refuse(f"task.{part}._target_", path, "an importable class", fix)
+    raise cause
+
+
 def _build(values: Mapping[str, Any], part: str, **extra: Any) -> Any:
+    _target_of(values, part)
     try:
         return instantiate(values["task"][part], _convert_="all", **extra)
     except InstantiationException as error:
@@ -246,7 +263,7 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
         raise SettingError(
             f"{folder} has no {CONFIG}; allowed: a run folder of `dd-lightning launch`."
         )
-    values = yaml.safe_load((folder / CONFIG).read_text())
+    values = read_stored(folder / CONFIG)
     file = _newest_file(path) if path.is_dir() else path
     trained = untrained(values, file)
     _load(trained.module, file)
