@@ -23,8 +23,8 @@ TEXT = "task.data.batch_size=4 task.module.gpt.width=32 task.module.gpt.depth=1 
 TEXT += "task.module.gpt.heads=2 task.module.optimizer.lr=6e-3"
 TASKS = {  # steps, settings
     "text, AdamW": (720, f"{TEXT} task.module.optimizer.kind=adamw"),
-    "text, Muon": (720, f"{TEXT} task.module.optimizer.kind=muon"),
-    "digits, AdamW": (300, "task=vision task.data.batch_size=4"),
+    "text, Muon": (360, f"{TEXT} task.module.optimizer.kind=muon"),
+    "digits, AdamW": (240, "task=vision task.data.batch_size=4 task.module.vit.depth=1"),
 }
 ADDED = {  # the learners without the added ones, and the settings with them
     "3 + 1 slow": (3, "learners=4 simulate.speeds=[1,1,1,0.33]"),
@@ -67,7 +67,7 @@ def stragglers(runs: Callable[[str], Rows]) -> list[str]:
             rows = runs(f"{settings} {added.replace('LATE', f'{0.6 * 0.05 * steps:g}')}")
             time, share = max(ratios(rows, base, "seconds")), min(one["share"] for one in rows)
             cells = f"{time:.2f} | {loss_change(rows, base)} | {100 * share:.0f} %"
-            lines.append(f"| {task} | {name} | {cells} |")
+            lines.append(f"| {task}, {steps} steps | {name} | {cells} |")
     return lines
 
 
