@@ -31,6 +31,7 @@ LONG = [
 ]
 KILL = ["chaos=kill_learner", "chaos.at_step=25"]
 SYNCER = ["chaos=kill_syncer", "chaos.at_step=25"]
+OWN = "algorithm.clock=own"  # for cases that need learners which end at different times
 STREAMING = ["algorithm=streaming", "algorithm.sync_every=6", "algorithm.fragments=3"]
 
 
@@ -91,7 +92,7 @@ def test_a_learner_that_waits_for_room_longer_than_its_patience_hands_in_all(
     """It is told to stay, gets rounds of its own, and all of that is replayed."""
     monkeypatch.setattr("dd_lightning.protocol.room.LEAST_ELEMENTS", 1)
     settings = ["trainer.max_steps=8", "algorithm.sync_every=6", "algorithm.fragments=6"]
-    steps = ["simulate.step_s=100", "simulate.speeds=[1, 0.3]", "timeouts.finish=1e4"]
+    steps = ["simulate.step_s=100", "simulate.speeds=[1, 0.3]", "timeouts.finish=1e4", OWN]
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "the syncer did not confirm")
         folder, summary = simulate(*settings, *steps, *SMALL, f"algorithm.codec={codec}")
@@ -241,7 +242,7 @@ def test_a_learner_that_waits_knows_what_it_knew_in_the_run(capsys, simulate, se
 )
 def test_a_learner_that_waited_for_room_is_replayed(capsys, simulate, monkeypatch, settings):
     monkeypatch.setattr("dd_lightning.protocol.room.LEAST_ELEMENTS", 1)
-    folder, _ = simulate("chaos.min_left_s=0", *SMALL, *settings)
+    folder, _ = simulate("chaos.min_left_s=0", OWN, *SMALL, *settings)
     code, found = replayed(capsys, folder)
     assert (code, found["equal"]) == (0, True), found
 
@@ -250,6 +251,7 @@ def test_a_learner_that_waited_for_room_is_replayed(capsys, simulate, monkeypatc
 def test_two_lives_of_a_learner_are_merged_in_one_round(capsys, simulate):
     folder, _ = simulate(
         "trainer.max_steps=40",
+        OWN,
         *plan(
             "kind: partition, target: 0, at_s: 0.3, seconds: 5", "kind: kill, target: 1, at_s: 2.9"
         ),
@@ -276,7 +278,7 @@ def test_a_learner_that_waits_is_cut_off_and_goes_on_once_it_is_back(capsys, sim
 @pytest.mark.slow
 def test_a_finished_learner_tells_a_restarted_syncer_what_it_holds_now(capsys, simulate):
     """Not what it held at its last step: the undone merges would count as work that it kept."""
-    steps = ["trainer.max_steps=27", "simulate.speeds=[1, 0.8]", "algorithm.quorum=1"]
+    steps = ["trainer.max_steps=27", "simulate.speeds=[1, 0.8]", "algorithm.quorum=1", OWN]
     rounds = ["algorithm.apply=rebase", "algorithm.fragments=6", "algorithm.sync_every=12"]
     kill = plan("kind: kill_syncer, target: syncer, at_s: 1.31")
     folder, _ = simulate(*steps, *rounds, *FAR, *SMALL, *kill)

@@ -99,12 +99,16 @@ def test_a_pause_longer_than_the_lease_is_a_loss_and_a_return(play):
     quiet = [c for c in run.of("contribution", learner="1") if dead["t_s"] < c["t_s"] < back["t_s"]]
     assert not quiet
     left = {one["learner"]: one["t_s"] for one in run.of("leave")}
-    assert left["1"] == pytest.approx(60 * 0.2 + 6, abs=0.5)
+    assert left["1"] == pytest.approx(60 * 0.2, abs=0.5)  # it skips what it has missed
 
 
 @pytest.mark.slow
 def test_a_process_paused_in_the_middle_of_a_step_goes_on_with_the_rest_of_it(play):
-    run = play("chaos=plan", "chaos.faults=[{kind: pause, target: 1, at_s: 1.02, seconds: 0.5}]")
+    run = play(
+        "algorithm.clock=own",
+        "chaos=plan",
+        "chaos.faults=[{kind: pause, target: 1, at_s: 1.02, seconds: 0.5}]",
+    )
     assert_accounted(run, "plan")
     ends = {one["learner"]: one["t_s"] for one in run.of("leave")}
     assert ends["1"] == pytest.approx(60 * 0.05 + 0.5, abs=0.01)
@@ -112,7 +116,7 @@ def test_a_process_paused_in_the_middle_of_a_step_goes_on_with_the_rest_of_it(pl
 
 @pytest.mark.slow
 def test_slow_steps_are_virtual_too(play):
-    run = play("chaos=slow_learner", "chaos.at_step=20", "chaos.seconds=1")
+    run = play("chaos=slow_learner", "chaos.at_step=20", "chaos.seconds=1", "algorithm.clock=own")
     assert_accounted(run, "slow_learner")
     # the second at a quarter of the speed cost 0.75 s
     slow = run.summary["per_learner"]["1"]["seconds_stepping"]
@@ -219,6 +223,8 @@ FAULTS = (
 )
 def test_the_same_seed_repeats_every_fault_also_beside_busy_cores(play, kind, plan, spinning):
     settings = (f"chaos={kind}", *plan, "network=us_eu", "trainer.max_steps=80")
+    if kind == "plan":  # its faults take all of the run, so learners train on after them
+        settings += ("algorithm.clock=own",)
     one = play(*settings)
     with busy(spinning):
         two = play(*settings)
