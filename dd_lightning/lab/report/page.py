@@ -82,19 +82,19 @@ def _about_loss(summary: Summary, series: Series) -> str:
     if last is None:
         merges = _counted(summary["rounds"], "merge")
         made = f"{learners} made {merges} {within}"
-        return f"{_about_train_loss(series)}{made}; no validation loss was measured"
+        return f"{_about_train_loss(summary, series)}{made}; no validation loss was measured"
     if first is None:
         return f"{learners} reached a validation loss of {last:.3f} {within}"
     verb = "brought" if last <= first else "raised"
     return f"{learners} {verb} the validation loss from {first:.3f} to {last:.3f} {within}"
 
 
-def _about_train_loss(series: Series) -> str:
-    """Begin a sentence with the first training loss, and the mean of the learners' last ones."""
-    curves = list(series.train_losses.values())
-    if not curves:
+def _about_train_loss(summary: Summary, series: Series) -> str:
+    """Begin a sentence with the first training loss and the last."""
+    last = summary["loss"]["train_last"]
+    if last is None or not series.train_losses:
         return ""
-    first, last = min(one[0] for one in curves)[1], fmean(one[-1][1] for one in curves)
+    _, first = min(curve[0] for curve in series.train_losses.values())
     if first == last:
         return f"The training loss was {last:.4g} while "
     verb = "fell" if last < first else "rose"
