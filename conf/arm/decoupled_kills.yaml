@@ -1,7 +1,7 @@
 # @package _global_
-# `short_run` with kills of learners and syncer, three a run on average.
+# The default with kills of learners and syncer, three a run on average.
 defaults:
-  - override /algorithm: short_run
+  - override /algorithm: auto
   - override /chaos: poisson
 
 checkpoint: {every_s: 2, keep: 2}

@@ -68,6 +68,7 @@ class StoredRuns:
             began = time.process_time()
             self.losses[command] = loss = round(train(command), 4)
             row = {"loss": loss, "cpu_s": round(time.process_time() - began), "launch": command}
+            self.file.parent.mkdir(parents=True, exist_ok=True)
             with self.file.open("a") as file:
                 print(json.dumps(row), file=file)
             print(f"{loss:.4f} {command}", file=sys.stderr, flush=True)

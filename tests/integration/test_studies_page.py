@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from study_lean import RESULTS, Results, Run, train, with_default_outer
+from stored_runs import StoredRuns, command_of, train
+from study_quality import RESULTS, SIZES, Arm, Study
 
 from dd_lightning.lab.report import report_study
 from dd_lightning.records import read_tape, runs_in
@@ -34,6 +35,7 @@ def warns_of_overshoot(run):
 def test_the_decoupled_row_of_compare_text_is_current(tmp_path):
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=compare_text"]
     command += ["arm=decoupled", "hydra.launcher.n_jobs=1", f"hydra.sweep.dir={tmp_path}"]
+    command += ["algorithm.merge=rda", "algorithm.clock=own"]  # the table is of version 0.2.0
     subprocess.run(command, check=True, timeout=800)
     (found,) = rows_of(report_study(tmp_path, runs_in(tmp_path)).table)
     section = PAGE.read_text().split("<!-- results of compare_text -->")[1].split("<!--")[0]
@@ -57,6 +59,8 @@ def test_the_papers_outer_step_is_warned_of_in_the_first_ninth_of_a_long_run(tmp
 
 
 @pytest.mark.timeout(900)
-def test_a_stored_loss_of_the_outer_step_is_current():
-    run = with_default_outer(Run("text", "adamw", steps=500, learners=4, seed=1))
-    assert train(run) == pytest.approx(Results(RESULTS).losses[run.key], abs=0.003)
+def test_the_stored_loss_of_four_learners_on_text_is_current(tmp_path, monkeypatch):
+    monkeypatch.setenv("DD_DATA", str(tmp_path))
+    study = Study(SIZES["41k"], StoredRuns(RESULTS, trains=False), [1])
+    command = command_of(Arm().overrides(study.task, study.rate(Arm()), seed=1))
+    assert train(command) == pytest.approx(study.losses(Arm())[1], rel=0.01)

@@ -141,7 +141,10 @@ def test_the_question_of_the_run_is_answered_at_the_top() -> None:
 
 
 def test_a_ruined_run_leads_with_verdict_loss_and_warnings() -> None:
-    summary, series = summarize(small_tape()) | {"ruined": NASTY}, read_series(small_tape())
+    summary, series = (
+        summarize(small_tape()) | {"ruined": f"ruined: {NASTY}"},
+        read_series(small_tape()),
+    )
     summary["loss"] |= {"initial": None, "validation": None, "train_last": 1589.0}
     series.evaluated, series.train_losses = [], {"0": [(1.0, 0.675), (9.0, 1589.0)]}
     series.warnings.update(f"trouble {index}" for index in range(7))

@@ -1,0 +1,36 @@
+"""The study of model quality: its arithmetic, and that the page shows the stored runs."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import stored_runs
+from study_quality import ALONE, ARMS, OTHER_TASKS, RESULTS, SIZES, Arm, Study, table
+
+pytestmark = pytest.mark.unit
+TEXT = SIZES["41k"]
+
+
+def loss_by_tokens(command):
+    """Least at a rate of 0.008, and 0.1 lower for twice the tokens."""
+    given = dict(one.split("=") for one in command.split())
+    factors = ("learners", "task.data.batch_size", "trainer.max_steps")
+    off = abs(math.log2(float(given["task.module.optimizer.lr"]) / 0.008))
+    return 5 + off - 0.1 * math.log2(math.prod(int(given[key]) for key in factors))
+
+
+def test_arms_are_tuned_have_equal_tokens_and_are_run_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(stored_runs, "train", loss_by_tokens)
+    study = Study(TEXT, stored_runs.StoredRuns(tmp_path / "runs.jsonl"), [1])
+    assert study.tuned_rate(Arm()) == 0.008 and study.times_sooner(Arm()) == ["4.0"]
+    assert all(study.gaps(arm) == [0] for arm in ARMS.values() if arm != ALONE)
+    shown = table(study)
+    monkeypatch.delattr(stored_runs, "train")
+    assert table(Study(TEXT, stored_runs.StoredRuns(tmp_path / "runs.jsonl"), [1])) == shown
+
+
+@pytest.mark.parametrize("task", [TEXT, *OTHER_TASKS.values()], ids=["text", *OTHER_TASKS])
+def test_the_page_has_the_stored_losses(task):
+    shown = table(Study(task, stored_runs.StoredRuns(RESULTS, trains=False), [1, 2, 3]))
+    assert "4 learners" in shown and shown in RESULTS.with_name("README.md").read_text()
