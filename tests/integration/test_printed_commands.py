@@ -19,8 +19,9 @@ from omegaconf import OmegaConf
 from dd_lightning.cli import COMMANDS, main
 from dd_lightning.lab.commands.launch import allow_engine_options
 from dd_lightning.lab.launch import check_settings
+from dd_lightning.lab.launch.site_settings import with_sites
 from dd_lightning.syncer import parse
-from tests.pages import PAGES, ROOT, commands
+from tests.pages import PAGES, README, ROOT, commands, fenced
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.timeout(300)]
 # commands by how they begin, and who runs them or why nobody does
@@ -38,6 +39,7 @@ ELSEWHERE = {
     "dd-lightning launch experiment=demo launcher=slurm": "wants a cluster: test_slurm",
     "ray job submit -- dd-lightning launch": "wants a cluster: test_cluster_runs",
     "dd-lightning launch task=": "by test_data_page and test_pretraining_page",
+    "dd-lightning join": "run as printed by test_sites_runs",
     "lm_eval": "a program of others, which reads an export",
     "python -m pytest": "a test",
     "srun": "wants a cluster; under torchrun by test_rehearsal",
@@ -168,7 +170,9 @@ LAUNCHES = [
 
 @pytest.mark.filterwarnings("ignore:network=.* has no effect under launcher=")
 @pytest.mark.parametrize("arguments", LAUNCHES, ids=" ".join)
-def test_every_launch_composes_and_is_accepted(arguments):
+def test_every_launch_composes_and_is_accepted(arguments, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "sites.yaml").write_text(fenced(README, "yaml")[0])
     overrides = [one for one in arguments if one != "-m" and not one.startswith("hydra")]
     lowest = [re.sub(r"=interval\(([^,]+),.*\)$", r"=\1", one) for one in overrides]
     choices = [one.partition("=") for one in lowest]
@@ -178,7 +182,7 @@ def test_every_launch_composes_and_is_accepted(arguments):
         job = [f"{key}={value}" for (key, _, _), value in zip(choices, values, strict=True)]
         with initialize_config_module("dd_lightning.conf", version_base="1.3"):
             config = compose("config", allow_engine_options(job))
-        check_settings(OmegaConf.to_container(config, resolve=True))
+        check_settings(with_sites(OmegaConf.to_container(config, resolve=True)))
 
 
 def test_the_syncers_settings_are_accepted(tmp_path):

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from dd_lightning.algorithm import embedding_names, head_names
 from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.launch.site_settings import with_sites
 from dd_lightning.lab.simulate import (
     DEFAULT_MEMORY_BYTES,
     USUAL_TENSORS,
@@ -56,7 +57,7 @@ def main(argv: list[str] | None = None) -> int:
             "algorithm is 'data_parallel'; allowed: the others, which have rounds and a syncer to "
             "estimate. Simulate the baseline instead (mode=simulate)."
         )
-    settings = check_settings(values)
+    settings = check_settings(with_sites(values))
     config = replace(settings.syncer, merge_threads=arguments.merge_threads)
     parameters, tensors, whitens_s = given, None, None
     if given is None:
