@@ -88,7 +88,7 @@ def write_text(path: Path, texts: list[str], megabytes: int) -> Path:
 
 
 def jpegs(count: int, size: tuple[int, int] = (256, 256), kinds: int = 50) -> Iterator[bytes]:
-    """Blurred noise, about 0.3 bytes a pixel as in photos. No two have the same bytes."""
+    """Blurred noise, about 0.2 bytes a pixel as in photos. No two have the same bytes."""
     draw, images = np.random.default_rng(0), []
     for _ in range(kinds):
         noise = draw.integers(0, 256, (size[1] // 8, size[0] // 8, 3), dtype=np.uint8)
@@ -318,7 +318,7 @@ def bench_rates(folder: Path, tokenizer: Path, options: Any) -> None:
 
 
 def bench_photos(folder: Path, tokenizer: Path, options: Any) -> None:
-    """A reader's memory for photos of 12 megapixels; row groups of 100 MB are `datasets`' own."""
+    """A reader's memory for photos of 12 megapixels, in tars and in row groups of 25."""
     tars = write_tars(folder / "photos in tars", jpegs(160, (4000, 3000), 1), 10)
     rows = write_image_parquet(folder / "photos in parquet", jpegs(160, (4000, 3000), 1), 25)
     compare_starts([tars, rows], tokenizer, 1, more=1)

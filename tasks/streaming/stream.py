@@ -230,7 +230,9 @@ class RecordStream:
         needed = sum(lane.chunks.memory_bytes for lane in lanes)
         count = min(len(lanes), 1 + needed // (LANES_MEMORY * self.mixing.memory_bytes))
         if count > 1 and len(lanes) // count < FEW_LANES:
-            self._warn("rows are stored in large groups, so only %d are mixed", len(lanes) // count)
+            self._warn(
+                "rows are stored in large groups, so it mixes only %d of them", len(lanes) // count
+            )
         return [range(index, len(lanes), count) for index in range(count)]
 
     def _take(self, items: Iterator[Item]) -> list[Item]:
