@@ -30,9 +30,10 @@ from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, own_folder
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.slots import ask_slot
-from dd_lightning.learner.learner import Learner, unwrapped
+from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
+from dd_lightning.learner.wrappers import unwrapped
 from dd_lightning.lightnings import FABRICS
 
 log = logging.getLogger(__name__)

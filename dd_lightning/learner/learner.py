@@ -15,7 +15,6 @@ from typing import Any, Self
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -45,6 +44,7 @@ from dd_lightning.learner.state.copies import following
 from dd_lightning.learner.state.entries import stepped_by, stepping
 from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated, quiet_on_sigterm
+from dd_lightning.learner.wrappers import UncopiedHook, unwrapped
 from dd_lightning.protocol import (
     STOPPED_EARLY,
     FirstBatches,
@@ -513,7 +513,7 @@ class Learner:
                 self.start()
                 self._digest.add(batch_of(args, kwargs))
 
-        hook = _UncopiedHook(before)
+        hook = UncopiedHook(before)
         self._watch = self.model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
 
     # ------------------------------------------------------------------ training
@@ -783,35 +783,6 @@ class Learner:
         for name in reversed(self.adapter.options.prefix.split(".")):
             module = nn.ModuleDict({name: module}) if name else module
         return module
-
-
-class _UncopiedHook:
-    """A module's hook that does nothing in copies and pickles of the module."""
-
-    def __init__(self, call: Callable[..., None] | None = None) -> None:
-        self._call = call
-
-    def __call__(self, *arguments: Any) -> None:
-        if self._call is not None:
-            self._call(*arguments)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), ()
-
-
-def unwrapped(model: nn.Module) -> nn.Module:
-    """The module inside DDP's, `torch.compile`'s and Fabric's wrappers."""
-    while True:
-        if isinstance(model, DistributedDataParallel | nn.DataParallel):
-            model = model.module
-        elif inner := [model._modules.get(name) for name in _WRAPPED if name in model._modules]:
-            assert inner[0] is not None
-            model = inner[0]
-        else:
-            return model
-
-
-_WRAPPED = ("_orig_mod", "_original_module")
 
 
 def _several(given: Any) -> list[Any]:

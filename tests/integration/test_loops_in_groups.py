@@ -29,6 +29,10 @@ AS_TORCHRUN = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "0"}
 AS_TORCHRUN |= {"TORCHELASTIC_RUN_ID": "test", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 
 
+def data_mode():
+    return os.environ.get("TEST_DATA", "seed")
+
+
 def begin_together():
     """No rank makes its first step before both learners have joined."""
     Path(f"{os.environ['DD_LEARNER']}.joined").touch()
@@ -71,7 +75,7 @@ def with_trainer(net, loader, *callbacks):
         def configure_optimizers(self):
             return adamw(self)
 
-    strategy = dd_lightning.DecoupledDiLoCoStrategy(inner="ddp")
+    strategy = dd_lightning.DecoupledDiLoCoStrategy(inner="ddp", data=data_mode())
     quiet = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
     trainer = pl.Trainer(strategy=strategy, accelerator="cpu", devices=2, max_steps=STEPS, **quiet)
     trainer.fit(module := Module(), loader)
@@ -112,7 +116,9 @@ def plain(net):
 def with_fabric(net, inner):
     from lightning.fabric import Fabric
 
-    strategy = dd_lightning.FabricStrategy(inner=inner, package="lightning.fabric")
+    strategy = dd_lightning.FabricStrategy(
+        inner=inner, data=data_mode(), package="lightning.fabric"
+    )
     fabric = Fabric(accelerator="cpu", devices=2, strategy=strategy)
     fabric.launch()
     model = fabric.setup_module(net)
@@ -167,7 +173,7 @@ def hugging_face(net):
         report_to=[],
         disable_tqdm=True,
     )
-    callback = dd_lightning.DecoupledDiLoCoCallback()
+    callback = dd_lightning.DecoupledDiLoCoCallback(data=data_mode())
     data = [{"row": row} for row in range(ROWS)]
     transformers.Trainer(net, arguments, train_dataset=data, callbacks=[callback]).train()
     callback.load_global()
@@ -236,6 +242,14 @@ def test_ranks_divide_an_epoch_that_each_learner_draws_differently(tmp_path, loo
     assert not warned and not torch.equal(got["layers.0.weight"], Net().layers[0].weight)
     for saved in itertools.chain(*learners):
         torch.testing.assert_close(dict(saved["weights"]), got)
+
+
+@pytest.mark.parametrize("loop", ["trainer_weighted", "fabric_fsdp2", "hugging_face"])
+def test_four_ranks_of_two_learners_share_an_epoch(tmp_path, monkeypatch, loop):
+    monkeypatch.setenv("TEST_DATA", "shard")
+    _, learners = run(tmp_path, loop, STEPS // 2)
+    first_epoch = [row for one in itertools.chain(*learners) for row in one["rows"][: ROWS // 4]]
+    assert sorted(first_epoch) == list(range(ROWS))
 
 
 def test_shards_that_are_replaced_at_the_end_are_not_uploaded(tmp_path):

@@ -1,0 +1,38 @@
+"""What is put around a user's module: other libraries' wrappers, and our hook."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+
+class UncopiedHook:
+    """A module's hook that does nothing in copies and pickles of the module."""
+
+    def __init__(self, call: Callable[..., None] | None = None) -> None:
+        self._call = call
+
+    def __call__(self, *arguments: Any) -> None:
+        if self._call is not None:
+            self._call(*arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), ()
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """The module inside DDP's, `torch.compile`'s and Fabric's wrappers."""
+    while True:
+        if isinstance(model, DistributedDataParallel | nn.DataParallel):
+            model = model.module
+        elif inner := [model._modules.get(name) for name in _WRAPPED if name in model._modules]:
+            assert inner[0] is not None
+            model = inner[0]
+        else:
+            return model
+
+
+_WRAPPED = ("_orig_mod", "_original_module")
