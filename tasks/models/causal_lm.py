@@ -114,6 +114,7 @@ class CausalLMModule(PretrainingModule):
             network = hub.load_weights(AutoModelForCausalLM, "model", self._name, config)
         else:
             network = AutoModelForCausalLM.from_config(config, dtype=torch.get_default_dtype())
+        self.encode_conversation.stop_after_answers(network.generation_config)
         if weights and self._masks and not _separates_documents(network):
             raise SettingError(
                 f"document_masks is true, but a {config.model_type} model cannot keep documents "
@@ -162,7 +163,6 @@ class CausalLMModule(PretrainingModule):
             self.model.save_pretrained(folder / "adapter", save_embedding_layers=False)
             _untie_adapted(self.model)
             self.model = self.model.merge_and_unload()
-        self.encode_conversation.stop_after_answers(self.model.generation_config)
         self.model.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
 

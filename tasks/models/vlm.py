@@ -137,6 +137,7 @@ class VLMModule(PretrainingModule):
         length = int(check_number("conversation_length", length, 2))
         check_length(self.config, length, "task.module.conversation_length")
         tokenizer = self.processor.tokenizer
+        tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token  # for batches of prompts
         template = chat_template_of(tokenizer, file).removeprefix(JOIN_PARTS)
         self.processor.chat_template = tokenizer.chat_template = JOIN_PARTS + template
         image_tokens = self._prefix.count(self.config.image_token_id)
@@ -161,6 +162,8 @@ class VLMModule(PretrainingModule):
         else:
             network = Auto.from_config(config, dtype=torch.get_default_dtype())
             self._load_parts(network, sources)
+        network.generation_config.eos_token_id = self.tokenizer.eos_token_id
+        self.encode_conversation.stop_after_answers(network.generation_config)
         tower, decoder = network.model.vision_tower, network.model.language_model
         for name, weight in tower.named_parameters():
             weight.requires_grad_("vision" not in self._frozen and not name.startswith(UNUSED))
@@ -237,10 +240,6 @@ class VLMModule(PretrainingModule):
 
     def export_hf(self, folder: Path) -> None:
         """Write what `AutoModelForImageTextToText` and `AutoProcessor` load."""
-        self.model.generation_config.eos_token_id = self.tokenizer.eos_token_id
-        self.encode_conversation.stop_after_answers(self.model.generation_config)
-        tokenizer = self.processor.tokenizer
-        tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token  # for batches of prompts
         self.model.save_pretrained(folder)
         self.processor.save_pretrained(folder)
 

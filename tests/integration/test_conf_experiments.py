@@ -24,7 +24,8 @@ ARMS = [
 ]
 PLAYED = {"study.arm=first_only"}  # by test_studies.py, for the paper's goodput
 PLAIN = ("bench_failures", "demo", "smoke")
-RECIPES = ("ladder_35m", "ladder_180m", "ladder_1300m", "datacomp_small")  # too large to be run
+# too large to be run
+RECIPES = ("ladder_35m", "ladder_180m", "ladder_1300m", "datacomp_small", "nanovlm")
 
 
 def test_every_experiment_study_and_arm_has_a_run():

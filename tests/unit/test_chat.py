@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 
 import pytest
@@ -11,7 +12,8 @@ from PIL import Image
 from dd_lightning.errors import SettingError
 from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.models.chat import PLAIN_TEMPLATE, ConversationEncoder
-from tests.small_models import conversation_batch, small, talk
+from dd_lightning.tasks.streaming import TextStreamDataModule
+from tests.small_models import conversation_batch, small, talk, trainer
 
 pytestmark = pytest.mark.unit
 EACH, END = "{% for m in messages %}", "{% endfor %}"
@@ -115,3 +117,13 @@ def test_the_export_prompts_stops_and_scores_as_training_did(tokenizer, tmp_path
     assert tokenizer.convert_tokens_to_ids("<e>") in loaded.generation_config.eos_token_id
     again = small("vlm", vision=str(out), language=str(out), pretrained=True)
     assert again.processor.chat_template == processor.chat_template
+
+
+def test_a_language_model_trains_on_the_answers_in_a_file(tmp_path):
+    rows = (json.dumps({"messages": talk(f"is it {n}?", "yes")}) for n in range(200))
+    (tmp_path / "chats.jsonl").write_text("\n".join(rows))
+    module, seen = small("causal_lm", document_masks=True), []
+    module.on_train_batch_start = lambda batch, _: seen.append(batch["labels"])
+    data = TextStreamDataModule(str(tmp_path / "chats.jsonl"), sequence_length=80, batch_size=2)
+    trainer(max_steps=1, default_root_dir=tmp_path).fit(module, data)
+    assert module.tokenizer.decode(seen[0][seen[0] >= 0]) == " yes<|endoftext|>" * 4

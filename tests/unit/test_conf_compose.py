@@ -42,7 +42,11 @@ def test_every_choice_composes_and_passes_the_checks(choice):
     more = ["mode=simulate"] if choice.startswith("algorithm=data_parallel") else []
     more += [f"task.script={__file__}"] if choice == "task=script" else []
     if "train" in resolved(choice, *more)["task"].get("data", {}):  # the user's own files
-        more.append("task.data.train=mine")
+        more += [] if "nanovlm" in choice else ["task.data.train=mine"]
+    if "nanovlm" in choice:
+        more += [
+            f"task.module.{one}" for one in ("vision=tiny", "language=tiny", "pretrained=false")
+        ]
     more += ["task.module.tokenizer=bytes"] if "ladder" in choice else []  # needs no download
     settings = check_settings(resolved(choice, *more))
     if choice != "task=script":  # which says by itself what is wrong with it
