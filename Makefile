@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.installed
 AIM_PORT ?= 43800
 
-.PHONY: setup demo test test-all test-gpu lint docs dashboard clean
+.PHONY: setup demo test test-all test-gpu test-floors lint docs dashboard clean
 
 setup: $(STAMP)
 
@@ -39,6 +39,24 @@ test test-all: lint
 # What `make test` runs on emulated GPUs, on those of this machine; without any it is skipped.
 test-gpu: $(STAMP)
 	TEST_GPUS=real $(BIN)/python -m pytest -rs tests/gpu
+
+# The library's quick tests at the lowest versions that pyproject.toml allows.
+FLOORS ?= build/floors
+LOWEST := torch==2.9.0 lightning==2.5.5 pytorch-lightning==2.5.5 transformers==4.57.1
+LIBRARY := tests/conformance $(foreach name,algorithm inner learner loop own readme sharding strategy \
+	syncer trainer,$(wildcard tests/unit/test_$(name)*.py tests/integration/test_$(name)*.py))
+# tests of what came with Lightning 2.6: WeightAveraging, and `weights_only`
+NEWER := weight_averaging or averaged_end or no_plain_values
+
+$(FLOORS)/.installed: pyproject.toml
+	test -x $(FLOORS)/bin/python || $(PYTHON) -m venv $(FLOORS)
+	$(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST) --editable '.[kit,hf,metrics]' \
+		hypothesis 'jsonargparse[signatures]' jsonschema psutil pytest pytest-timeout tensorboard
+	touch $@
+
+test-floors: $(FLOORS)/.installed
+	PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
+		--hypothesis-profile=quick -m "not slow" -k "not ($(NEWER))" $(LIBRARY)
 
 docs: $(STAMP)
 	$(BIN)/python scripts/build_docs.py

@@ -7,6 +7,7 @@ directories that sharded learners write instead of files. Importing it imports n
 from __future__ import annotations
 
 import contextlib
+import inspect
 import io
 import logging
 import os
@@ -143,6 +144,18 @@ def _remove(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
+def read_with(read: Any, path: Any, weights_only: bool | None) -> dict[str, Any]:
+    """Call a `load_checkpoint`. Those of Lightning 2.5 have no `weights_only`, and unpickle all."""
+    if {"weights_only", "kwargs"} & inspect.signature(read).parameters.keys():
+        return read(path, weights_only=weights_only)
+    if weights_only:
+        raise SettingError(
+            "ckpt_weights_only is True, which needs Lightning 2.6; upgrade it, or leave the "
+            "setting out and load only checkpoints that you trust."
+        )
+    return read(path)
+
+
 def load_in_one(folder: Any, weights_only: bool | None) -> dict[str, Any]:
     """The checkpoint as one file would hold it, for a learner whose parameters are not sharded.
 
@@ -159,7 +172,7 @@ def load_in_one(folder: Any, weights_only: bool | None) -> dict[str, Any]:
     reader, planner = FileSystemReader(str(folder)), _EmptyStateDictLoadPlanner()
     _load_state_dict(found, storage_reader=reader, planner=planner, no_dist=True)
     meta = Path(folder) / META
-    checkpoint = TorchCheckpointIO().load_checkpoint(meta, "cpu", weights_only=weights_only)
+    checkpoint = read_with(TorchCheckpointIO().load_checkpoint, meta, weights_only)
     checkpoint["state_dict"] = found["model" if "model" in found else "state_dict"]
     optimizers = sorted(
         (key for key in found if key.startswith("optimizer_")), key=lambda key: int(key[10:])

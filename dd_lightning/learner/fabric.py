@@ -165,11 +165,17 @@ class FabricStrategy:
         self.__class__ = _combined(type(self).__bases__[0], kind)
         vars(self).update(vars(single))
 
+    def add_scheduler(self, scheduler: Any) -> None:
+        """Make a scheduler follow the run, where `fabric.setup` takes none (Lightning 2.5). Call it
+        before the first forward pass."""
+        self._schedulers.append(scheduler)
+
     def setup_module_and_optimizers(
         self, module: nn.Module, optimizers: list[Optimizer], scheduler: Any = None
     ) -> Any:
-        self._schedulers += [] if scheduler is None else [scheduler]
-        result = self._inner.setup_module_and_optimizers(module, optimizers, scheduler)
+        given = [] if scheduler is None else [scheduler]  # Lightning 2.5 takes none
+        self._schedulers += given
+        result = self._inner.setup_module_and_optimizers(module, optimizers, *given)
         self._add(self._optimizers, *result[1])  # FSDP does not come by `setup_optimizer`
         return result
 

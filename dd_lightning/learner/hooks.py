@@ -553,14 +553,14 @@ class LearnerHooks(Strategy):
     ) -> dict[str, Any]:
         """Of any learner, sharded or not."""
         if Path(checkpoint_path).name.startswith(OF_TUNER):
-            return super().load_checkpoint(checkpoint_path, weights_only=weights_only)
+            return checkpoints.read_with(super().load_checkpoint, checkpoint_path, weights_only)
         if self.ckpt_weights_only is not None:
             weights_only = self.ckpt_weights_only
         checkpoint_path = checkpoints.own_last(checkpoint_path, self.identity.learner)
         read = super().load_checkpoint
         if checkpoints.is_distributed(checkpoint_path) and not self.restore_checkpoint_after_setup:
             read = checkpoints.load_in_one
-        checkpoint = read(checkpoint_path, weights_only=weights_only)
+        checkpoint = checkpoints.read_with(read, checkpoint_path, weights_only)
         self._restored = checkpoints.take_out(checkpoint, self.identity.learner)
         self._data_restored = type(self._trainer.datamodule).__qualname__ in checkpoint
         return checkpoint

@@ -317,7 +317,7 @@ class SyncerRun:
         )
         self._fetch_history()
         trainer = make_trainer(self._folder, [signals, writer], self._checkpoint_io)
-        trainer.fit(self._module, self._stream, ckpt_path=self._resumed_from, weights_only=True)
+        trainer.fit(self._module, self._stream, ckpt_path=self._resumed_from)
 
     def _before_rename(self) -> None:
         """A checkpoint is about to be there: by this epoch, and not newer than the tape on disk."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from importlib.metadata import version
 from typing import Any
 
 from dd_lightning.errors import SettingError
@@ -24,7 +25,12 @@ def require_packages(class_name: str) -> None:
     """Raises ValueError, naming the extra to install, if a package of this module is missing."""
     task, extra, packages = NEEDS[class_name]
     for package in packages:
-        require(package, f"task={task}", extra)
+        require(package, f"task={task}", "vision" if package == "torchvision" else extra)
+    if extra == "hf" and (found := version("transformers")).startswith("4."):
+        raise SettingError(
+            f"task={task} needs transformers 5, but {found} is installed: pip install "
+            "'transformers>=5'"
+        )
 
 
 def check_module(settings: Mapping[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import lightning.pytorch as pl
 import torch
 from lightning.fabric.utilities.load import _load_distributed_checkpoint
 from lightning.pytorch.callbacks import (
@@ -9,7 +10,6 @@ from lightning.pytorch.callbacks import (
     LearningRateMonitor,
     ModelCheckpoint,
     RichProgressBar,
-    WeightAveraging,
 )
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins.precision import MixedPrecision
@@ -69,7 +69,7 @@ def exponential(average, now, steps):
 
 def averaging(learner, folder):
     """An exponential average of the weights, which the module holds after fit."""
-    return {"callbacks": [WeightAveraging(avg_fn=exponential)]}
+    return {"callbacks": [pl.callbacks.WeightAveraging(avg_fn=exponential)]}
 
 
 def monitors_rate(learner, folder):

@@ -10,7 +10,7 @@ from pathlib import Path
 import lightning.pytorch as pl
 import pytest
 import torch
-from lightning.pytorch.callbacks import Callback, ModelCheckpoint, WeightAveraging
+from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from omegaconf import OmegaConf
 
@@ -184,7 +184,7 @@ def average_is_not_handed_in(place):
     """WeightAveraging leaves its average in the module; Θ gets the weights of the last step."""
     running = place.syncer(config())
     ours, plain = place.module(Regression), place.module(Regression)
-    averaging = WeightAveraging(avg_fn=exponential)
+    averaging = pl.callbacks.WeightAveraging(avg_fn=exponential)
     place.trainer(callbacks=[averaging]).fit(ours, place.samples(0, 8))
     place.plain().fit(plain, place.samples(0, 8))
     place.assert_counted(running, 8, 32)

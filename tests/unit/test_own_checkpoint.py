@@ -66,6 +66,7 @@ def test_a_torn_file_is_skipped_for_the_one_before(tmp_path, caplog, harm):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+@pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # torch 2.9, of its own code
 def test_a_directory_is_whole_or_passed_over(tmp_path):
     def written(name):
         state = {"state_dict": {"a": torch.ones(1000)}}

@@ -74,7 +74,7 @@ def run(folder: Path, module: SyncerModule, jobs, ckpt=None, keep=3, check=lambd
     feeder.start()
     trainer = make_trainer(folder, [writer])
     try:
-        trainer.fit(module, stream, ckpt_path=ckpt, weights_only=True)
+        trainer.fit(module, stream, ckpt_path=ckpt)
     finally:
         told.put(None)  # for a feeder that waits for what training did not come to
         feeder.join(WAIT_S)

@@ -432,7 +432,7 @@ class DataParallelRun(pl.Callback):
             default_root_dir=folder,
         )
         data, newest = JobData(self._members), (self._checkpoints or [None])[-1]
-        trainer.fit(self._module, datamodule=data, ckpt_path=newest, weights_only=True)
+        trainer.fit(self._module, datamodule=data, ckpt_path=newest)
         self._save(trainer)
 
     # Called by the Trainer.
