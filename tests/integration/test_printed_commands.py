@@ -47,6 +47,7 @@ ELSEWHERE = {
     "docker": "wants a daemon; the file is checked by test_deploy_files",
     "kubectl": "wants a cluster; the file is checked by test_deploy_files",
     "sky": "wants a cloud; the files are checked by test_deploy_files",
+    "rsync": "copies from a machine of that cloud",
     "dd-lightning stop": HOST + "test_operator_commands",
     "dd-lightning syncer --listen tcp://0.0.0.0": HOST + "test_transport_curve",
     "dd-lightning syncer --listen tcp://127.0.0.1": "the same by test_examples, at a free port",

@@ -103,29 +103,33 @@ def test_optuna_is_given_objectives_of_skipped_jobs_too(launch, runs, tmp_path):
     assert again == first and len(runs.played) == 2 and said.count("skipped: ") == 2
 
 
-def test_a_sweep_of_0_1_0_keeps_its_finished_jobs_and_loses_nothing(launch, runs, tmp_path, capsys):
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+def test_an_earlier_sweep_keeps_its_finished_jobs_and_loses_nothing(
+    launch, runs, tmp_path, capsys, version
+):
     runs.fails_at = {2}
     with pytest.raises(SystemExit):
         launch("seed=1,2")
     folder = tmp_path / "sweep"
-    for job in (folder / "0", folder / "1"):  # as 0.1.0 left them: other defaults, and no version
+    for job in (folder / "0", folder / "1"):  # as that version left them, with other defaults
         values = yaml.safe_load((job / "config.yaml").read_text())
         values["algorithm"]["outer"]["lr"] = 0.7
         (job / "config.yaml").write_text(yaml.safe_dump(values))
         mark = {"sha256": fingerprint(values), "overrides": [f"seed={values['seed']}"]}
+        mark |= {} if version == "0.1.0" else {"version": version}
         (job / JOB).write_text(json.dumps(mark))
     finished, failed = stamps(folder), (folder / "1" / "tape.jsonl").read_bytes()
     capsys.readouterr()
     with pytest.raises(SystemExit):
         launch("seed=1,2")
-    assert "0 is kept as 0.1.0 ran it, with algorithm.outer.lr=0.7 (now auto)." in (
+    assert f"0 is kept as {version} ran it, with algorithm.outer.lr=0.7 (now auto)." in (
         capsys.readouterr().err
     )
     runs.fails_at = set()
     launch("seed=1,2,3", "launcher.resume=last")
     assert [job[:2] for job in runs.played[2:]] == [("1", 2), ("1", 2), ("2", 3)]
     assert stamps(folder)["0"] == finished["0"]
-    assert (folder / "1" / "0.1.0" / "unfinished-tape.jsonl").read_bytes() == failed
+    assert (folder / "1" / version / "unfinished-tape.jsonl").read_bytes() == failed
     assert [run.name for run in runs_in(folder)] == ["0", "1", "2"]
     assert find_or_take(folder, 0, "of a file that was edited since", ["seed=1"]) == "3"
 

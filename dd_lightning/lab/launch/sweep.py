@@ -116,8 +116,8 @@ def put_aside(folder: Path, cut: str) -> None:
 
 NO_PART = ("resume", "wait", "mirror", "metrics")  # of `launcher`: they change no run
 RESOLVER = "job_folder"  # conf/config.yaml asks it for hydra.sweep.subdir
-ADOPTED = "job.sha256"  # beside a mark of 0.1.0: the fingerprint that its job has today
-EARLIER = "0.1.0"  # in the folder of a job that is played anew: what that version left
+ADOPTED = f"job-{__version__}.sha256"  # beside an earlier version's mark: today's fingerprint
+ADOPTED_BY_0_2 = "job.sha256"
 
 
 def fingerprint(values: Mapping[str, Any]) -> str:
@@ -132,8 +132,6 @@ def fingerprint(values: Mapping[str, Any]) -> str:
     values = dict(values)
     if isinstance(launcher := values.get("launcher"), Mapping):
         values["launcher"] = {key: one for key, one in launcher.items() if key not in NO_PART}
-    if isinstance(saving := values.get("checkpoint"), Mapping):  # 0.2.0 had none that is null
-        values["checkpoint"] = {key: one for key, one in saving.items() if one is not None}
     return hashlib.sha256(repr(ordered(values)).encode()).hexdigest()
 
 
@@ -193,31 +191,34 @@ def _owner(mark: Path) -> str:
     return adopted.read_text() if adopted.exists() else str(json.loads(mark.read_text())["sha256"])
 
 
-def _is_earlier(mark: Path) -> bool:
-    return mark.exists() and "version" not in json.loads(mark.read_text())
+def _earlier(mark: Path) -> str:
+    """The other version that had this job before; "" if there was none."""
+    version = json.loads(mark.read_text()).get("version", "0.1.0") if mark.exists() else ""
+    version = "0.2.0" if mark.with_name(ADOPTED_BY_0_2).exists() else version
+    return "" if version == __version__ else version
 
 
 def _can_adopt(mark: Path, overrides: Collection[str]) -> bool:
-    """Whether 0.1.0 made the mark for these overrides, and no job of today has the folder."""
+    """Whether another version made the mark for these overrides, and no job of today has it."""
 
     def of_run(words: Iterable[str]) -> list[str]:
         beside = tuple(f"launcher.{key}=" for key in NO_PART)
         return sorted(word for word in words if not word.lstrip("+").startswith(beside))
 
-    if not _is_earlier(mark) or mark.with_name(ADOPTED).exists():
+    if not _earlier(mark) or mark.with_name(ADOPTED).exists():
         return False
     return of_run(json.loads(mark.read_text())["overrides"]) == of_run(overrides)
 
 
 def _adopt(folder: Path, values: Mapping[str, Any]) -> None:
-    """Give a folder of 0.1.0 to today's job; warns that a finished one is not quite that job."""
+    """Give an earlier version's folder to today's job; warns that a finished one may differ."""
     write_atomically(folder / ADOPTED, fingerprint(values))
     if read_status(folder) == "finished":
         stored = yaml.safe_load((folder / CONFIG).read_text())
         changed = ", ".join(_changed(stored, values)) or "the same settings"
         print(
-            f"warning: {folder} is kept as 0.1.0 ran it, with {changed}. Jobs that run now may not "
-            "be comparable with it; another hydra.sweep.dir runs all anew.",
+            f"warning: {folder} is kept as {_earlier(folder / JOB)} ran it, with {changed}. Jobs "
+            "that run now may not be comparable with it; another hydra.sweep.dir runs all anew.",
             file=sys.stderr,
             flush=True,
         )
@@ -290,7 +291,7 @@ COMMANDS = {  # a word of the command line of each process that writes to a run'
 def empty_folder(folder: Path, keep: Collection[str]) -> None:
     """Remove what an earlier start of a job left, but for the mark and the names in `keep`.
 
-    What 0.1.0 left is moved to `EARLIER` instead, and stays there.
+    What an earlier version left is moved to a folder with its number instead, and stays there.
     Processes that a killed launcher left behind still write for a moment, and are waited for.
 
     Raises:
@@ -304,16 +305,18 @@ def empty_folder(folder: Path, keep: Collection[str]) -> None:
                 "running; allowed: a folder that nobody writes to. End them first."
             )
         time.sleep(POLL_S)
-    left = [path for path in folder.iterdir() if path.name not in (JOB, ADOPTED, EARLIER, *keep)]
-    if _is_earlier(folder / JOB) and not (folder / EARLIER).exists():
-        moving = folder / f".{EARLIER}"  # a move that is cut short is finished the next time
+    earlier = _earlier(folder / JOB)
+    stays = (JOB, ADOPTED, ADOPTED_BY_0_2, "0.1.0", earlier, *keep)
+    left = [path for path in folder.iterdir() if path.name not in stays]
+    if earlier and not (folder / earlier).exists():
+        moving = folder / f".{earlier}"  # a move that is cut short is finished the next time
         moving.mkdir(exist_ok=True)
         for path in set(left) - {moving}:
             name = f"unfinished-{TAPE}" if path.name == TAPE else path.name  # no run of the sweep
             path.rename(moving / name)
-        moving.rename(folder / EARLIER)
+        moving.rename(folder / earlier)
         if left:
-            print(f"what 0.1.0 left of this job is kept in {folder / EARLIER}", flush=True)
+            print(f"what {earlier} left of this job is kept in {folder / earlier}", flush=True)
         return
     for path in left:
         if path.is_dir() and not path.is_symlink():
