@@ -15,17 +15,18 @@ defaults:
   - study: null
   - experiment: null
   - arm: null                # last: what a comparison varies wins over what its runs share
+  - override hydra/help: launch
 
 mode: processes  # processes | simulate: a simulated run in virtual time
 learners: 4  # independent learners, each a process or a group of them
 seed: 1  # of the data's order, initial values and all that is drawn
-budget: {tokens: null}  # the run ends when so many have been merged; null: no such limit
+budget: {tokens: null}  # schedule and end follow the merged share of so many; null: the steps
 evaluate:
   every_s: 30  # how often the global model's validation loss is measured
   accelerator: auto  # auto: on the last GPU of the syncer's machine, if it has any | cpu
   timeout_s: 3600  # for the last evaluation
 checkpoint:  # of the syncer
-  every_s: 30
+  every_s: 30  # between two checkpoints
   keep: 3  # the newest ones that stay
   history: null  # older ones that stay, further apart with age; null: 12
   keep_every_tokens: null  # a snapshot that stays for good, whenever so many more are merged
@@ -33,27 +34,6 @@ checkpoint:  # of the syncer
 objective: validation_loss  # what a run returns to a sweeper: a measure, or a list of some
 
 hydra:
-  help:
-    app_name: dd-lightning launch
-    template: |
-      usage: dd-lightning launch [-m] [--config-dir DIR] [GROUP=CHOICE ...] [KEY=VALUE ...]
-
-      Train a task: start a syncer and learners, evaluate the global model, and write a report.
-      The run's folder is outputs/DATE/TIME, or what hydra.run.dir names.
-
-      Examples:
-        dd-lightning launch experiment=smoke network=us_eu chaos=kill_learner
-        dd-lightning launch task=causal_lm task.data.train=my_texts learners=2 hydra.run.dir=runs/a
-        dd-lightning launch hydra.run.dir=runs/a launcher.resume=last
-
-      options:
-        -m                one run for each combination of values, as seed=1,2,3
-        --config-dir DIR  a folder with tasks, networks or experiments of your own
-        --cfg job         print every setting that the run would take, and start nothing
-        --hydra-help      Hydra's other options
-
-      groups and their choices:
-      $APP_CONFIG_GROUPS
   job: {name: launch, chdir: false}
   run: {dir: "outputs/${now:%Y-%m-%d}/${now:%H-%M-%S}"}
   sweep: {dir: "multirun/${now:%Y-%m-%d}/${now:%H-%M-%S}", subdir: "${job_folder:${hydra.job.num}}"}

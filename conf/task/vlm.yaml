@@ -1,6 +1,5 @@
 # Image tokens into a language model (LLaVA), on captions or conversations: docs/pretraining.md.
 name: vlm  # in reports
-
 module:
   _target_: dd_lightning.tasks.models.VLMModule
   vision: tiny                   # SigLIP, CLIP, DINOv2 or ViT by hub name or folder; tiny, siglip_b16
@@ -28,7 +27,6 @@ module:
     warmup_steps: 100
     total_steps: 0               # 0: the Trainer's max_steps
     weight_decay: 0.1
-
 data:
   _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
   train: ""                      # images with captions or conversations: docs/data.md
