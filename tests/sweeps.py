@@ -9,6 +9,7 @@ from typing import Any
 
 import yaml
 
+from dd_lightning.errors import SettingError
 from dd_lightning.records import summarize, write_summary
 from tests.tapes import Tape
 
@@ -50,7 +51,7 @@ class MadeUpRuns:
         (folder / "report.html").write_text("drawn elsewhere")
         write_summary(folder, summarize(tape.events))
         if status == "failed":
-            raise ValueError(f"seed {seed} fails")
+            raise SettingError(f"seed {seed} fails")
         return loss
 
 

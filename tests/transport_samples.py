@@ -55,7 +55,7 @@ from dd_lightning.protocol import (
     Welcome,
     checksum,
 )
-from dd_lightning.protocol.messages import FilesPart, FilesWanted, SlotGiven
+from dd_lightning.protocol.messages import Clock, ClockTaken, FilesPart, FilesWanted, SlotGiven
 from dd_lightning.transport import (
     KeptPayloads,
     LearnerChannel,
@@ -100,6 +100,9 @@ def fragment(data: bytes | memoryview) -> Fragment:
     )
 
 
+CLOCK = Clock(generation=1, epoch=1, number=1, step=1, position=3, pace=2.5)
+
+
 def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
     """One of each, with its payload."""
     generation: dict[str, Any] = {"generation": 1}
@@ -127,6 +130,7 @@ def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
         ),
         (Checkpointed(step=1, data_position=1, **generation), None),
         (Finish(step=1, odometer=1, **generation), None),
+        (ClockTaken(step=2, clock=CLOCK, **generation), None),
         (Goodbye(reason="done", **generation), None),
         (FirstBatches(digest="d", **generation), None),
         (Remark(text="t", **generation), None),
@@ -175,6 +179,7 @@ def from_syncer(data: bytes) -> list[tuple[Message, bytes | None]]:
         (Verdict(epoch=1, round=1, fragment=0, reason="late", **generation), None),
         (Closed(fragment=0, round=(1, 1), **generation), None),
         (FinishNow(reason="budget", **generation), None),
+        (CLOCK, None),
         (Released(**generation), None),
         (RoomUpTo(round=3, **generation), None),
         (SlotGiven(run_id="run", index=1, count=2, seed=0), None),

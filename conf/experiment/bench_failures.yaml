@@ -9,7 +9,7 @@ defaults:
 learners: 4
 trainer: {max_steps: 6000, log_every_n_steps: 20}
 budget: {tokens: 7500000}
-algorithm: {fragments: 6, sync_every: 24}
+algorithm: {fragments: 6, sync_every: 24, clock: own}
 launcher: {step_floor_s: 0.06, step_log: true}
 checkpoint: {every_s: 5}
 evaluate: {every_s: 60}

@@ -27,6 +27,7 @@ chaos:
   poisson:
     mean_s: ${study.arms.${study.arm}.mean_s}
     faults: ${study.arms.${study.arm}.faults}
+algorithm: {clock: own}
 budget: {tokens: 400000}
 checkpoint: {every_s: 1, keep: 2}
 trainer: {max_steps: 2000}

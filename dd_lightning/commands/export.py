@@ -82,7 +82,7 @@ def find_checkpoints(run: Path, cut: str | None = None, step: int | None = None)
 
 def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[str]:
     """Warnings, where the model looks ruined or several syncers' parts are of different steps."""
-    ruined = parts[0].state["core"].get("loss_watch", {}).get("ruined")
+    ruined = parts[0].state.get("core", {}).get("loss_watch", {}).get("ruined")
     said = [f"{ruined}."] if ruined else []
     if len(parts) == 1:
         return said

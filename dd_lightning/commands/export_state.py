@@ -63,7 +63,7 @@ class TrainedState:
                 if one.why == Why.RENAMED:
                     required.discard(one.same_as)
         absent = {name for name, one in records.items() if one.fate in (Fate.GONE, Fate.DESCRIBED)}
-        files = base64.b64decode(theta.state["core"].get("meaning", {}).get("files", ""))
+        files = base64.b64decode(theta.state.get("core", {}).get("meaning", {}).get("files", ""))
         lacking = {*kinds, *records} - absent - tensors.keys()
         return cls(tensors, records, required, lacking, files=files)
 

@@ -438,7 +438,7 @@ class RunEnding:
         if run.rests_since_s is None:
             run.rests_since_s = now
             if patience_s not in (0, STAY_UNTIL_STOPPED_S):
-                run.note(f"{self._outcome()[1]}; the syncer waits for more. Ctrl-C ends the run.")
+                run.note(f"{self._outcome()[1]}; the syncer waits up to {patience_s:g} s for more")
         return now < run.rests_since_s + patience_s
 
     def _waits_for_checkpoint(self, now: float) -> bool:

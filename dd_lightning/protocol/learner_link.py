@@ -260,6 +260,8 @@ class LearnerLink:
             self.first_join = replace(self.first_join, start_step=welcome.start_step)
         # for a syncer that has lost its records
         self.first_join = replace(self.first_join, data_slot=welcome.data_slot)
+        if welcome.reload:  # the syncer was away on purpose
+            self.last_error = ""
         self._started, self._settings = welcome.started, welcome.config
         self.phase, self.generation, self.epoch = ATTACHED, welcome.generation, welcome.epoch
         self._retry = JoinRetry()

@@ -18,6 +18,7 @@ from dd_lightning.records.summary import format_bytes
 from dd_lightning.records.tape import finite
 
 DASH = "–"
+IN_A_LINE = 8  # learners that `plain_line` shows
 MOST_TEXT = 60  # characters of a text in a table; the log has the rest
 MOST_ROUNDS = 6  # open rounds, a line each
 MOST_FRAGMENTS = 24  # whose merges are listed
@@ -51,6 +52,8 @@ class _Forms(string.Formatter):
         return value, field_name
 
     def format_field(self, value: Any, format_spec: str) -> str:
+        if format_spec == "whole":  # filled in before
+            return value
         if not format_spec:
             text = " ".join(str(DASH if value is None else value).split())
             return text if len(text) <= MOST_TEXT else f"{text[: MOST_TEXT - 1]}…"
@@ -114,7 +117,7 @@ merges {merges:,.0f} (versions {span})
 the run's step {progress:,.0f}, rounds in flight at most {max_in_flight:.0f}, \
 merges per fragment {per_fragment}
 tokens merged {tokens_merged:,.0f}, {sent}, validation loss {validation_loss:.4f}
-checkpoint {checkpoint.file}{ago}, refused {refusals:,.0f}, \
+checkpoint {checkpoint.file}{ago:whole}, refused {refusals:,.0f}, \
 malformed {malformed:,.0f}, queries refused {refused_queries:,.0f}"""
 
 
@@ -199,13 +202,13 @@ def _open_round(one: Mapping[str, Any]) -> str:
 
 def plain_line(status: Mapping[str, Any]) -> str:
     """One line for a log: how far each learner is, and what was merged of their work."""
-    learners = ", ".join(
-        f"learner {name} {_fill('{state}, step {step:,.0f}', _shown(learner))}"
+    each = [
+        _fill("learner {name} {state}, step {step:,.0f}", _shown(learner), name=name)
         for name, learner in (status.get("learners") or {}).items()
-    )
-    form = (
-        "{t_s:.0f| s} | {learners} | {merges:,.0f} merges of {tokens_merged:,.0f} tokens | {sent}"
-    )
+    ]
+    learners = ", ".join(each[:IN_A_LINE] + ["…"] * (len(each) > IN_A_LINE))
+    form = "{t_s:.0f| s} | " + "the run's step {progress:,.0f} | " * ("progress" in status)
+    form += "{learners:whole} | {merges:,.0f} merges of {tokens_merged:,.0f} tokens | {sent}"
     if status.get("validation_loss") is not None:
         form += " | validation loss {validation_loss:.4f}"
     return _fill(form, status, learners=learners or "no learner yet", sent=_sent(status))

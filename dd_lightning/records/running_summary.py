@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.files import write_atomically
-from dd_lightning.records import summary
+from dd_lightning.records import incidents, summary
 from dd_lightning.records.summary import RunReader, summarize
 from dd_lightning.records.tape import TAPE, read_tape
 from dd_lightning.version import __version__
@@ -31,7 +31,7 @@ _CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set
 _CLASSES: dict[str, Any] = {
     name: kind
     for name, kind in vars(summary).items()
-    if isinstance(kind, type) and kind.__module__ == summary.__name__
+    if isinstance(kind, type) and kind.__module__ in (summary.__name__, incidents.__name__)
 }
 
 

@@ -177,6 +177,8 @@ def _write(
         now = last_second(into / TAPE)
         with contextlib.closing(TapeWriter(into / TAPE)) as tape:
             tape.write("rollback", now, **row)
+            text = f"the run goes back from step {row['from_step']} to step {row['to_step']}"
+            tape.write("note", now, text=text)
             for fields in lost:
                 tape.write("lost", now, **fields)
     return row

@@ -42,7 +42,7 @@ def test_a_recipe_is_accepted(name, tmp_path):
     with initialize_config_module("dd_lightning.conf", version_base="1.3"):
         config = compose("config", [f"experiment={name}", f"task.data.train={tmp_path}"])
     settings = check_settings(OmegaConf.to_container(config, resolve=True))
-    assert settings.values["task"]["name"] in ("causal_lm", "clip")
+    assert settings.values["task"]["name"] in ("causal_lm", "clip", "vlm")
 
 
 @pytest.mark.slow

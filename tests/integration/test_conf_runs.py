@@ -49,6 +49,8 @@ RUNS = [
     ("short_run", "text", "none", "full_disk", SHORT),
     ("short_run", "text", "none", "poison_nan", AT_STEP),
     ("short_run", "text", "none", "poison_huge", (*AT_STEP, *FOUR)),
+    ("short_run", "text", "none", "poison_bit", AT_STEP),
+    ("short_run", "text", "none", "poison_rate", AT_STEP),
     ("paper", "text", "none", "poisson_often", OFTEN),
 ]
 IN_MAKE_TEST = 5  # the first, with every task

@@ -88,3 +88,9 @@ def test_no_number_or_name_is_cut_beside_a_long_error(width: int) -> None:
     assert "…" not in text and max(map(len, text.splitlines())) <= width
     whole = {f"{number:,}" for number in numbers.values()}
     assert whole | {"virginia-us-east-1", "127.0.0.1:54321", "again"} <= set(text.split())
+
+
+def test_a_line_has_the_runs_step_and_all_of_a_few_learners():
+    learners = {name: {"state": "training", "step": 1150} for name in ("oslo", "perth", "quito")}
+    line = plain_line({"progress": 975, "learners": learners})
+    assert "the run's step 975" in line and "learner quito training, step 1,150" in line

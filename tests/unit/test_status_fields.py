@@ -78,7 +78,8 @@ def test_the_tables_show_nothing_that_json_lacks(core):
     Console(file=io.StringIO(), width=200).print(render(noted_status))
     plain_line(noted_status)
     assert asked - SHOWN_BESIDE <= paths(status)
-    assert len([key for key in asked if key.startswith("learners.0.")]) == len(TRAINING | LINK)
+    of_one = {key for key in asked if key.startswith("learners.0.")}
+    assert len(of_one - {"learners.0.kept_out"}) == len(TRAINING | LINK)  # that is in its state
     besides = {"rounds.roster", "rounds.grace_left_s", "checkpoint.file", "merges_per_min"}
     assert besides | {"effective_h", "refused_queries", "max_in_flight", "versions"} <= asked
 

@@ -255,6 +255,8 @@ class Experiment(Struct, frozen=True, kw_only=True):
             self._check_script()
         else:
             self._check_classes()
+        if self.is_script and not isinstance(words := self.task.get("arguments", []), list | tuple):
+            raise refuse("task.arguments", words, "a list with one word in each, as [--lr, 0.1]")
         learner = self.learner
         if self.mode == "simulate" and learner.name in GROUPS:
             fix = "Simulate single learners with the batches of a whole group instead."
@@ -394,7 +396,12 @@ def check_site(values: Mapping[str, Any], name: str, site: Site) -> None:
         for part in site.task.keys() & {"data", "module"}:
             if isinstance(site.task[part], Mapping):
                 check_keys(site.task[part], values["task"][part], f"task.{part}.")
-        if read_struct(Experiment, site.applied_to(values)).is_script and site.trainer:
+        is_script = read_struct(Experiment, site.applied_to(values)).is_script
+        if is_script and site.learner.keys() & {"name", "devices"}:
+            _warn(
+                f"site {name}: `learner` starts no ranks of a script; its Trainer or torchrun does."
+            )
+        if is_script and site.trainer:
             fix = "Give the site task.arguments instead."
             raise refuse("trainer", site.trainer, "none for a script, which has its own", fix)
     except SettingError as error:
