@@ -53,6 +53,15 @@ def test_wrong_sites_are_refused_by_name():
             check_settings(with_sites(values))
 
 
+def test_a_scripts_arguments_as_one_text_are_refused():
+    values = resolved("launcher=sites", "task=script", f"task.script={__file__}")
+    values["launcher"]["sites"] = {"a": {"task.arguments": "--pace 1"}}
+    with pytest.raises(
+        SettingError, match=r"site a: task\.arguments is '--pace 1'; allowed: a list"
+    ):
+        check_settings(with_sites(values))
+
+
 def test_the_sites_of_the_page_as_windows_saves_them(tmp_path):
     file, found = tmp_path / "sites.yaml", []
     for text in fenced(DOCS / "sites.md", "yaml"):
