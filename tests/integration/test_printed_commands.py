@@ -49,6 +49,7 @@ ELSEWHERE = {
     "sky": "wants a cloud; the files are checked by test_deploy_files",
     "rsync": "copies from a machine of that cloud",
     "dd-lightning stop": HOST + "test_operator_commands",
+    "dd-lightning rollback": HOST + "test_rollback",
     "dd-lightning syncer --listen tcp://0.0.0.0": HOST + "test_transport_curve",
     "dd-lightning syncer --listen tcp://127.0.0.1": "the same by test_examples, at a free port",
     "dd-lightning syncer --resume --cut": HOST + "test_cut_resume",
@@ -159,6 +160,7 @@ def test_every_command_exists():
                 "kubectl",
                 "sky",
                 "lm_eval",
+                "rsync",
             )
 
 
