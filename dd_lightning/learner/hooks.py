@@ -131,7 +131,7 @@ class LearnerHooks(Strategy):
         return self._slot.count
 
     @property
-    def steps(self) -> int:
+    def schedule_step(self) -> int:
         """The position in the schedule, which follows the run: compute a rate from this, and not
         from `global_step`. Outside a fit it is `global_step`."""
         return self._trainer.global_step if self._session is None else self._session.steps
