@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from statistics import median_low
 from typing import Any
 
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
@@ -206,10 +207,7 @@ class RunProgress:
         is_on_its_way = pace.sent is not None and pace.sent != message.clock
         if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
             return
-        ratio = (
-            (member.steps.value or self.run.step_s) / self.run.step_s if self.run.step_s else 1.0
-        )
-        ratio = 1.0 if abs(ratio - 1) < SAME_PACE else ratio
+        ratio = self._slowness(member)
         scale, overtime = 1.0, 0  # positions for each step of the learner that sets the pace
         if (budget := run.config.budget_tokens) and (length := member.join.max_steps):
             tokens = sum(map(_tokens_per_s, self._voters(now))) * self.run.step_s
@@ -222,6 +220,17 @@ class RunProgress:
             self._send(member, now, target, ratio * scale, error > 3 * slack, overtime)
             if ratio == 1:
                 pace.lead = run.progress
+
+    def _slowness(self, member: Member) -> float:
+        """Return how many steps the run makes in one of the learner's. A first step may compile
+        for minutes, and stays in the moving average for long; so the last steps bound that."""
+        recent = list(member.steps.recent)[-5:]
+        if len(recent) < 2 or not self.run.step_s:
+            return 1.0
+        step_s = member.steps.value or 0.0
+        usual_s = median_low(recent)
+        ratio = (step_s if step_s < 1.25 * usual_s else usual_s) / self.run.step_s
+        return 1.0 if abs(ratio - 1) < SAME_PACE else ratio
 
     def _send(
         self, member: Member, now: float, position: int, pace: float, back: bool, overtime: int

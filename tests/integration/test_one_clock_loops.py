@@ -19,7 +19,7 @@ from dd_lightning.records import read_tape
 from tests.loops import ADDRESS, LOOPS, ROWS, Net, Rows
 from tests.trainers import WAIT_S, assert_equal, run_threads, values
 
-pytestmark = [pytest.mark.integration, pytest.mark.patient]
+pytestmark = pytest.mark.integration
 STEPS, H, STEP_S = 48, 9, 0.03
 EACH_LOOP = [pytest.param(one, marks=[pytest.mark.slow] * (one == "hugging_face")) for one in LOOPS]
 
@@ -68,13 +68,18 @@ def test_a_slow_and_a_late_learner_end_with_the_others_on_the_global_weights(syn
             is_time.set()
             has_come.wait(10 * STEP_S)  # a busy machine may take long to make a Trainer
 
+    def lag(made):
+        meet(made)
+        if is_time.is_set():
+            has_come.wait(40 * STEP_S)  # it stays four times as slow meanwhile
+
     def late():
         assert is_time.wait(WAIT_S)
         found[2] = train(loop, 2, STEP_S, lambda _: has_come.set())
 
     run_threads(
         lambda: found.update({0: train(loop, 0, STEP_S, lead)}),
-        lambda: found.update({1: train(loop, 1, 4 * STEP_S, meet)}),
+        lambda: found.update({1: train(loop, 1, 4 * STEP_S, lag)}),
         late,
     )
     assert_one_clock(found[0], found[1], found[2])

@@ -112,6 +112,19 @@ def test_a_fast_learner_with_few_tokens_does_not_shorten_the_run():
     assert fleet.share_merged("0") > 0.8
 
 
+def test_a_first_step_that_compiles_is_not_taken_for_the_learners_pace():
+    fleet = fleet_of(spec(), spec(), spec(1 / 60))
+
+    class Compiling(fleet.life):
+        def after_step(self, now, waits):
+            self.spec.step_s = 1.0
+            super().after_step(now, waits)
+
+    fleet.life = Compiling
+    late = fleet.run().lives[2]
+    assert late.steps > 50 and all(abs(own - run) <= H for _, own, run in late.course[1:])
+
+
 def test_a_learner_without_its_syncer_extrapolates():
     fleet = fleet_of(spec(), spec(), spec(0.25))
     fleet.at(30, lambda _: fleet.cut("2", 60))
