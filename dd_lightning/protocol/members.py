@@ -99,6 +99,7 @@ class Pace:
 
     position: int = 0  # as it has reported
     lead: int | None = None  # where its own steps would take the run; None before its first report
+    step_s: float = 0.0  # the median of its last steps; 0: not known yet
     bunch: int = 0  # further steps that came with its last one, as from a stalled link
     begins_at: int | None = None  # `Welcome.position`
     sent: tuple[int, int] | None = None  # epoch and number of the last `Clock` for it

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from statistics import median_low
+from statistics import median
 from typing import Any
 
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
@@ -21,6 +21,7 @@ from dd_lightning.protocol.run_state import RunState
 
 MAJORITY = 0.45  # of the tokens; just under half, so that of two equal halves the faster one leads
 SAME_PACE = 0.1  # learners whose speeds differ by less count one position for each step
+RECENT_STEPS = 9  # that tell a learner's speed
 JITTER_S = 0.05  # of reports: positions cannot be compared more exactly than this
 OVERTIME = 0.1  # of its schedule: so much longer a learner without its syncer trains for a budget
 
@@ -136,6 +137,8 @@ class RunProgress:
         """The learner has made so many `steps` since its last report."""
         run, pace = self.run, member.pace
         member.bound = message.bound or member.bound
+        # not its first step, which may compile for minutes or find its batch ready
+        pace.step_s = median(list(member.steps.recent)[1:][-RECENT_STEPS:] or [0.0])
         if message.position is None and member.bound:
             return  # it has not begun to train
         before = pace.position
@@ -145,7 +148,8 @@ class RunProgress:
         is_undone = member.learner in self._undone
         if pace.lead is None:
             pace.lead = run.progress if is_undone else pace.position
-            if member.join.continues and not self._voters(now):  # it trained through an outage
+            others = (one for one in self._voters(now) if one is not member)
+            if member.join.continues and not any(others):  # it trained through an outage
                 run.progress = max(run.progress, pace.lead)
         else:
             pace.lead += steps
@@ -175,7 +179,7 @@ class RunProgress:
             one
             for one in self.run.members.values()
             if one.state == TRAINING or (one.state == PAUSED and one.stepped_s > since_s)
-            if one.pace.lead is not None and one.steps.value
+            if one.pace.lead is not None and one.pace.step_s
         ]
         return [one for one in found if self.follows(one)] or found
 
@@ -185,7 +189,7 @@ class RunProgress:
         if not (voters := [one for one in self._voters(now) if not self.ends(one)]):
             return
         self._bunch = max(one.pace.bunch for one in voters)
-        self.run.step_s = -_reached_by_most(voters, lambda one: -(one.steps.value or 0.0))
+        self.run.step_s = -_reached_by_most(voters, lambda one: -one.pace.step_s)
         if run.config.budget_tokens is not None and self.follows(voters[0]):
             run.progress = self.target(voters[0])
             return
@@ -197,7 +201,7 @@ class RunProgress:
 
     def is_ahead(self, member: Member) -> bool:
         """Whether the learner steps faster than the run moves. Rounds do not follow it."""
-        step_s = member.steps.value or math.inf
+        step_s = member.pace.step_s or math.inf
         return self.follows(member) and 1.5 * step_s < self.run.step_s
 
     def _correct(self, member: Member, message: Progress, now: float) -> None:
@@ -222,14 +226,10 @@ class RunProgress:
                 pace.lead = run.progress
 
     def _slowness(self, member: Member) -> float:
-        """Return how many steps the run makes in one of the learner's. A first step may compile
-        for minutes, and stays in the moving average for long; so the last steps bound that."""
-        recent = list(member.steps.recent)[-5:]
-        if len(recent) < 2 or not self.run.step_s:
+        """Return how many steps the run makes in one of the learner's."""
+        if not member.pace.step_s or not self.run.step_s:
             return 1.0
-        step_s = member.steps.value or 0.0
-        usual_s = median_low(recent)
-        ratio = (step_s if step_s < 1.25 * usual_s else usual_s) / self.run.step_s
+        ratio = member.pace.step_s / self.run.step_s
         return 1.0 if abs(ratio - 1) < SAME_PACE else ratio
 
     def _send(
@@ -260,7 +260,7 @@ class RunProgress:
             return
         if run.config.budget_tokens is not None and not run.has_met_budget:
             return
-        stride = (member.steps.value or 0.0) / self.run.step_s if self.run.step_s else 0.0
+        stride = self._slowness(member)
         if run.has_met_budget or position <= run.progress + 2 * (self.slack + stride):
             run.progress = max(run.progress, position)
             tell_s = now + self.slack * self.run.step_s
@@ -294,7 +294,7 @@ class RunProgress:
 
 def _tokens_per_s(member: Member) -> float:
     tokens = max(1, member.account.odometer - member.join.odometer)
-    return tokens / max(1, member.step - member.join.step) / (member.steps.value or math.inf)
+    return tokens / max(1, member.step - member.join.step) / (member.pace.step_s or math.inf)
 
 
 def _reached_by_most(members: Sequence[Member], value: Callable[[Member], float]) -> float:

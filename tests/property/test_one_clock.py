@@ -112,8 +112,9 @@ def test_a_fast_learner_with_few_tokens_does_not_shorten_the_run():
     assert fleet.share_merged("0") > 0.8
 
 
-def test_a_first_step_that_compiles_is_not_taken_for_the_learners_pace():
-    fleet = fleet_of(spec(), spec(), spec(1 / 60))
+@pytest.mark.parametrize("first", [{"step_s": 60}, {"step_s": 0.02, "start": 60}])
+def test_a_first_step_is_not_taken_for_the_learners_pace(first):
+    fleet = fleet_of(spec(), spec(), spec(**first))
 
     class Compiling(fleet.life):
         def after_step(self, now, waits):
@@ -123,6 +124,7 @@ def test_a_first_step_that_compiles_is_not_taken_for_the_learners_pace():
     fleet.life = Compiling
     late = fleet.run().lives[2]
     assert late.steps > 50 and all(abs(own - run) <= H for _, own, run in late.course[1:])
+    assert [life.steps for life in fleet.lives[:2]] == [STEPS] * 2
 
 
 def test_a_learner_without_its_syncer_extrapolates():
