@@ -53,7 +53,8 @@ def assert_one_clock(fast, slow, late):
         assert_equal(weights, fast[0])
 
 
-@pytest.mark.parametrize("loop", EACH_LOOP)
+# Hugging Face's Trainers share global state, so they need the processes of the last test.
+@pytest.mark.parametrize("loop", ["plain", "fabric", "trainer"])
 def test_a_slow_and_a_late_learner_end_with_the_others_on_the_global_weights(syncer, loop):
     running, found = syncer(config(3)), {}
     begun, is_time, has_come = threading.Barrier(2), threading.Event(), threading.Event()
