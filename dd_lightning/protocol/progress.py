@@ -138,7 +138,10 @@ class RunProgress:
         run, pace = self.run, member.pace
         member.bound = message.bound or member.bound
         # not its first step, which may compile for minutes or find its batch ready
-        pace.step_s = median(list(member.steps.recent)[1:][-RECENT_STEPS:] or [0.0])
+        durations = list(member.steps.recent)[1:][-RECENT_STEPS:]
+        if not durations and member.step > member.join.step + 1:  # a report need not have any
+            durations = list(member.steps.recent)
+        pace.step_s = median(durations or [0.0])
         if message.position is None and member.bound:
             return  # it has not begun to train
         before = pace.position
