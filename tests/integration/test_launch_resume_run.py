@@ -118,7 +118,7 @@ def test_a_run_that_was_interrupted_while_its_syncer_was_away_goes_on(launch, te
     assert [e["epoch"] for e in events(folder, "syncer_start")] == [1, 2]
     joins = [e for e in events(folder, "join") if e["state_from"] == "checkpoint"]
     assert {e["learner"] for e in joins} == {"0", "1"}
-    assert last_positions(folder) == {"0": 200, "1": 200}
+    assert last_positions(folder) == {"0": 300, "1": 300}
     rows = [(e["file"], e["initial"], e["final"]) for e in events(folder, "evaluation")]
     assert len(rows) == len(set(rows)) and rows[0][1] and rows[-1][2]
 
