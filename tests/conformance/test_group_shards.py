@@ -130,7 +130,7 @@ def written_in_slices(group, folder):
     files.write(put_together(parts.tree, copies), folder / "c1.ckpt")
     dist.barrier()
     assert has_every_part(folder / "c1.ckpt")
-    read = load_in_one(folder / "c1.ckpt", True)
+    read = load_in_one(folder / "c1.ckpt", None)
     assert read["epoch"] == 3
     for name, value in expected.items():
         assert torch.equal(read["state_dict"][name], value)
