@@ -143,6 +143,7 @@ class Learner:
         self.group: Group | None = None  # the ranks of this learner, where it has a process group
         self.counter: StepCounter | None = None  # from `start` to `leave`
         self.streams = RandomStreams()
+        self._block = contextlib.ExitStack()
         self.trail = Trail(())  # of the trained weights, from `start` on
         self.restored: dict[str, Any] = {}  # this learner's part of the checkpoint that was loaded
         self.has_checkpoint = False  # one was loaded, with such a part or without
@@ -174,11 +175,14 @@ class Learner:
 
     def __enter__(self) -> Self:
         self.join()
-        self.streams.make_own()
+        if self.adapter.options.data != "shard":  # else `prepare` comes before the first batch
+            self.streams.make_own()
+        self._block.enter_context(self.streams.common_splits())
         self._watch_forward()
         return self
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
+        self._block.close()
         self.end(error)
 
     @property
@@ -425,7 +429,9 @@ class Learner:
         optimizers = [stepping(one) for one in self.optimizers]
         adapter.stop.listen()
         if self.group is not None:
-            self._checks = [RanksAgree(module, optimizers, session.config.algorithm, self.group)]
+            algorithm = session.config.algorithm
+            ranks = RanksAgree(module, adapter.root, optimizers, algorithm, self.group, self._warn)
+            self._checks = [ranks]
         others = () if self.has_checkpoint else adapter.companions
         with following(self._bare, others, session.syncers, self.group, self._warn):
             session.load(optimizers)

@@ -9,7 +9,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from lightning.fabric import Fabric
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, random_split
 
 import dd_lightning
 from dd_lightning.learner import (
@@ -191,6 +191,24 @@ def test_the_slot_is_known_first_and_reading_it_changes_nothing(running):
         before = torch.get_rng_state()
         assert learner.data_slot == slot and torch.equal(torch.get_rng_state(), before)
         learner.leave(says_goodbye=False)
+
+
+@pytest.mark.parametrize("data", ["seed", "shard", "none"])
+@pytest.mark.parametrize("seeds_inside", [False, True])
+def test_a_seeded_split_inside_the_block_is_that_of_a_plain_run(running, data, seeds_inside):
+    def splits():
+        if seeds_inside:
+            torch.manual_seed(8)
+        return [random_split(ROWS, [18, 6])[1].indices for _ in range(2)]
+
+    learner = Learner(model := Net(), sgd(model), syncer=ADDRESS, learner="west", data=data)
+    torch.manual_seed(7)
+    expected, plain_noise = splits(), torch.rand(1)
+    torch.manual_seed(7)
+    with learner:
+        assert splits() == expected
+        assert not learner.done and torch.rand(1) != plain_noise
+    assert torch.utils.data.dataset.randperm is torch.randperm
 
 
 def test_the_wait_for_a_slot_has_a_bound(running):

@@ -35,7 +35,7 @@ def train(model):
             learner.step(tokens=8)
 
 
-def rank(folder, number):
+def rank(folder, number, case):
     from torch.distributed.tensor.parallel import (
         ColwiseParallel,
         RowwiseParallel,
@@ -44,6 +44,9 @@ def rank(folder, number):
 
     dist.init_process_group("gloo", f"file://{folder}/store", rank=number, world_size=2)
     assert dd_lightning.data_slot().count == 1
+    if case == "parting":  # equal at first, and nothing averages their gradients
+        train(mlp(0))
+        return
     with pytest.raises(SettingError, match=r"0.weight, 1.bias, 1.weight\), as pipeline stages"):
         train(mlp(0)[number : number + 1])
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net := mlp(0), ["1.weight"])
@@ -55,7 +58,7 @@ def rank(folder, number):
     train(parallelize_module(mlp(0), mesh, {"0": ColwiseParallel(), "1": RowwiseParallel()}))
 
 
-def test_own_parameters_are_refused_and_a_tensor_parallel_batch_counts_once(tmp_path):
+def tape_of(tmp_path, case):
     def group(address):
         env = os.environ | {"DD_SYNCER": address, "DD_LEARNER": "0", "DD_RETURNS": "true"}
         with (log := tmp_path / "log").open("w") as file, contextlib.ExitStack() as end:
@@ -64,6 +67,7 @@ def test_own_parameters_are_refused_and_a_tensor_parallel_batch_counts_once(tmp_
                     "tests.integration.test_ranks_differ",
                     str(tmp_path),
                     number,
+                    case,
                     stdout=file,
                     stderr=file,
                     env=env,
@@ -78,9 +82,19 @@ def test_own_parameters_are_refused_and_a_tensor_parallel_batch_counts_once(tmp_
     config = SyncerConfig.load(
         {"learners": 1, "algorithm": algorithm, "timeouts": {"rejoin": 100.0}}
     )
-    tape = run_over_sockets(tmp_path, config, group)
+    return run_over_sockets(tmp_path, config, group)
+
+
+def test_ranks_that_begin_equal_and_part_are_warned_of(tmp_path):
+    said = [row["text"] for row in tape_of(tmp_path, "parting") if row["event"] == "warning"]
+    assert " ".join(said).count("its own values of 0.bias, 0.weight") == 1
+
+
+def test_own_parameters_are_refused_and_a_tensor_parallel_batch_counts_once(tmp_path):
+    tape = tape_of(tmp_path, "refused")
     assert [row["tokens_merged"] for row in tape if row["event"] == "merge"] == [4 * 8]
+    assert "its own values" not in (tmp_path / "log").read_text()
 
 
 if __name__ == "__main__":
-    rank(sys.argv[1], int(sys.argv[2]))
+    rank(sys.argv[1], int(sys.argv[2]), sys.argv[3])

@@ -7,10 +7,11 @@ rank has for itself. Shards of FSDP and DTensors are known as such, and are merg
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from dd_lightning.algorithm import canonical_name
@@ -24,6 +25,11 @@ from dd_lightning.protocol import AlgorithmConfig, TensorInfo, some_names
 from dd_lightning.transport import digest_of
 
 STEPS = 3  # after which parameters are compared again; a warm-up begins with a rate of 0
+OWN_VALUES = (
+    "each rank trains its own values of {names}, which a merge would overwrite with rank 0's. "
+    "Average their gradients (DDP), make them DTensors, or name them in algorithm.local_tensors "
+    "to keep them out of the merges."
+)
 
 
 class RanksDiffer(PrintedAlone, SettingError):
@@ -49,16 +55,21 @@ def require_same_tensors(tensors: Sequence[TensorInfo], group: Group) -> None:
 class RanksAgree(Check):
     """Made on all ranks before the global weights are loaded. Raises RanksDiffer for parameters
     that DDP is told to ignore, and for those that differ by rank both now and after a first step.
-    Only where some differ now do those steps wait for the device."""
+
+    Outside DDP it warns of those that begin equal and then part. They are not refused, since
+    rounding can part the replicas of tensor parallelism. Only a comparison waits for the device.
+    """
 
     def __init__(
         self,
         module: nn.Module,
+        root: nn.Module | None,
         optimizers: Sequence[Optimizer],
         algorithm: AlgorithmConfig,
         group: Group,
+        warn: Callable[[str], None],
     ) -> None:
-        self._group, self._steps = group, 0
+        self._group, self._warn, self._steps = group, warn, 0
         trained, local = set(map(id, stepped_by(optimizers, module))), algorithm.local_tensors
         whole = {
             name: entry.tensor
@@ -74,11 +85,18 @@ class RanksAgree(Check):
         if group.size > 1:
             _refuse(sorted(ignored & whole.keys()))
         self._suspects = self._differing(whole)
+        wrappers = (module if root is None else root).modules()
+        in_ddp = any(isinstance(one, DistributedDataParallel) for one in wrappers)
+        self._unwrapped = {} if in_ddp or group.size == 1 else whole
 
     def after_step(self) -> None:
         self._steps += 1
         if self._suspects and self._steps <= STEPS:
             _refuse(list(self._differing(self._suspects)))
+        if self._unwrapped and self._steps == STEPS:
+            parted = self._differing(self._unwrapped)
+            if parted and self._group.leads:
+                self._warn(OWN_VALUES.format(names=some_names(parted)))
 
     def _differing(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         own = {name: int(digest_of(rounded_sample(one))) for name, one in tensors.items()}
@@ -93,8 +111,4 @@ class RanksAgree(Check):
 
 def _refuse(names: Sequence[str]) -> None:
     if names:
-        raise RanksDiffer(
-            f"each rank trains its own values of {some_names(names)}, which a merge "
-            "would overwrite with rank 0's. Average their gradients (DDP), make them DTensors, or "
-            "name them in algorithm.local_tensors to keep them out of the merges."
-        )
+        raise RanksDiffer(OWN_VALUES.format(names=some_names(names)))

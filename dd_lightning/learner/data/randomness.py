@@ -6,6 +6,7 @@ Ranks of one learner get the same mix: those that drew alike (tensor parallelism
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import random
 import weakref
@@ -14,7 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DistributedSampler
+from torch.utils.data import DistributedSampler, dataset
 
 from dd_lightning.learner.checkpoints import restore_rng, rng_states
 
@@ -72,6 +73,27 @@ class RandomStreams:
         if self._other is not None and torch.initial_seed() == self.seed:
             self._swap()
             self._common_seed = torch.initial_seed()
+
+    @contextlib.contextmanager
+    def common_splits(self) -> Iterator[None]:
+        """In the block `random_split` draws from the script's own seed, so that all learners hold
+        out the same samples. It has no hook, but is the only caller of its module's `randperm`."""
+        names = vars(dataset)
+
+        def randperm(*args: Any, **kwargs: Any) -> torch.Tensor:
+            if self._other is None or torch.initial_seed() != self.seed:
+                return torch.randperm(*args, **kwargs)
+            self._swap()
+            try:
+                return torch.randperm(*args, **kwargs)
+            finally:
+                self._swap()
+
+        names["randperm"] = randperm
+        try:
+            yield
+        finally:
+            names["randperm"] = torch.randperm
 
     def _swap(self) -> None:
         assert self._other is not None
