@@ -103,13 +103,14 @@ def configuration_reference(conf: Path) -> str:
     for group in sorted({path.parent for path in conf.glob("*/*.yaml")}):
         if [path.stem for path in group.glob("*.yaml")] == ["default"]:
             continue
-        rows = [f"### {group.name}\n", "| choice | |", "|---|---|"]
+        rows, listed = [], []
         for path in sorted(group.glob("*.yaml")):
-            about = _choice(path)
             if f"{group.name}/{path.stem}" in keys:
-                about = f"[above](#{group.name}{path.stem}yaml)"
-            rows.append(f"| `{path.stem}` | {_cell(about)} |")
-        parts.append("\n".join(rows) + "\n")
+                listed.append(f"[`{path.stem}`](#{group.name}{path.stem}yaml)")
+            else:
+                rows.append(f"- `{path.stem}`: {_choice(path)}")
+        rows += [f"- above: {', '.join(listed)}"] if listed else []
+        parts.append("\n".join([f"### {group.name}\n", *rows]) + "\n")
     return "\n".join(parts).rstrip() + "\n"
 
 
@@ -172,7 +173,7 @@ def _choice(path: Path) -> str:
         about = about.removeprefix(command).strip()
         if "study" in yaml.safe_load(path.read_text()):
             about = re.split(r"(?<=[.?]) (?=[A-Z])", about)[0]  # docs/results describes a study
-        return re.sub(r"^(\S+=\S+)", r"Needs `\1`.", about)
+        return re.sub(r"^(\S+=\S+(?: \S+=\S+)*)", r"Needs `\1`.", about)
     return about
 
 

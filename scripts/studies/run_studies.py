@@ -50,12 +50,11 @@ def publish(name: str, sweep: Path) -> None:
 def write_between(name: str, lines: list[str]) -> None:
     """Replace what stands on the page between the marks `results of NAME` and `end of NAME`.
 
-    Raises:
-        ValueError: the page has no such marks.
+    A page without them gets a new section.
     """
     text, begin, end = PAGE.read_text(), f"<!-- results of {name} -->", f"<!-- end of {name} -->"
     if begin not in text or end not in text:
-        raise ValueError(f"{PAGE} has no {begin} ... {end}: add the study's question there first.")
+        text += f"\n## {name}\n\n{begin}\n{end}\n"
     before, rest = text.split(begin)
     PAGE.write_text(before + begin + "\n" + "\n".join(lines) + end + rest.split(end)[1])
 

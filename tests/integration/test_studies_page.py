@@ -32,16 +32,19 @@ def warns_of_overshoot(run):
 
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:study.baseline is")  # only one arm is run
-def test_the_decoupled_row_of_compare_text_is_current(tmp_path):
-    command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=compare_text"]
-    command += ["arm=decoupled", "hydra.launcher.n_jobs=1", f"hydra.sweep.dir={tmp_path}"]
-    command += ["algorithm.merge=rda", "algorithm.clock=own"]  # the table is of version 0.2.0
+def test_a_row_of_heterogeneous_is_current(tmp_path):
+    command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=heterogeneous"]
+    command += [
+        "study.arm=first_and_grace",
+        "hydra.launcher.n_jobs=1",
+        f"hydra.sweep.dir={tmp_path}",
+    ]
     subprocess.run(command, check=True, timeout=800)
     (found,) = rows_of(report_study(tmp_path, runs_in(tmp_path)).table)
-    section = PAGE.read_text().split("<!-- results of compare_text -->")[1].split("<!--")[0]
-    (published,) = [row for row in rows_of(section) if row["arm"] == "decoupled"]
+    section = PAGE.read_text().split("<!-- results of heterogeneous -->")[1].split("<!--")[0]
+    (published,) = [row for row in rows_of(section) if row["arm"] == "first_and_grace"]
     # another CPU rounds otherwise, and training amplifies that
-    for column, tolerance in (("validation loss", 0.01), ("sent by learners (MiB)", 0.1)):
+    for column, tolerance in (("validation loss", 0.01), ("contributors", 0.1)):
         means = [float(row[column].split()[0]) for row in (found, published)]
         assert means[0] == pytest.approx(means[1], abs=tolerance), STALE
     assert not any(map(warns_of_overshoot, runs_in(tmp_path)))

@@ -79,7 +79,7 @@ def test_every_choice_of_a_group_is_listed():
     for group in ("algorithm", "network", "chaos", "logger", "experiment", "task"):
         listed = page.split(f"\n### {group}\n", 1)[1].split("\n### ", 1)[0]
         for choice in (ROOT / "conf" / group).glob("*.yaml"):
-            assert f"\n| `{choice.stem}` |" in listed, choice
+            assert f"- `{choice.stem}`: " in listed or f"[`{choice.stem}`]" in listed, choice
 
 
 def test_the_fields_of_summary_and_tape():
