@@ -276,6 +276,10 @@ class Whitened(RadialDirectionalRows):
         merged = merge_fragment([{"weight": one} for one in gradients], weights, self)
         return computed(merged.gradients["weight"])
 
+    def whiten(self, stacks: Mapping[str, Tensor], threads: int) -> None:
+        """Whiten a fragment's updates in place; each has the shape [matrices, rows, columns]."""
+        whiten([matrix for stack in stacks.values() for matrix in stack], self.tile, threads)
+
 
 @dataclass(frozen=True, slots=True)
 class Isotropic:
@@ -392,14 +396,14 @@ def _goes_by_rows(rule: MergeRule, sources: Sequence[Source]) -> bool:
 def _whitened(gradients: Mapping[str, Source], rule: Whitened, threads: int) -> dict[str, Source]:
     """Return those that are matrices, whitened."""
     found: dict[str, Source] = {}
-    matrices: list[Tensor] = []
+    stacks: dict[str, Tensor] = {}
     for name, gradient in gradients.items():
         shape = matrix_shape(name, gradient.shape)
         if shape and gradient.shape.numel() >= rule.min_numel:
             tensor = computed(gradient, threads)
             found[name] = Whole(tensor)
-            matrices.extend(tensor.view(shape))
-    whiten(matrices, rule.tile, threads)
+            stacks[name] = tensor.view(shape)
+    rule.whiten(stacks, threads)
     return found
 
 
