@@ -195,9 +195,12 @@ for _tag, _pattern in _NUMBERS.items():
 _Loader.add_constructor(f"{_TAG}int", _Loader.construct_integer)
 
 
-def read_stored(path: Path) -> Any:
-    """A file that a run has written, by PyYAML's own rules, by which it was written."""
+def read_stored(path: Path) -> dict[str, Any]:
+    """Settings that a run has written, by PyYAML's own rules, by which they were written."""
     try:
-        return yaml.safe_load(path.read_bytes())
+        values = yaml.safe_load(path.read_bytes()) or {}
     except (OSError, yaml.YAMLError) as error:
         raise SettingError(f"{path} cannot be read: {error}") from error
+    if not isinstance(values, dict):
+        raise SettingError(f"{path} holds no settings; put back the file that the run wrote.")
+    return values

@@ -215,3 +215,8 @@ def small_tape() -> list[dict[str, Any]]:
     tape.evaluation(15.1, 4.0, checkpoint_t_s=6.2, tokens_merged=2600)
     tape.evaluation(15.1, 3.25, final=True, checkpoint_t_s=14.5, metrics={"bits_per_byte": 1.5})
     return tape.events
+
+
+def last_positions(events):
+    """Where in its schedule each learner has ended. Its own steps are fewer if it was slow."""
+    return {one["learner"]: one["position"] for one in events if one["event"] == "learner_stats"}

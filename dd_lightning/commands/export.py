@@ -161,6 +161,8 @@ def task_module(config: Path) -> Any:
     if not config.is_file():
         return None
     values = read_yaml(config) or {}
+    if not isinstance(values, dict):
+        raise SettingError(f"{config} holds no settings; put back the file that the run wrote.")
     if "module" not in (values.get("task") or {}):
         return None
     from hydra.utils import instantiate

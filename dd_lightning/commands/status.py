@@ -78,7 +78,10 @@ def addresses_of(target: str) -> list[str]:
                 f"target is {folder!r}, which holds no syncer/ports.json; allowed: tcp://HOST:PORT "
                 "as the syncer prints it, or the folder of a run, on this machine or shared."
             )
-    return [str(locate(folder)) for folder in folders]
+    try:
+        return [str(locate(folder)) for folder in folders]
+    except FileNotFoundError as error:
+        raise SettingError(f"{error}. Give tcp://HOST:PORT, as the syncer printed it.") from error
 
 
 class _Line:
@@ -232,7 +235,7 @@ class Asker:
 
 def _unreachable(address: str, error: OSError) -> str:
     """One line that says what to look at."""
-    cause = _one_line(error)
+    cause = _one_line(error).replace(". Is the syncer running there?", "")
     if isinstance(error, Declined):
         return cause
     if "asks for a key" in cause:

@@ -33,7 +33,8 @@ since_0_2 = pytest.mark.parametrize(
 def release(request, tmp_path, monkeypatch):
     """Its record; the current folder has what it stored."""
     with tarfile.open(FOLDER / f"{request.param}.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="tar")
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # from Python 3.11.4 on
+        archive.extractall(tmp_path)
     forkserver.ensure_running()  # it finds `tests` by the folder that it starts in
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DD_DATA", raising=False)

@@ -14,6 +14,7 @@ import pytest
 
 from dd_lightning.records import read_tape
 from tests.chaos_runs import COMMAND, SCHEMA
+from tests.tapes import last_positions
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
 SMALL = ["task.module.gpt.width=16", "task.data.validation_samples=32"]
@@ -95,7 +96,7 @@ def test_killing_one_rank_kills_that_learner_only_and_it_comes_back_whole(launch
     assert summary["per_learner"]["0"]["ranks"] == 2
     assert summary["per_learner"]["0"]["strategy"] == strategy
     assert summary["per_learner"]["1"]["joins"] == 1
-    assert max(e["steps"] for e in summary["per_learner"].values()) == 300
+    assert last_positions(events) == {"0": 300, "1": 300}
     for learner in summary["per_learner"].values():
         for row in learner["ledger"]:
             assert row["processed"] == row["merged"] + row["lost"] + row["pending"]

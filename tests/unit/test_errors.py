@@ -7,6 +7,7 @@ import pytest
 
 from dd_lightning import SettingError
 from dd_lightning.cli import main
+from dd_lightning.commands.export import task_module
 from dd_lightning.errors import ExitCode
 from dd_lightning.lab.commands.prepare import prepare_data
 from dd_lightning.lab.launch import build_module, load_trained, scrubbed_environment
@@ -138,3 +139,25 @@ def test_a_launcher_hands_on_the_variables_that_users_may_set(monkeypatch):
         monkeypatch.setenv(name, "1")
     handed_on = {name for name in scrubbed_environment(1) if name.startswith("DD_")}
     assert handed_on == set(re.findall(VARIABLE, PAGE.partition("that you may set")[2]))
+
+
+@pytest.mark.parametrize("junk", [b"\xff\xfe\x80junk\n\x81\n", b"junk", b"[1"])
+def test_a_damaged_file_of_a_run_is_named(junk, tmp_path, capsys):
+    (tmp_path / "syncer").mkdir()
+    for command, file in {"status": "syncer/ports.json", "evaluate": "config.yaml"}.items():
+        (tmp_path / file).write_bytes(junk)
+        assert main([command, str(tmp_path)]) == 2
+        (line,) = capsys.readouterr().err.splitlines()
+        assert file in line
+    with pytest.raises(SettingError, match=r"config\.yaml"):
+        task_module(tmp_path / "config.yaml")
+
+
+@pytest.mark.parametrize("typo", ["task=txet", "task.data.sorce=docs", "task.data.source=dcos"])
+def test_prepare_tells_a_typo_as_launch_does(typo, monkeypatch, tmp_path, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.argv", [])
+    with pytest.raises(SystemExit, match="2"):
+        main(["prepare", typo, "hydra/job_logging=none", "hydra/hydra_logging=none"])
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "allowed" in line

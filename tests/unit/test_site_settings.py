@@ -62,6 +62,11 @@ def test_a_scripts_arguments_as_one_text_are_refused():
         check_settings(with_sites(values))
 
 
+def test_the_names_may_stand_below_a_key_sites(tmp_path):
+    (file := tmp_path / "sites.yaml").write_text("sites:\n  tokyo: {}\n  paris: {}\n")
+    assert settings_of(str(file)).learner_ids == ["tokyo", "paris"]
+
+
 def test_the_sites_of_the_page_as_windows_saves_them(tmp_path):
     file, found = tmp_path / "sites.yaml", []
     for text in fenced(DOCS / "sites.md", "yaml"):

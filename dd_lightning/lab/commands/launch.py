@@ -10,8 +10,8 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable
-from contextlib import nullcontext
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -85,16 +85,16 @@ def main(argv: list[str] | None = None) -> None:
         sys.argv = ["dd-lightning launch", *argv]
     use_our_yaml_reader()
     sys.argv[1:] = allow_engine_options(sys.argv[1:])
-    before, shows_all = os.environ.get(FULL_ERROR), wants_traceback()
-    os.environ[FULL_ERROR] = "1"  # so that Hydra hands errors to us instead of printing them
+    shows_all = wants_traceback()
     try:
         check_command_line(sys.argv[1:])
-        _job()
+        with errors_raised():
+            _job()
     except KeyboardInterrupt:
         close_fork_server()
         leave_at_once(ExitCode.INTERRUPTED)  # the user is waiting
-    except (_PastHydra, RunFailed, NoAnswer, OutageError, *WRONG_SETTINGS) as error:
-        told = error.__cause__ if isinstance(error, _PastHydra) else error
+    except (PastHydra, RunFailed, NoAnswer, OutageError, *WRONG_SETTINGS) as error:
+        told = error.__cause__ if isinstance(error, PastHydra) else error
         if shows_all:
             raise told from None
         print(one_line(told), file=sys.stderr, flush=True)
@@ -103,6 +103,15 @@ def main(argv: list[str] | None = None) -> None:
         ) from None
     finally:
         close_fork_server()
+
+
+@contextmanager
+def errors_raised() -> Iterator[None]:
+    """In the block Hydra hands errors to its caller instead of printing them."""
+    before, os.environ[FULL_ERROR] = os.environ.get(FULL_ERROR), "1"
+    try:
+        yield
+    finally:
         os.environ.pop(FULL_ERROR, None)
         if before is not None:
             os.environ[FULL_ERROR] = before
@@ -121,16 +130,16 @@ def _job(config: DictConfig) -> Any:
     except (SettingError, OmegaConfBaseException, OutageError, RunFailed, NoAnswer) as error:
         if HydraConfig.get().mode != RunMode.RUN:
             raise  # to the sweeper; here Hydra's line says which job it was
-        raise _PastHydra from error
+        raise PastHydra from error
     except Exception as error:
         if (said := missing_extra(error)) is None:
             raise
         if HydraConfig.get().mode != RunMode.RUN:
             raise SettingError(said) from error
-        raise _PastHydra from SettingError(said)
+        raise PastHydra from SettingError(said)
 
 
-class _PastHydra(BaseException):
+class PastHydra(BaseException):
     """Carries its cause past Hydra, which would add lines of its own to the message."""
 
 

@@ -18,6 +18,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig
 
 from dd_lightning.errors import ExitCode, SettingError, report_error
+from dd_lightning.lab.commands.launch import WRONG_SETTINGS, PastHydra, errors_raised, one_line
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.tasks.data import read_manifest
 
@@ -50,13 +51,21 @@ def main(argv: list[str]) -> None:
         raise SystemExit(ExitCode.FINISHED)
     sys.argv = ["dd-lightning prepare", *argv]
     use_our_yaml_reader()
-    _job()
+    try:
+        with errors_raised():
+            _job()
+    except (PastHydra, *WRONG_SETTINGS) as error:
+        reason: BaseException = error
+        while isinstance(reason, PastHydra | InstantiationException) and reason.__cause__:
+            reason = reason.__cause__
+        if isinstance(reason, WRONG_SETTINGS):
+            reason = SettingError(one_line(reason))
+        raise SystemExit(report_error(reason, "prepare_data: ")) from None
 
 
 @hydra.main(config_path="pkg://dd_lightning.conf", config_name="config", version_base="1.3")
 def _job(config: DictConfig) -> None:
     try:
         print(json.dumps(prepare_data(config.task), indent=1))
-    except (ValueError, ImportError, InstantiationException) as error:
-        reason = error.__cause__ if isinstance(error, InstantiationException) else error
-        raise SystemExit(report_error(reason or error, "prepare_data: ")) from None
+    except Exception as error:
+        raise PastHydra from error

@@ -31,6 +31,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, CannotReplay, read_outer, read_set
 from dd_lightning.records import read_tape
 from dd_lightning.version import __version__
+from dd_lightning.yaml_files import read_stored
 
 TAPE = "tape.jsonl"
 EARLIER = (
@@ -111,11 +112,10 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _with_folders(config: dict[str, Any], file: Path) -> dict[str, Any]:
     """The tape's configuration, which names no folders; with them if the run's own has them."""
-    import yaml
 
     from dd_lightning.syncer import without_paths
 
-    known = yaml.safe_load(file.read_text()) if file.is_file() else None
+    known = read_stored(file) if file.is_file() else None
     return known if known is not None and without_paths(known) == config else config
 
 

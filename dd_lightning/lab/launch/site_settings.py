@@ -153,6 +153,8 @@ def with_sites(values: dict[str, Any]) -> dict[str, Any]:
 
 def _entries(given: object) -> dict[str, dict[str, Any]]:
     found = read_yaml(given) if isinstance(given, str) else given
+    if isinstance(given, str) and isinstance(found, Mapping) and list(found) == ["sites"]:
+        found = found["sites"]
     if isinstance(found, list) and len({*map(str, found)}) == len(found):
         found = dict.fromkeys(map(str, found))
     if not isinstance(found, Mapping) or not found:

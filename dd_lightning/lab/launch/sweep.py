@@ -27,7 +27,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import yaml
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
@@ -214,7 +213,7 @@ def _adopt(folder: Path, values: Mapping[str, Any]) -> None:
     """Give an earlier version's folder to today's job; warns that a finished one may differ."""
     write_atomically(folder / ADOPTED, fingerprint(values))
     if read_status(folder) == "finished":
-        stored = yaml.safe_load((folder / CONFIG).read_text())
+        stored = read_stored(folder / CONFIG)
         changed = ", ".join(_changed(stored, values)) or "the same settings"
         print(
             f"warning: {folder} is kept as {_earlier(folder / JOB)} ran it, with {changed}. Jobs "

@@ -18,6 +18,7 @@ import yaml
 
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.measures import COSTS, JOB, LOSS, StudyPlan, StudyRun, measure_of
+from dd_lightning.yaml_files import read_stored
 
 OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job
 SEED = "seed"
@@ -161,7 +162,7 @@ def _read_run(folder: Path) -> StudyRun:
     for line in lines:
         name, _, value = line.lstrip("+~").partition("=")
         given[name] = yaml.safe_load(value) if value else value
-    config = yaml.safe_load((folder / "config.yaml").read_text())
+    config = read_stored(folder / "config.yaml")
     return StudyRun.read(folder, config, given=given)
 
 

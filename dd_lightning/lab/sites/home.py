@@ -24,6 +24,7 @@ from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
 from dd_lightning.records.site_reports import STATES, final_report
 from dd_lightning.transport import add_keys
+from dd_lightning.yaml_files import read_stored
 
 STOP_S = 30.0  # for the sites that SSH has started to leave, once the run is over
 IN_ORDER = (ExitCode.FINISHED, ExitCode.INTERRUPTED)
@@ -174,7 +175,7 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     """Give a run one more site, which a running launcher takes up; what to tell the user."""
     if not (run / FOLDER).is_dir() or not (run / CONFIG).is_file():
         raise refuse("RUN", str(run), f"the folder of a run that launcher={SITES} has started")
-    values = yaml.safe_load((run / CONFIG).read_text())
+    values = read_stored(run / CONFIG)
     site, entries = read_site(name, entry), values["launcher"]["sites"]
     if name in entries:
         raise SettingError(f"the run has a site {name} already, with {site_path(run, name)}.")
