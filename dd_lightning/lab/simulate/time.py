@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
+from queue import SimpleQueue
 from typing import Any, NoReturn
 
 import numpy as np
@@ -84,7 +85,10 @@ class RandomState:
     @classmethod
     def current(cls) -> RandomState:
         """As they are now."""
-        return cls((random.getstate(), np.random.get_state(), torch.get_rng_state()))
+        of_numpy = np.random.get_state()
+        if isinstance(of_numpy, tuple):  # numpy restores a list much faster than an array
+            of_numpy = (of_numpy[0], of_numpy[1].tolist(), *of_numpy[2:])
+        return cls((random.getstate(), of_numpy, torch.get_rng_state()))
 
     def restore(self) -> None:
         """Put them in place."""
@@ -128,7 +132,7 @@ class Actor:
         self.error: BaseException | None = None
         self.ended = False
         self._run, self._time, self._order = run, time, order
-        self._its_turn, self._our_turn = threading.Semaphore(0), threading.Semaphore(0)
+        self._its_turn, self._our_turn = SimpleQueue(), SimpleQueue()
         self._random = RandomState.current()
         self._killed = self._frozen = self._missed_turn = False
         self._frozen_at_s = self._frozen_s = 0.0  # since when; how long in all
@@ -194,8 +198,8 @@ class Actor:
         """Give it the turn, and take it back when it parks or ends."""
         self._wake_at(None)
         with self._random.used():
-            self._its_turn.release()
-            self._our_turn.acquire()
+            self._its_turn.put(None)
+            self._our_turn.get()
 
     # Called in its own thread.
 
@@ -214,8 +218,8 @@ class Actor:
         if self._killed:
             raise Killed(self.name)
         self._wake_at(until)
-        self._our_turn.release()
-        self._its_turn.acquire()
+        self._our_turn.put(None)
+        self._its_turn.get()
         if self._killed:
             raise Killed(self.name)
 
@@ -234,7 +238,7 @@ class Actor:
         raise Killed(self.name)
 
     def _main(self) -> None:
-        self._its_turn.acquire()
+        self._its_turn.get()
         try:
             if not self._killed:
                 self._run()
@@ -244,4 +248,4 @@ class Actor:
             self.error = error
         finally:
             self.ended = True
-            self._our_turn.release()
+            self._our_turn.put(None)
