@@ -43,7 +43,7 @@ def text(width: int, depth: int, vocabulary: int, steps: int, global_batch: int)
     gpt = {"width": width, "depth": depth, "heads": max(2, width // 32)}
     settings = {f"task.data.{key}": value for key, value in data.items()}
     settings |= {f"task.module.gpt.{key}": value for key, value in gpt.items()}
-    return Task(steps, global_batch, 1.024 / width, settings)
+    return Task(steps, global_batch, 0.512 / width, settings)
 
 
 SIZES = {  # by parameters, with 20 tokens for each; the largest sees its text six times
@@ -53,11 +53,10 @@ SIZES = {  # by parameters, with 20 tokens for each; the largest sees its text s
 }
 _SMALL_VIT = {"task.module.vit.width": 32, "task.module.vit.depth": 1}
 _SMALL_GPT = {"task.module.gpt.width": 32, "task.module.gpt.depth": 1}
+_CAPTIONS = {"task": "vision_language", "task.module.objective": "caption"}
 OTHER_TASKS = {
-    "images": Task(120, 64, 0.008, {"task": "vision", **_SMALL_VIT}),
-    "vision_language": Task(
-        120, 64, 0.004, {"task": "vision_language", **_SMALL_VIT, **_SMALL_GPT}
-    ),
+    "images": Task(360, 32, 0.008, {"task": "vision", **_SMALL_VIT}),
+    "vision_language": Task(240, 32, 0.008, {**_CAPTIONS, **_SMALL_VIT, **_SMALL_GPT}),
 }
 
 
@@ -206,22 +205,23 @@ def draw(gaps: Mapping[str, Sequence[float]], file: Path) -> None:
         figure.savefig(file, dpi=90)
 
 
-def parser_of(description: str | None) -> argparse.ArgumentParser:
-    """Return a parser with the options that this study shares with `study_scale.py`."""
+def parser_of(description: str | None, draws: bool = True) -> argparse.ArgumentParser:
+    """Return a parser with the options that this study shares with others."""
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--show", action="store_true", help="run nothing, and show what is stored")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--folder", type=Path, default=RESULTS.parent, help="of the results file")
-    parser.add_argument("--figure", type=Path, help="a PNG file to draw the gaps on text in")
+    if draws:
+        parser.add_argument("--figure", type=Path, help="a PNG file to draw the gaps on text in")
     return parser
 
 
 def main() -> None:
     parser, names = parser_of(__doc__), ["text", *OTHER_TASKS]
     parser.add_argument("--tasks", nargs="+", choices=names, default=names)
-    parser.add_argument("--size", choices=list(SIZES), default="41k", help="of the text model")
+    parser.add_argument("--size", choices=list(SIZES), default="165k", help="of the text model")
     options = parser.parse_args()
     runs = StoredRuns(options.folder / RESULTS.name, trains=not options.show)
     for name in options.tasks:
