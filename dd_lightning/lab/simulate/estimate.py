@@ -179,6 +179,14 @@ def estimate_run(
             return 1 - algorithm.mix_alpha
         return float(algorithm.apply != "rebase")
 
+    late = _late_steps(ways, fragments * whole / down, step_s)
+    # under the run's clock these skip what they have missed, and get a peer's optimizer state
+    skips = [algorithm.shares_clock and one >= algorithm.sync_every / 3 for one in late]
+    with_state = _late_steps(ways, 3 * fragments * whole / down, step_s)
+    made = [
+        max(0.0, 1 - one / steps) if steps and skip else 1.0
+        for one, skip in zip(with_state, skips, strict=True)
+    ]
     rows = []
     for index, way in enumerate(ways):
         travels_s = way.rtt_s + way.up_s + way.down_s
@@ -186,12 +194,13 @@ def estimate_run(
         # a link that is too slow carries what it can: older fragments give way to newer ones
         answered = min(1.0, interval_s / max(way.up_s, 1e-9))
         received = min(1.0, interval_s / max(way.down_s, 1e-9))
-        rounds = fragments / steady_h  # a step
+        rounds = made[index] * fragments / steady_h  # a step
         # once a run: everybody gets Θ at the start, which the first learner hands in; and the last
         # contributions and merges
         ends = fragments / steps if steps else 0.0
-        first = ends * whole if index == 0 else 0.0
-        up_per_step = (rounds * answered + ends) * (up + HEADER_BYTES_UP) + first + REPORT_BYTES
+        first = ends * whole * (1 + 2 * sum(skips)) if index == 0 else 0.0
+        up_per_step = (rounds * answered + ends) * (up + HEADER_BYTES_UP) + first
+        up_per_step += made[index] * REPORT_BYTES
         rows.append(
             LearnerEstimate(
                 learner=str(index),
@@ -205,7 +214,7 @@ def estimate_run(
                 overwrite_cost=lost_share(latency) * min(1.0, latency / steady_h),
                 bytes_up_per_step=up_per_step,
                 bytes_down_per_step=(rounds * received + ends) * (down + HEADER_BYTES_DOWN)
-                + ends * (whole + HEADER_BYTES_DOWN),
+                + ends * (whole * (1 + 2 * skips[index]) + HEADER_BYTES_DOWN),
                 link_share=max(way.up_s, way.down_s) / interval_s,
             )
         )
@@ -234,7 +243,7 @@ def estimate_run(
     learner_memory = LEARNER_BASE_BYTES + parameters * learner_bytes + WORKING_FRAGMENTS * whole
     return Estimate(
         learners=tuple(rows),
-        effective_h=_effective_h(steady_h, steps, ways, fragments * whole / down, step_s),
+        effective_h=_effective_h(steady_h, steps, median(made), 0 if any(skips) else max(late)),
         steady_h=steady_h,
         in_flight=in_flight,
         bytes_per_step=per_step,
@@ -425,18 +434,17 @@ def _grace_s(arrivals: Sequence[float], config: SyncerConfig, step_s: float) -> 
     return max([0.0, *(value for value in late if value <= cap_s)])
 
 
-def _effective_h(
-    steady_h: float, steps: int | None, ways: Sequence[Way], load: float, step_s: float
-) -> float:
-    """H of a run of `steps`: rounds go on while a learner that joined later trains, and one last
-    round of each fragment merges what is handed in at the end. `load`: how many times what comes
-    of a merge the whole Θ is."""
-    if steps is None:
-        return steady_h
-    # from a learner's first packet to its first step: it dials, joins and loads Θ
+def _late_steps(ways: Sequence[Way], load: float, step_s: float) -> list[float]:
+    """By how many steps each learner begins after the first: it dials, joins, and downloads `load`
+    times what comes of a merge."""
     starts = [JOIN_ROUND_TRIPS * way.rtt_s + load * way.down_s for way in ways]
-    later = (max(starts) - min(starts)) / step_s
-    return steps / ((steps + later) / steady_h + 1)
+    return [(start - min(starts)) / step_s for start in starts]
+
+
+def _effective_h(steady_h: float, steps: int | None, made: float, later: float) -> float:
+    """H of a run of `steps`, of which the median learner has `made` that share. Rounds go on for
+    `later` steps more, and one last round of each fragment merges what is handed in at the end."""
+    return steady_h if steps is None else made * steps / ((steps + later) / steady_h + 1)
 
 
 # -------------------------------------------------------------------------------------------------
