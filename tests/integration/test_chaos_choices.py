@@ -124,6 +124,16 @@ def test_after_poison_huge(run):
     assert "norm" in verdicts and "accepted" in verdicts[-5:]
 
 
+def test_after_poison_bit(run):
+    verdicts = run("poison_bit").verdicts("1")
+    assert {"norm", "non-finite"} & set(verdicts) and "accepted" in verdicts[-5:]
+
+
+def test_after_poison_rate(run):
+    verdicts = run("poison_rate").verdicts("1")
+    assert "norm" in verdicts and "accepted" in verdicts[-5:]
+
+
 def test_after_poisson(run):
     found = run("poisson")
     assert {fault["action"] for fault in found.fired()} <= {"kill", "kill_syncer"}

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import dd_lightning
 from dd_lightning.learner import CannotTakePart, Learner
 from dd_lightning.learner.counting import TokenCounter
+from dd_lightning.learner.schedules import Schedule
 from dd_lightning.protocol import SyncerConfig, TakeCut
 from tests import loops
 from tests.loops import ADDRESS, LOOPS, ROWS, SAVED_AT, Net, Rows
@@ -324,9 +325,9 @@ def test_accelerates_scheduler_is_moved_on_as_far_as_its_ranks_move_it(monkeypat
     for _ in range(5):
         steady.scheduler.optimizer.step()
         steady.step()
-    learner = Learner(Net(), late.scheduler.optimizer, scheduler=late, syncer=ADDRESS)
-    learner.group = SimpleNamespace(size=3)
-    learner._advance_schedulers(5)
+    schedule = Schedule(late, ranks=3)
+    schedule.begin(0, 0, is_restored=False)
+    schedule.advance(schedule.target(5))
     assert late.get_last_lr() == steady.get_last_lr()
 
 

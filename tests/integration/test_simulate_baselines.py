@@ -107,7 +107,8 @@ def test_the_summary_says_what_the_job_did(simulate):
 @pytest.mark.slow
 def test_equal_steps_are_equal_tokens_under_every_algorithm(simulate):
     _, job = simulate(*JOB)
-    _, decoupled = simulate("algorithm.fragments=3", "algorithm.sync_every=6")
+    own = "algorithm.clock=own"  # the far learner's join takes nearly as long as this run
+    _, decoupled = simulate("algorithm.fragments=3", "algorithm.sync_every=6", own)
     for learner in ("0", "1"):
         ours, theirs = job["per_learner"][learner], decoupled["per_learner"][learner]
         assert (ours["steps"], ours["tokens"]) == (theirs["steps"], theirs["tokens"])

@@ -39,5 +39,7 @@ def test_each_learner_takes_the_time_that_it_measured(tmp_path):
     assert outcome.status == "finished", outcome.problems
     learners = json.loads((run / "summary.json").read_text())["per_learner"]
     for learner, seconds in logged.items():
-        assert learners[learner]["seconds_stepping"] == pytest.approx(sum(seconds))
+        made = seconds[: learners[learner]["steps"]]  # the slow one skips the rest
+        assert learners[learner]["seconds_stepping"] == pytest.approx(sum(made))
+    assert STEPS // 3 <= learners["1"]["steps"] < learners["0"]["steps"] == STEPS
     assert learners["1"]["step_seconds_p99"] == pytest.approx(0.2)
