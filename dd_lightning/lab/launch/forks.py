@@ -170,12 +170,14 @@ def main() -> None:
     if setproctitle is not None:
         setproctitle.getproctitle()  # it looks for its place in memory while nothing has changed
     before = set(os.environ)
+    gc.disable()  # collections take an eighth of these imports' time
     for name in sys.argv[2:]:
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
     # as Lightning's PYTORCH_NVML_BASED_CUDA_CHECK: a fork does not import it again
     set_by_imports = {name: os.environ[name] for name in os.environ.keys() - before}
     gc.freeze()  # forks share the memory of what is imported, unless a collection writes to it
+    gc.enable()
     server = os.getpid()
     request, files = _serve(control)
     request["environment"] = set_by_imports | request["environment"]
