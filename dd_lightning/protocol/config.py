@@ -269,8 +269,8 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     mirror_every_s: float | None = None  # None: 20 times checkpoint_every_s
     merge_threads: int = 1  # cores that share each merge
     insecure: bool = False  # allow plaintext off loopback
-    advertise: str | None = None  # host that learners are told to dial instead of the store's
-    run_id: str = ""
+    advertise: str | None = None  # host at which learners dial the channel's own port directly
+    run_id: str = ""  # the run's name; empty: a random one
     proxied: bool = False  # learners must come through the launcher's proxy
     shard: str | None = None  # "1/3": of three syncers the second; None: there is one
     other_shards: tuple[str, ...] = ()  # their addresses, for learners that know only the first

@@ -84,7 +84,7 @@ def prepare() -> None:
     DATA.mkdir(parents=True, exist_ok=True)
     with (DATA / "old.jsonl").open("w") as old, (DATA / "new.jsonl").open("w") as new:
         for address in sotu_documents():
-            words = address.text.split()
+            words = address.text.decode().split()
             for start in range(0, len(words), 100):
                 row = json.dumps({"text": " ".join(words[start : start + 100])})
                 print(row, file=new if NEW_FROM in address.group else old)

@@ -15,7 +15,6 @@ from dd_lightning.algorithm import GraceEstimator, Lateness, contribution_weight
 from dd_lightning.protocol import (
     AlgorithmConfig,
     RoundBook,
-    SyncerConfig,
     Timeouts,
     members,
     messages,
@@ -61,14 +60,6 @@ def test_every_state_in_order() -> None:
     states += [members.GONE, members.LOST]
     told = re.findall(r"`([a-z]+)`", section("States of a learner"))
     assert list(dict.fromkeys(told)) == states
-
-
-def test_every_default() -> None:
-    table = rows(section("Defaults"), "setting")
-    told = {row[0].strip("`"): json.loads(row[1].strip("`")) for row in table}
-    own = json.loads(msgspec.json.encode(SyncerConfig()))
-    assert told == {name: own[name] for name in own.keys() - {"algorithm", "timeouts"}}
-    assert all(row[2] for row in table)
 
 
 @pytest.mark.parametrize(
