@@ -3,7 +3,8 @@
 python scripts/benchmarks/bench_sft.py [--samples 800] [--seed 0]
 
 LoRA on a pretrained model, on the text of Python's reference manual (pydoc_data, PSF licence), with
-default settings of the syncer. The learners' model is read from `dd-lightning export`. Needs trl.
+default settings of the syncer. The learners' model is read from `dd-lightning export`.
+It needs `pip install trl`.
 """
 
 from __future__ import annotations

@@ -220,6 +220,7 @@ def test_a_sharded_and_a_whole_learner_train_one_mixture_of_experts(tmp_path):
         *("task.module.optimizer.kind=muon", "task.module.optimizer.schedule=wsd", *SMALL),
         *("task.data.train=texts.jsonl", "task.data.sequence_length=32", "trainer.max_steps=24"),
         *("task.data.validation_samples=8", "algorithm.min_learners=all", "checkpoint.every_s=1"),
+        "algorithm.clock=own",  # a group takes longer to start than these steps do
         "hydra.run.dir=run",
     )
     summary = json.loads((tmp_path / "run/summary.json").read_text())
