@@ -45,7 +45,6 @@ MERGES: dict[str, Overrides] = {
     "one whitening matrix for 4 merges": rule("Reused"),
     "IsoLoCo, our outer step": ISOLOCO,
     "IsoLoCo, its own (1.8, 0.8)": ISOLOCO | PUBLISHED,
-    "the same at a quarter of the rate": ISOLOCO | PUBLISHED | {"task.module.optimizer.lr": 0.001},
 }
 
 

@@ -103,6 +103,30 @@ def test_two_syncers_train_one_model(syncers):
         assert {event["offset"] for event in one.events("join")} == {offset}
 
 
+def test_each_syncer_whitens_its_own_matrices_under_adam(syncers):
+    class Wide(Regression):
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 0.05)
+
+    def loss(module):
+        return module.training_step(loader().dataset.tensors, 0).item()
+
+    settings = {"merge": "auto", "codec": "int4", "wait": "overlap", "quorum": 2, "sync_every": 8}
+    both = syncers(first=config("0/2", 2, **settings), second=config("1/2", 2, **settings))
+    barrier, module = threading.Barrier(2), Wide(width=16)
+
+    def learner(index):
+        strategy = DecoupledDiLoCoStrategy(BOTH, learner=index)
+        fit_plain(Wide(width=16), loader(shuffle=True), 48, strategy, [StartTogether(barrier)])
+
+    run_threads(lambda: learner(0), lambda: learner(1))
+    for one in both:
+        first = one.events("merge")[0]  # later ones may find this machine too busy
+        assert (first["rule"], len(first["contributors"])) == ("whitened", 2)
+    module.load_state_dict(both[0].parameters() | both[1].parameters())
+    assert loss(module) < loss(Wide(width=16)) / 2
+
+
 def test_learners_that_wait_do_not_wait_for_each_other_at_different_syncers(syncers):
     """Learner 1 joins the first syncer at its step 0, and the second at its step 5."""
     settings = {"sync_every": 8, "wait": "overlap", "overlap": 1, "quorum": 2}

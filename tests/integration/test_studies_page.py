@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 from stored_runs import StoredRuns, command_of, train
-from study_quality import RESULTS, SIZES, Arm, Study
+from study_merges import WIDE
+from study_quality import RESULTS
 
 from dd_lightning.lab.report import report_study
 from dd_lightning.records import read_tape, runs_in
@@ -64,6 +65,5 @@ def test_the_papers_outer_step_is_warned_of_in_the_first_ninth_of_a_long_run(tmp
 @pytest.mark.timeout(900)
 def test_the_stored_loss_of_four_learners_on_text_is_current(tmp_path, monkeypatch):
     monkeypatch.setenv("DD_DATA", str(tmp_path))
-    study = Study(SIZES["41k"], StoredRuns(RESULTS, trains=False), [1])
-    command = command_of(Arm().overrides(study.task, study.rate(Arm()), seed=1))
-    assert train(command) == pytest.approx(study.losses(Arm())[1], rel=0.01)
+    stored = StoredRuns(RESULTS, trains=False).loss(WIDE)
+    assert train(command_of(WIDE)) == pytest.approx(stored, rel=0.01)

@@ -6,24 +6,27 @@ import math
 
 import pytest
 import stored_runs
+import study_merges
+import torch
+from merge_variants import IsoLoCo, NewtonSchulz, Reused
 from study_quality import ALONE, ARMS, OTHER_TASKS, RESULTS, SIZES, Arm, Study, table
 
 pytestmark = pytest.mark.unit
-TEXT = SIZES["41k"]
+TEXT = SIZES["165k"]
 
 
 def loss_by_tokens(command):
-    """Least at a rate of 0.008, and 0.1 lower for twice the tokens."""
+    """Least at a rate of 0.002, and 0.1 lower for twice the tokens."""
     given = dict(one.split("=") for one in command.split())
     factors = ("learners", "task.data.batch_size", "trainer.max_steps")
-    off = abs(math.log2(float(given["task.module.optimizer.lr"]) / 0.008))
+    off = abs(math.log2(float(given["task.module.optimizer.lr"]) / 0.002))
     return 5 + off - 0.1 * math.log2(math.prod(int(given[key]) for key in factors))
 
 
 def test_arms_are_tuned_have_equal_tokens_and_are_run_once(tmp_path, monkeypatch):
     monkeypatch.setattr(stored_runs, "train", loss_by_tokens)
     study = Study(TEXT, stored_runs.StoredRuns(tmp_path / "runs.jsonl"), [1])
-    assert study.tuned_rate(Arm()) == 0.008 and study.times_sooner(Arm()) == ["4.0"]
+    assert study.tuned_rate(Arm()) == 0.002 and study.times_sooner(Arm()) == ["4.0"]
     assert all(study.gaps(arm) == [0] for arm in ARMS.values() if arm != ALONE)
     shown = table(study)
     monkeypatch.delattr(stored_runs, "train")
@@ -34,3 +37,15 @@ def test_arms_are_tuned_have_equal_tokens_and_are_run_once(tmp_path, monkeypatch
 def test_the_page_has_the_stored_losses(task):
     shown = table(Study(task, stored_runs.StoredRuns(RESULTS, trains=False), [1, 2, 3]))
     assert "4 learners" in shown and shown in RESULTS.with_name("README.md").read_text()
+
+
+def test_the_page_has_the_stored_losses_of_other_merges():
+    for shown in study_merges.tables(stored_runs.StoredRuns(RESULTS, trains=False), [1, 2, 3]):
+        assert shown in RESULTS.with_name("README.md").read_text()
+
+
+@pytest.mark.parametrize("rule", [NewtonSchulz(), NewtonSchulz(bf16=True), Reused(), IsoLoCo()])
+def test_each_variant_levels_the_singular_values(rule):
+    update = torch.eye(8, 4) * torch.tensor([8.0, 4.0, 2.0, 1.0])
+    values = torch.linalg.svdvals(rule([update, update], [1.0, 1.0]))
+    assert values[0] < 2 * values[-1]
