@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping
+from copy import deepcopy
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -697,7 +698,7 @@ class RunState:
         self.positions = DataPositions(state.get("positions", ()))  # absent in older ones
         accounts = [Account.restore(row) for row in state["accounts"]]
         self.accounts = {account.incarnation: account for account in accounts}
-        past = state.get("past", {})  # absent in older ones
+        past = deepcopy(state.get("past", {}))  # absent in older ones
         self.past = {learner: PastLives(**row) for learner, row in past.items()}
         self.finished_learners = set(state["finished"])
         self.is_plan_done = bool(self.finished_learners) and state.get("plan_done", True)

@@ -8,6 +8,7 @@ has other merges on a wider model. The second has the default beside `rda` in ot
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import subprocess
@@ -17,7 +18,7 @@ from pathlib import Path
 from unittest import mock
 
 from stored_runs import Overrides, StoredRuns, command_of
-from study_quality import RESULTS, Arm, parser_of, text
+from study_quality import RESULTS, Arm, text
 
 DATA = Path("data", "study_merges")
 NEW_FROM = "1960"  # the era of the addresses that are fine-tuned on
@@ -118,7 +119,11 @@ def tables(runs: StoredRuns, seeds: Sequence[int]) -> list[str]:
 
 
 def main() -> None:
-    options = parser_of(__doc__, draws=False).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--show", action="store_true", help="run nothing, and show what is stored")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1])
+    parser.add_argument("--folder", type=Path, default=RESULTS.parent, help="of the results file")
+    options = parser.parse_args()
     runs = StoredRuns(options.folder / RESULTS.name, trains=not options.show)
     if runs.trains:
         prepare()

@@ -205,16 +205,15 @@ def draw(gaps: Mapping[str, Sequence[float]], file: Path) -> None:
         figure.savefig(file, dpi=90)
 
 
-def parser_of(description: str | None, draws: bool = True) -> argparse.ArgumentParser:
-    """Return a parser with the options that this study shares with others."""
+def parser_of(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser with the options that this study shares with `study_scale.py`."""
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--show", action="store_true", help="run nothing, and show what is stored")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--folder", type=Path, default=RESULTS.parent, help="of the results file")
-    if draws:
-        parser.add_argument("--figure", type=Path, help="a PNG file to draw the gaps on text in")
+    parser.add_argument("--figure", type=Path, help="a PNG file to draw the gaps on text in")
     return parser
 
 

@@ -6,10 +6,13 @@ to repeat what fails.
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
+from tests.fleet_learner import Spec
 from tests.fleet_machine import FleetMachine
 
 pytestmark = [pytest.mark.property, pytest.mark.timeout(900)]  # to shrink what fails takes long
@@ -26,6 +29,19 @@ def test_any_order_of_faults() -> None:
     run_state_machine_as_test(
         FleetMachine, settings=settings(QUIET, max_examples=examples, derandomize=True)
     )
+
+
+def test_a_syncer_leaves_the_state_alone_from_which_it_has_started() -> None:
+    machine, algorithm = FleetMachine(), {"sync_every": 4, "fragments": 2, "wait": "never"}
+    usual = {"jobs_s": (0.0, 0.0), "seed": 0, "codec": "none", "budget": None, "quorum": 1}
+    machine.begin(specs=[Spec(steps=200), Spec(steps=200)], settings=algorithm, **usual)
+    machine.the_run_is_rolled_back(after=20.0, back_after=1.0, older=1)
+    state = machine.fleet.saved["state"]
+    before = copy.deepcopy(state)
+    machine.time_passes(seconds=5.0)
+    machine.killed(who=0, back_after=1.0, keeps_steps=False)
+    machine.time_passes(seconds=20.0)
+    assert machine.fleet.core.run.past["0"].lives == 1 and before["past"] and state == before
 
 
 @pytest.mark.slow
