@@ -113,7 +113,7 @@ def tables(runs: StoredRuns, seeds: Sequence[int]) -> list[str]:
     for name, given in MERGES.items():
         merges.append(f"| {name} | {losses(runs, {**WIDE, **given}, seeds)} |")
     for name, given in SETTINGS.items():
-        cells = (losses(runs, {**given, **merge}, seeds) for merge in ({}, MERGES["`rda`"]))
+        cells = (losses(runs, one, seeds) for one in (given, {**given, **MERGES["`rda`"]}))
         settings.append(f"| {name} | {' | '.join(cells)} |")
     return ["\n".join(merges), "\n".join(settings)]
 

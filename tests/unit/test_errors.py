@@ -153,7 +153,7 @@ def test_a_damaged_file_of_a_run_is_named(junk, tmp_path, capsys):
         task_module(tmp_path / "config.yaml")
 
 
-@pytest.mark.parametrize("typo", ["task=txet", "task.data.sorce=docs", "task.data.source=dcos"])
+@pytest.mark.parametrize("typo", ["task=txet", "task.data.origin=docs", "task.data.source=dcos"])
 def test_prepare_tells_a_typo_as_launch_does(typo, monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.argv", [])
