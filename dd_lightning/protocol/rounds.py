@@ -87,7 +87,6 @@ class Rounds:
         for held in run.final_inbox.pop(fragment, {}).values():
             if self._is_still_new(held):
                 round_.finals[held.learner] = held
-        void = []
         for learner, held in run.early.pop(number, {}).items():
             member = run.members.get(learner)
             if member is None or not member.live or member.generation != held.header.generation:
@@ -95,8 +94,8 @@ class Rounds:
             if learner not in round_.finals and self._is_still_new(held):
                 self._accept(round_, member, held, now)
             else:
-                void.append(learner)
-        for learner in void:  # it has nothing else for this round
+                round_.void.append(learner)
+        for learner in round_.void:  # it has nothing else for this round
             self.strike(round_, learner, now)
         self._strike_those_ahead(round_, now)
         return round_

@@ -83,6 +83,7 @@ class Round:
     grace_s: float | None = None
     closed_s: float | None = None
     grace_from_s: float | None = None  # no grace window begins before the head start is over
+    void: list[str] = field(default_factory=list)  # whose early contribution it cannot take
 
     @property
     def key(self) -> RoundKey:
@@ -136,7 +137,7 @@ class Round:
 
     def was_asked(self, learner: str) -> bool:
         """Whether it was ever asked in this round, or has contributed."""
-        return learner in self.roster or self.involves(learner)
+        return learner in self.roster or learner in self.void or self.involves(learner)
 
     def ordered(self) -> tuple[Contribution, ...]:
         """By learner, whatever the order of arrival: sums are then the same to the last bit."""

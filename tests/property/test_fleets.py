@@ -96,6 +96,10 @@ def test_seeded_fleets(seed) -> None:
     play(random.Random(seed), ALL_FAULTS)
 
 
+def test_a_finished_learner_is_not_asked_again_for_what_it_has_overwritten() -> None:
+    assert play(random.Random(1270), ALL_FAULTS).sent_twice == []
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("hundred", range(10))
