@@ -13,6 +13,7 @@ from omegaconf import OmegaConf
 
 import dd_lightning.conf as conf
 from dd_lightning.lab.launch import build_module, check_settings, check_task, inner_of
+from dd_lightning.lab.launch.site_settings import with_sites
 from dd_lightning.protocol import PRESETS, AlgorithmConfig, SyncerConfig, Timeouts
 from dd_lightning.tasks.text.gpt import Block
 
@@ -48,7 +49,8 @@ def test_every_choice_composes_and_passes_the_checks(choice):
             f"task.module.{one}" for one in ("vision=tiny", "language=tiny", "pretrained=false")
         ]
     more += ["task.module.tokenizer=bytes"] if "ladder" in choice else []  # needs no download
-    settings = check_settings(resolved(choice, *more))
+    more += ["launcher.sites=[east,west]"] if choice == "launcher=sites" else []
+    settings = check_settings(with_sites(resolved(choice, *more)))
     if choice != "task=script":  # which says by itself what is wrong with it
         check_task(settings.values, settings.syncer.num_data_slots)
 
