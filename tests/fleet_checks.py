@@ -29,7 +29,11 @@ def check_core(fleet: Any) -> None:
         # an answer to another round shortens a member's wait, which only the next tick sees
         before = fleet.checked.get(("patience", round_.key), run.config.timeouts.round)
         most = fleet.checked["patience", round_.key] = max([before, *patience_s])
-        most += run.config.timeouts.cut if held_back(round_) else 0
+        if held_back(round_):
+            fleet.checked["held", round_.key] = True
+        # one that was just let go closes in the tick of this instant
+        let_go = ("held", round_.key) in fleet.checked and fleet.core.rounds.is_overdue(fleet.now)
+        most += run.config.timeouts.cut if held_back(round_) or let_go else 0
         assert age <= most + 1e-6, f"round {round_.key} is open for {age} s"
     check_bounded(fleet)
     if run.elements:
