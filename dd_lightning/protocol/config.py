@@ -223,9 +223,8 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 continue
             may_be_0 = name in ("rejoin", "stay", "queue")
             if not (0 < value < math.inf or (value == 0 and may_be_0)):  # NaN neither
-                _fail(
-                    f"timeouts.{name}", value, "seconds above 0, not infinite" + ", or 0" * may_be_0
-                )
+                zero = "0 turns this wait off." if may_be_0 else ""
+                _fail(f"timeouts.{name}", value, "seconds above 0, not infinite", zero)
         if self.silence < LEAST_SILENCE_S:
             _fail(
                 "timeouts.silence",
