@@ -6,21 +6,21 @@ import asyncio
 import contextlib
 import hashlib
 import random
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from validate_wan import AckServer, expected_request_s, request_times
+from validate_wan import expected_request_s
 
 from dd_lightning.lab.network import ShapingProxy, WanProfile
 from dd_lightning.transport import free_pair
-from tests.timing import ATTEMPTS, assert_times
+from tests import virtual_links
+from tests.idle_clock import now, run
+from tests.simulated_requests import simulated_times
 
-pytestmark = pytest.mark.integration
-WAIT_S = 100.0  # bound on every wait of these tests
+pytestmark = [pytest.mark.integration, pytest.mark.patient]
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
@@ -34,15 +34,11 @@ def profile(outages: tuple[dict[str, Any], ...] = (), **link: Any) -> WanProfile
     )
 
 
-def run(test: Coroutine[Any, Any, Any]) -> Any:
-    return asyncio.run(asyncio.wait_for(test, WAIT_S))
-
-
 def proxy_to(port: int, wan: WanProfile, regions: str = "a") -> ShapingProxy:
     """With one learner per letter of `regions`."""
     hosts = {str(learner): f"127.0.1.{learner + 1}" for learner in range(len(regions))}
     wan = replace(wan, learner_regions=tuple(regions))
-    return ShapingProxy(wan, hosts, "127.0.0.1", [port])
+    return ShapingProxy(wan, hosts, "127.0.0.1", [port], start=now())
 
 
 @asynccontextmanager
@@ -98,57 +94,88 @@ async def swallow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 
 async def send_all(learner: int, port: int, size: int) -> float:
     """Seconds from the dial until the server has said that it read everything."""
-    begin = time.monotonic()
+    begin = now()
     async with dial(learner, port) as (reader, writer):
         writer.write(bytes(size))
         writer.write_eof()
         assert await reader.read() == b"k"
-        return time.monotonic() - begin
+        return now() - begin
 
 
-SIZES = {10_000: 0.082, 100_000: 0.090, 1_000_000: 0.166, 8_000_000: 0.757}
+async def request_times(wan, sizes, repeats, warm_up_bytes=0, idle_s=0.0):
+    """Seconds from each request to its acknowledgement, by size; as `simulated_times`."""
+
+    async def acknowledge(reader, writer):
+        assert writer.get_extra_info("peername")[0] == "127.0.1.1"
+        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while True:
+                await reader.readexactly(int.from_bytes(await reader.readexactly(8)))
+                writer.write(b"k")
+
+    async def request(size):
+        begin = now()
+        writer.write(size.to_bytes(8) + bytes(size))
+        await reader.readexactly(1)
+        return now() - begin
+
+    times = {size: [] for size in sizes}
+    async with shaped(wan, acknowledge) as (_, port), dial(0, port) as (reader, writer):
+        if warm_up_bytes:
+            await request(warm_up_bytes)
+        for size in [*sizes] * repeats:
+            await asyncio.sleep(idle_s)
+            times[size].append(await request(size))
+    return times
 
 
 def test_warm_requests_agree_with_kernel_tcp_and_the_model() -> None:
-    """80 ms, 100 Mbit/s against the times measured over a TUN link, within 5 % + 10 ms."""
-    wan = profile(slow_start=True)
-    warm_up = max(SIZES)
+    """80 ms, 100 Mbit/s against the times measured over a TUN link."""
+    kernel = {10_000: 0.082, 100_000: 0.090, 1_000_000: 0.166, 8_000_000: 0.757}
+    wan, warm_up = profile(slow_start=True), max(kernel)
+    for size, (seconds,) in run(request_times(wan, kernel, 1, warm_up)).items():
+        for expected in (kernel[size], expected_request_s(wan, "a", size, warm_up)):
+            assert seconds == pytest.approx(expected, rel=0.05, abs=0.01)
 
-    async def measure(server: AckServer) -> dict[int, list[float]]:
-        proxy = proxy_to(server.port, wan)
-        await proxy.start()
-        address = ("127.0.1.1", server.port)
-        try:
-            return await asyncio.to_thread(request_times, address, SIZES, 2, warm_up)
-        finally:
-            await proxy.close()
 
-    def shortest() -> list[float]:
-        with AckServer() as server:
-            measured = run(measure(server))
-            assert server.sources == ["127.0.1.1"]
-        return [min(measured[size]) for size in SIZES]
+SIZES = [10_000, 100_000, 1_000_000]
 
-    model = [expected_request_s(wan, "a", size, warm_up) for size in SIZES]
-    assert_times(shortest, list(SIZES.values()), model, rel=0.05, add=0.01)
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("link", "sizes", "options", "rel"),
+    [
+        ({}, [*SIZES, 4_000_000], {"repeats": 2, "warm_up_bytes": 4_000_000}, 0.05),
+        ({}, SIZES, {"repeats": 2, "warm_up_bytes": 1_000_000, "idle_s": 0.5}, 0.15),
+        ({"window_mib": 0.25}, [2_000_000], {"repeats": 1, "warm_up_bytes": 500_000}, 0.15),
+    ],
+    ids=["warm", "after idle", "window"],
+)
+def test_requests_take_as_long_as_simulated(link, sizes, options, rel) -> None:
+    wan = virtual_links.profile(**link)
+    measured = run(request_times(wan, sizes, **options))
+    for size, times in simulated_times(wan, sizes, **options).items():
+        assert measured[size] == pytest.approx(times, rel=rel, abs=0.01)
+
+
+@pytest.mark.slow
+def test_an_outage_costs_as_much_as_simulated() -> None:
+    size, seconds = 100_000, 1.0
+    wan = virtual_links.profile(({"region": "a", "start_s": 0.8, "seconds": seconds},))
+    for times in (run(request_times(wan, [size], 20)), simulated_times(wan, [size], 20)):
+        assert seconds - 0.04 <= max(times[size]) <= 2.1 * seconds + 1.0
 
 
 @pytest.mark.parametrize(("regions", "share"), [("aa", 2), ("ac", 1)])
 def test_only_learners_of_one_region_share_its_bandwidth(regions: str, share: int) -> None:
     size = 2_000_000
-    evenness: list[float] = []
 
     async def both() -> list[float]:
         async with shaped(profile(), swallow, regions) as (_, port):
-            begin = time.monotonic()
-            times = await asyncio.gather(*(send_all(k, port, size) for k in range(2)))
-            evenness.append(min(times) / max(times))
-            return [time.monotonic() - begin]
+            return await asyncio.gather(*(send_all(k, port, size) for k in range(2)))
 
     wire = size * 8 * 1500 / 1448 / 100e6
     # handshake, round trip, bytes
-    assert_times(lambda: run(both()), [0.16 + share * wire], rel=0.1)
-    assert max(evenness) > 0.9
+    assert run(both()) == pytest.approx([0.16 + share * wire] * 2, rel=0.05)
 
 
 def test_up_and_down_have_their_own_rates() -> None:
@@ -164,17 +191,17 @@ def test_up_and_down_have_their_own_rates() -> None:
     async def times() -> tuple[float, float]:
         wan = profile(up_mbit_s=10, down_mbit_s=100)
         async with shaped(wan, answer) as (_, port):
-            marks = [time.monotonic()]
+            marks = [now()]
             async with dial(0, port) as (reader, writer):
                 for data, size in ((bytes(up), 1), (b"k", down)):
                     writer.write(data)
                     await reader.readexactly(size)
-                    marks.append(time.monotonic())
+                    marks.append(now())
             return marks[1] - marks[0], marks[2] - marks[1]
 
     wire = 250_000 * 8 * 1500 / 1448 / 10e6
     # the first with the handshake
-    assert_times(lambda: run(times()), [0.16 + wire, 0.08 + wire], rel=0.1)
+    assert run(times()) == pytest.approx([0.16 + wire, 0.08 + wire], rel=0.1)
 
 
 def test_bytes_arrive_whole_and_in_order_under_jitter_and_loss() -> None:
@@ -199,45 +226,36 @@ def test_outage_holds_bytes_and_the_close() -> None:
     begin_s, seconds = 0.5, 1.0
     outage = {"region": "a", "start_s": begin_s, "seconds": seconds}
 
-    async def scenario() -> bool:
-        """Whether everything happened in time; false where the machine was too busy."""
+    async def scenario() -> None:
         seen: dict[str, float] = {}
 
         async def note(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             learner = writer.get_extra_info("peername")[0]
             await reader.readexactly(1)
-            seen[f"{learner} opened"] = time.monotonic()
+            seen[f"{learner} opened"] = now()
             while await reader.read(2**16):
-                seen[f"{learner} bytes"] = time.monotonic()
-            seen[f"{learner} closed"] = time.monotonic()
+                seen[f"{learner} bytes"] = now()
+            seen[f"{learner} closed"] = now()
 
-        least = time.monotonic()  # the outage's clock starts between this and `most`
         async with shaped(profile((outage,)), note, "ac") as (_, port):
-            most = time.monotonic()
             writers = []
             for learner in range(2):
                 _, writer = await asyncio.open_connection(f"127.0.1.{learner + 1}", port)
                 writer.write(b"x")
                 writers.append(writer)
-            await asyncio.sleep(most + begin_s + 0.1 - time.monotonic())  # into the outage
+            await asyncio.sleep(begin_s + 0.1 - now())  # into the outage
             for writer in writers:
                 writer.write(bytes(1000))
                 await hang_up(writer)
-            sent = time.monotonic()
+            sent = now()
             while len(seen) < 6:
                 await asyncio.sleep(0.01)
-        over = least + begin_s + seconds
-        if sent > over:
-            return False
-        assert seen["127.0.1.1 bytes"] >= over
+        over = begin_s + seconds
+        assert seen["127.0.1.1 opened"] < begin_s and seen["127.0.1.2 closed"] < over
+        assert over <= seen["127.0.1.1 bytes"] <= sent + 2.1 * seconds + 1
         assert seen["127.0.1.1 closed"] >= seen["127.0.1.1 bytes"]
-        return (
-            seen["127.0.1.1 opened"] < least + begin_s
-            and seen["127.0.1.1 bytes"] <= sent + 2.1 * seconds + 1
-            and seen["127.0.1.2 closed"] < over
-        )
 
-    assert any(run(scenario()) for _ in range(ATTEMPTS))
+    run(scenario())
 
 
 def test_a_dial_given_up_in_an_outage_never_arrives_and_a_new_one_does_not_wait_for_it() -> None:
@@ -249,22 +267,22 @@ def test_a_dial_given_up_in_an_outage_never_arrives_and_a_new_one_does_not_wait_
         heard: list[float] = []
 
         async def note(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            heard.append(time.monotonic())
+            heard.append(now())
             await reader.read()
 
         async with shaped(profile((outage,)), note) as (_, port):
-            over = time.monotonic() + begin_s + seconds
+            over = now() + begin_s + seconds
             for _ in range(3):  # each given up before its SYN is tried again (after 3 s)
                 async with dial(0, port) as (_, writer):
                     writer.write(b"x")
                     await asyncio.sleep(0.3)
-            await asyncio.sleep(over + 0.05 - time.monotonic())
+            await asyncio.sleep(over + 0.05 - now())
             async with dial(0, port) as (_, writer):
                 writer.write(b"x")
                 while not heard:
                     await asyncio.sleep(0.01)
                 first = heard[0]
-                await asyncio.sleep(over + 2.5 - time.monotonic())  # past every later try
+                await asyncio.sleep(over + 2.5 - now())  # past every later try
         return len(heard), first - over
 
     connections, after_s = run(scenario())
@@ -283,12 +301,12 @@ def test_a_reset_travels_as_bytes_do() -> None:
                 await writer.drain()
                 await asyncio.sleep(0.01)
         except ConnectionError:
-            broken.append(time.monotonic())
+            broken.append(now())
 
     async def scenario() -> float:
         async with shaped(profile(), talk) as (proxy, port), dial(0, port) as (reader, writer):
             await reader.readexactly(5000)
-            killed = time.monotonic()
+            killed = now()
             writer.transport.abort()
             while not broken:
                 await asyncio.sleep(0.01)
@@ -339,7 +357,7 @@ def test_a_new_connection_costs_a_round_trip() -> None:
         async with shaped(profile(), swallow) as (_, port):
             return await send_all(0, port, 10)
 
-    assert_times(lambda: [run(scenario())], [0.16], rel=0.0, add=0.02)
+    assert run(scenario()) == pytest.approx(0.16, abs=0.02)
 
 
 def test_new_connections_do_not_hold_up_the_others() -> None:
@@ -353,7 +371,7 @@ def test_new_connections_do_not_hold_up_the_others() -> None:
                     await asyncio.sleep(0.02)
             return await sending
 
-    assert_times(lambda: [run(scenario())], [0.8 + 80e6 * 1500 / 1448 / 1e9], rel=0.1)
+    assert run(scenario()) == pytest.approx(0.8 + 80e6 * 1500 / 1448 / 1e9, rel=0.1)
 
 
 def test_a_syncer_that_is_away_is_a_closed_connection() -> None:
@@ -366,10 +384,10 @@ def test_a_syncer_that_is_away_is_a_closed_connection() -> None:
         await proxy.start()
         try:
             async with dial(0, port) as (reader, _):
-                begin = time.monotonic()
+                begin = now()
                 with pytest.raises(ConnectionError):
                     await reader.readexactly(1)
-                assert time.monotonic() - begin >= 0.08
+                assert now() - begin >= 0.08
         finally:
             await proxy.close()
 
