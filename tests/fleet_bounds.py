@@ -46,6 +46,7 @@ BOUNDS: dict[str, Bound] = {
     "core.run.members[].losses": lambda m, p: progress.LOSSES,
     # those who decide
     "core.rounds.quorum_times": lambda m, p: 4 * p,
+    "core.rounds.missed_pulls": lambda m, p: 4 * p,
     "core.rounds.paused_merges": lambda m, p: p,
     "core.rounds.deliveries": lambda m, p: p,
     "core.rounds.waiting_applies": lambda m, p: 4 * m * p,

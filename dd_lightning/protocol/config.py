@@ -154,6 +154,11 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         (`wait: overlap`) keep in step by that, and skip nothing."""
         return self.clock == "run" and self.wait == "never"
 
+    @property
+    def grace_cap_steps(self) -> float:
+        """`grace_cap`, or its default."""
+        return max(2.0, self.sync_every / 6) if self.grace_cap is None else self.grace_cap
+
     def averages(self, name: str, is_head: bool = False) -> bool:
         """Whether `average_tensors` takes this tensor: `auto` takes output heads, and any other
         value is a pattern of names. Embeddings are averaged whatever this says."""

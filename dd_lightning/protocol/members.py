@@ -216,6 +216,11 @@ class Member:
         return min(self.rho, default=None)
 
     @property
+    def is_left_out(self) -> bool:
+        """Whether all recent rounds that asked it have closed without it."""
+        return bool(self.took_part) and not any(self.took_part)
+
+    @property
     def transfer_s(self) -> float:
         """Time that one fragment occupies the uplink: what `rho_s` has beyond the round trip."""
         if self.rho_s is None:

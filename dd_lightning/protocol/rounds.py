@@ -61,6 +61,7 @@ class Rounds:
         self.paused = False  # closed rounds are not merged before a checkpoint is handed out
         self.paused_merges: list[Merge] = []
         self.quorum_times: dict[tuple[int, int], float | None] = {}  # of recent rounds
+        self.missed_pulls: dict[RoundKey, dict[str, SentPull]] = {}  # of the same, by learner
         self.deliveries: dict[int, tuple[int, float, int]] = {}  # fragment: version, when, arrivals
         # losses still to book: (incarnation, fragment, tokens settled up to) to the member and the
         # cut id that its message carried
@@ -313,12 +314,7 @@ class Rounds:
             round_.needs_values.add((member.learner, member.generation))
             self.send_pull(round_, member)
             return
-        asked = round_.unanswered.pop(member.learner, None)
-        if asked is not None and not header.unasked:
-            rho = now - asked.first_s - header.boundary_wait_s
-            member.rho.append(max(0.0, rho))
-            while len(member.rho) > 4 * len(self.run.versions):
-                member.rho.popleft()
+        self._time_answer(member, round_.unanswered.pop(member.learner, None), header, now)
         if round_.quorum_s is not None:
             member.lateness.add(now - round_.quorum_s)
         target = round_.finals if header.final else round_.contributions
@@ -327,6 +323,14 @@ class Rounds:
             member.held_pull.discard(round_.fragment)
         member.given_up = 0
         self.close_if_ready(round_, now)
+
+    def _time_answer(
+        self, member: Member, asked: SentPull | None, header: ContributionHeader, now: float
+    ) -> None:
+        if asked is not None and not header.unasked:
+            member.rho.append(max(0.0, now - asked.first_s - header.boundary_wait_s))
+            while len(member.rho) > 4 * len(self.run.versions):
+                member.rho.popleft()
 
     def _needs_values(self, header: ContributionHeader) -> bool:
         """Whether it is a difference from a version that the syncer has no longer."""
@@ -357,6 +361,8 @@ class Rounds:
         quorum_s = self.quorum_times.get(header.key)
         if quorum_s is not None:
             member.lateness.add(max(0.0, now - quorum_s))
+        asked = self.missed_pulls.get(header.key, {}).pop(member.learner, None)
+        self._time_answer(member, asked, header, now)
         self._record_contribution(held, "late")
         self._say_closed(member, header.fragment, (self.run.epoch, header.round))
 
@@ -477,8 +483,10 @@ class Rounds:
         if round_.quorum_s is not None and not round_.last and not round_.reanchor:
             run.grace.spent.add(now - round_.quorum_s)
         self.quorum_times[round_.key] = round_.quorum_s
+        self.missed_pulls[round_.key] = dict(round_.unanswered)
         while len(self.quorum_times) > 4 * len(run.versions):
-            del self.quorum_times[next(iter(self.quorum_times))]
+            oldest = next(iter(self.quorum_times))
+            del self.quorum_times[oldest], self.missed_pulls[oldest]
         for learner in round_.unanswered:
             run.members[learner].lateness.miss()
             self._say_closed(run.members[learner], round_.fragment, round_.key)

@@ -406,7 +406,6 @@ class RunState:
 
     def _prepare_rounds(self) -> None:
         algorithm = self.config.algorithm
-        cap = algorithm.grace_cap
         index, count = self.config.part
         # of several syncers each begins its rounds a little later than the one before
         first = algorithm.sync_every * index // count
@@ -415,7 +414,7 @@ class RunState:
             algorithm.grace_rule,
             algorithm.grace_safety,
             algorithm.overlap,
-            max(2.0, algorithm.sync_every / 6) if cap is None else cap,
+            algorithm.grace_cap_steps,
         )
 
     def decide(self, steps: int | None) -> None:

@@ -164,9 +164,10 @@ class Schedule:
         if run.config.algorithm.wait == "overlap":
             return fragments  # no learner runs more than `overlap` steps ahead
         training = run.training
-        transfers = sorted(member.transfer_s for member in training)
+        merged = [member for member in training if not member.is_left_out] or training
+        transfers = sorted(member.transfer_s for member in merged)
         return in_flight_bound(
-            median_rho(training),
+            median_rho(merged),
             median_step(training),
             (run.grace.spent.value or 0.0) + head_start_s(run, training),
             transfers[len(transfers) // 2] if transfers else 0.0,

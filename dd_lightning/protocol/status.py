@@ -84,9 +84,12 @@ class Advice:
         return 60.0 * (len(self.merged_s) - 1) / (now - self.merged_s[0])
 
     def merged(self, now: float) -> None:
-        """Are fragments merged about every H steps?"""
+        """Are fragments merged about every H steps, and is anybody always too late?"""
         run = self.run
         self.merged_s.append(now)
+        for member in run.training:
+            if member.is_left_out and self._cap_for(member):
+                self.name_the_slow(member)
         if self.began is None:
             self.began = (run.clock.value, run.merges)
         effective, every = self.effective_h, run.config.algorithm.sync_every
@@ -134,6 +137,17 @@ class Advice:
                 "follows no run: there the learners' epochs must take equally long.",
             )
 
+    def _cap_for(self, member: Member) -> int | None:
+        """Return the `grace_cap` that would wait for this learner; None if the cap is not why it
+        is missed, or if it is later than the fragment's next round."""
+        algorithm, step_s = self.run.config.algorithm, median_step(self.run.training)
+        if algorithm.grace_rule != "lateness" or not step_s or member.lateness.bound is None:
+            return None
+        late = member.lateness.bound / step_s
+        return (
+            math.ceil(late + 1) if algorithm.grace_cap_steps < late < algorithm.sync_every else None
+        )
+
     def name_the_slow(self, member: Member) -> None:
         """A learner that contributes to fewer than half of 4P rounds is named, with the cause."""
         took = member.took_part
@@ -150,7 +164,12 @@ class Advice:
                 f"its step ({step:.3f} s, median {median:.3f} s). Give it a smaller batch, or "
                 "raise algorithm.sync_every: it needs three steps between two merges"
             )
-        elif member.rho_s is not None:
+        elif cap := self._cap_for(member):
+            cause = (
+                "its link: its uploads arrive after the grace window, and its work is lost. Set "
+                f"algorithm.grace_cap={cap}, which waits for it, or raise algorithm.sync_every"
+            )
+        elif member.rho_s is not None and not member.is_left_out:
             cause = f"its link (pull to contribution {member.rho_s:.3f} s)"
         else:  # a pull is answered on the base it names
             every, most = self.run.config.algorithm.sync_every, len(self.run.training)

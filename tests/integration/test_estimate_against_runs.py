@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from hydra import compose, initialize_config_module
@@ -12,7 +13,7 @@ from dd_lightning.lab.launch import build_module, check_settings, check_task
 from dd_lightning.lab.simulate import SimulatedRun, estimate_run
 from tests.simulated_runs import Silent
 
-pytestmark = [pytest.mark.integration, pytest.mark.virtual]
+pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.slow]
 TINY = [
     "experiment=smoke",
     "mode=simulate",
@@ -32,7 +33,7 @@ TINY = [
     "task.data.validation_samples=16",
     "logger=csv",
 ]
-CONFIGURATIONS = [  # `make test` has the first
+CONFIGURATIONS = [
     ["learners=2", "network=us_eu", "algorithm.codec=int4"],
     ["learners=2", "network=us_eu", "algorithm.codec=bf16"],
     ["learners=2", "network=none"],
@@ -49,13 +50,7 @@ def data(tmp_path_factory):
     return tmp_path_factory.mktemp("data")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "overrides",
-    [CONFIGURATIONS[0], *(pytest.param(one, marks=pytest.mark.slow) for one in CONFIGURATIONS[1:])],
-    ids=" ".join,
-)
-def test_an_estimate_is_within_a_tenth_of_the_run(overrides, data, tmp_path):
+def run_and_estimate(overrides, data, tmp_path):
     with initialize_config_module("dd_lightning.conf", version_base="1.3"):
         config = compose("config", [*TINY, f"task.data.cache_dir={data}", *overrides])
     settings = check_settings(OmegaConf.to_container(config, resolve=True))
@@ -66,7 +61,25 @@ def test_an_estimate_is_within_a_tenth_of_the_run(overrides, data, tmp_path):
 
     parameters = sum(p.numel() for p in build_module(settings.values).parameters())
     steps, step_s = settings.values["trainer"]["max_steps"], settings.values["simulate"]["step_s"]
-    found = estimate_run(parameters, settings.syncer, settings.network, step_s, steps)
+    return run, estimate_run(parameters, settings.syncer, settings.network, step_s, steps), steps
+
+
+def test_estimate_and_run_name_a_cap_that_gets_a_far_learner_merged(data, tmp_path, caplog):
+    far = ["learners=3", "network=three_continents", "network.bandwidth_scale=0.01"]
+    run, found, _ = run_and_estimate(far, data, tmp_path / "default")
+    assert run["per_learner"]["2"]["tokens_merged"] < 0.1 * run["per_learner"]["2"]["tokens"]
+    for name, said in (("run", caplog.messages), ("estimate", found.advice)):
+        (cap,) = re.findall(r"learner 2 .*(algorithm.grace_cap=\d+)", "\n".join(said))
+        caplog.clear()
+        mended, again, _ = run_and_estimate([*far, cap], data, tmp_path / name)
+        tokyo = mended["per_learner"]["2"]
+        assert tokyo["tokens_merged"] > 0.5 * tokyo["tokens"]
+        assert "grace_cap" not in str([caplog.messages, again.advice])
+
+
+@pytest.mark.parametrize("overrides", CONFIGURATIONS, ids=" ".join)
+def test_an_estimate_is_within_a_tenth_of_the_run(overrides, data, tmp_path):
+    run, found, steps = run_and_estimate(overrides, data, tmp_path)
     assert found.effective_h == pytest.approx(run["effective_h"], rel=0.1)
     for way, estimated in (
         ("up", sum(row.bytes_up_per_step for row in found.learners)),

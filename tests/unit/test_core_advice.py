@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.fleet import Fleet, Spec, of_a_large_model
@@ -48,6 +50,20 @@ def test_a_learner_that_misses_most_rounds_is_named_with_its_cause():
     fleet = Fleet(specs, algorithm={"fragments": 2, "sync_every": 4}).run()
     (text,) = said(fleet, "learner 3 contributed to")
     assert "its step" in text
+
+
+@pytest.mark.parametrize("link", [{"latency": 2.0}, {"latency": 0.5, "transfer": 3.0}])
+def test_a_learner_beyond_the_grace_window_is_timed_and_named_with_a_cap_that_does(link):
+    specs, algorithm = (
+        [Spec(steps=200), Spec(steps=200, **link)],
+        {"fragments": 2, "sync_every": 12},
+    )
+    fleet = Fleet(specs, algorithm=algorithm).run(100.0)
+    (text,) = said(fleet, "learner 1 contributed to 0 of")
+    assert fleet.core.run.members["1"].rho_s == pytest.approx(4.0, abs=1.0)
+    cap = float(re.search(r"algorithm.grace_cap=(\d+)", text)[1])
+    fleet = Fleet(specs, algorithm=algorithm | {"grace_cap": cap}).run(100.0)
+    assert list(fleet.core.run.members["1"].took_part) == [True] * 8
 
 
 @pytest.mark.parametrize("quorum", [1, 2])

@@ -261,6 +261,7 @@ def estimate_run(
         boundary_share=shares["boundary"],
         binding=max(shares, key=lambda name: shares[name]),
         advice=about_rule
+        + _left_out(ways, config, step_s)
         + tuple(
             _advice(
                 rows,
@@ -428,8 +429,7 @@ def _grace_s(arrivals: Sequence[float], config: SyncerConfig, step_s: float) -> 
     algorithm = config.algorithm
     if algorithm.grace_rule == "none":
         return 0.0
-    cap = algorithm.grace_cap
-    cap_s = step_s * (max(2.0, algorithm.sync_every / 6) if cap is None else cap)
+    cap_s = step_s * algorithm.grace_cap_steps
     late = [arrival - arrivals[config.quorum - 1] for arrival in arrivals]
     return max([0.0, *(value for value in late if value <= cap_s)])
 
@@ -449,6 +449,21 @@ def _effective_h(steady_h: float, steps: int | None, made: float, later: float) 
 
 # -------------------------------------------------------------------------------------------------
 # Advice.
+
+
+def _left_out(ways: Sequence[Way], config: SyncerConfig, step_s: float) -> tuple[str, ...]:
+    """Name the learners whose uploads arrive after the longest grace window."""
+    algorithm = config.algorithm
+    arrivals = [(way.rtt_s + way.up_s) / step_s for way in ways]
+    quorum = sorted(arrivals)[config.quorum - 1]
+    return tuple(
+        f"learner {index} ({way.region}) is hardly merged: its uploads arrive {late:.1f} steps "
+        f"after the quorum; set algorithm.grace_cap={math.ceil(late + 2)}, or raise "
+        "algorithm.sync_every"
+        for index, way in enumerate(ways)
+        if algorithm.grace_rule == "lateness"
+        and algorithm.grace_cap_steps < (late := arrivals[index] - quorum) < algorithm.sync_every
+    )
 
 
 def _advice(
