@@ -21,6 +21,7 @@ mode: processes  # processes | simulate: a simulated run in virtual time
 learners: 4  # independent learners, each a process or a group of them
 seed: 1  # of the data's order, initial values and all that is drawn
 budget: {tokens: null}  # schedule and end follow the merged share of so many; null: the steps
+merge_threads: 1  # cores of the syncer that share each merge; `estimate` says how many it needs
 evaluate:
   every_s: 30  # how often the global model's validation loss is measured
   accelerator: auto  # auto: on the last GPU of the syncer's machine, if it has any | cpu

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 
 import pytest
@@ -160,6 +161,26 @@ def test_threads_that_the_advice_asks_for_can_be_given(capsys):
         assert main(["estimate", "--parameters", "12e9", "--merge-threads", threads, "--json"]) == 0
         found.append(json.loads(capsys.readouterr().out)["merge_s"])
     assert found[1] == pytest.approx(found[0] / 4, rel=0.05)
+
+
+def test_the_threads_are_also_a_setting_of_a_launch(capsys):
+    for given in ("--merge-threads=4", "merge_threads=4"):
+        assert main(["estimate", "--parameters", "12e9", given, "--json"]) == 0
+    by_flag, by_setting = capsys.readouterr().out.splitlines()
+    assert by_flag == by_setting
+
+
+@pytest.mark.parametrize("given", [[], ["algorithm.grace_cap=12"]])
+def test_a_slow_site_is_advised_one_h_after_which_nothing_is_left(given, capsys):
+    def advice(*more):
+        run = "--parameters 1e9 --step-s 2 --json learners=2 algorithm=auto merge_threads=32"
+        sites = "network.regions=[hq,far] network.syncer_region=hq"
+        link = "+network.links={hq-far:{rtt_ms:300,mbit_s:10}}"
+        assert main(["estimate", *f"{run} {sites} {link}".split(), *more]) == 0
+        return json.loads(capsys.readouterr().out)["advice"]
+
+    (every,) = {re.search(r"raise \S+ to (\d+)", one)[1] for one in advice(*given)}
+    assert advice(f"algorithm.sync_every={every}") == []
 
 
 def test_a_fragment_that_arrives_after_the_next_merge_is_stale():

@@ -1,7 +1,7 @@
 """Predict the traffic, times, memory and bottleneck of a run before it is started.
 
 Example:
-  dd-lightning estimate --parameters 7e9 --step-s 5 network=three_continents learners=3
+  dd-lightning estimate --parameters 7e9 --step-s 5 algorithm=auto network=three_continents
 """
 
 from __future__ import annotations
@@ -43,11 +43,12 @@ def main(argv: list[str] | None = None) -> int:
     given, overrides = arguments.parameters, list(arguments.overrides)
     if given is not None and not 0 < given < float("inf"):
         raise SettingError(f"--parameters is {given:g}; allowed: a number above 0.")
-    if arguments.merge_threads < 1:
+    if arguments.merge_threads is not None and arguments.merge_threads < 1:
         raise SettingError(f"--merge-threads is {arguments.merge_threads}; allowed: 1 or more.")
     if arguments.mtbi_years is not None and arguments.chips is None:
         print("warning: --mtbi-years: no effect without --chips.", file=sys.stderr)
-    if given is not None and not any(one.startswith("algorithm=") for one in overrides):
+    assumes = given is not None and not any(one.startswith("algorithm=") for one in overrides)
+    if assumes:
         overrides.insert(0, "algorithm=paper")  # another model than the task's: for a long run
     values = _compose(overrides)
     from dd_lightning.lab.launch import check_settings, is_data_parallel
@@ -58,7 +59,8 @@ def main(argv: list[str] | None = None) -> int:
             "estimate. Simulate the baseline instead (mode=simulate)."
         )
     settings = check_settings(with_sites(values))
-    config = replace(settings.syncer, merge_threads=arguments.merge_threads)
+    threads = arguments.merge_threads or settings.syncer.merge_threads
+    config = replace(settings.syncer, merge_threads=threads)
     parameters, tensors, whitens_s = given, None, None
     if given is None:
         trained = _trainable(settings.values)
@@ -106,6 +108,8 @@ def main(argv: list[str] | None = None) -> int:
         _show(found, int(parameters), step_s, steps, goodput)
         disk, day = map(_size, stored.values())
         print(f"checkpoints: up to {disk} without snapshots; to a mirror up to {day} a day")
+        if assumes:
+            print("--parameters assumes algorithm=paper; add algorithm=auto for a run's default")
     return 0
 
 
@@ -221,7 +225,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--memory-gb", type=float, default=DEFAULT_MEMORY_BYTES / 1e9,
         help="of the syncer's machine; default: %(default)g")  # fmt: skip
     add("--shards", type=int, default=1, help="syncers that share the model; default: 1")
-    add("--merge-threads", type=int, default=1, help="of each syncer; default: 1")
+    add("--merge-threads", type=int, help="of each syncer; default: the setting merge_threads")
     add("--device", choices=["cpu", "gpu"], help="on which learners train; default: gpu with "
         "--parameters, else cpu")  # fmt: skip
     add("--gpu-memory-gb", type=float, default=DEFAULT_GPU_MEMORY_BYTES / 1e9,

@@ -248,6 +248,7 @@ class Experiment(Struct, frozen=True, kw_only=True):
     simulate: Simulate
     study: dict[str, Any] | None = None
     objective: str | list[str] = DEFAULT
+    merge_threads: AtLeast1 = 1
 
     def __post_init__(self) -> None:
         check_trainer(self.trainer)
@@ -633,6 +634,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
             "max_steps": experiment.max_steps,
             "budget_tokens": experiment.budget.tokens,
             "seed": experiment.seed,
+            "merge_threads": experiment.merge_threads,
             **experiment.checkpoint.of_syncer(),
             "proxied": network.needs_proxy or faults.needs_proxy,
         }

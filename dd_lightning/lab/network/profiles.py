@@ -250,5 +250,7 @@ def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
 def _read_pair(where: str, text: Any) -> tuple[str, str]:
     first, dash, second = str(text).partition("-")
     if not dash or "-" in second:
-        raise SettingError(f"{where}: {text!r} must be two regions joined by '-', as a-b.")
+        raise SettingError(
+            f"{where}: {text!r} must be two regions joined by '-', as us_east-eu_west."
+        )
     return first, second

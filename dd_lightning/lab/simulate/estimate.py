@@ -304,8 +304,8 @@ def _whitening(
     if algorithm.merge == WHITENED or needed <= config.merge_threads:
         return each_s, ()
     return 0.0, (
-        f"merges are not whitened, so AdamW learns less: that takes merge_threads={needed} "
-        "(here --merge-threads), on as many cores",
+        f"merges are not whitened: to whiten them, set merge_threads={needed} on a syncer with as "
+        "many cores",
     )
 
 
@@ -452,7 +452,8 @@ def _effective_h(steady_h: float, steps: int | None, made: float, later: float) 
 
 
 def _left_out(ways: Sequence[Way], config: SyncerConfig, step_s: float) -> tuple[str, ...]:
-    """Name the learners whose uploads arrive after the longest grace window."""
+    """Name the learners whose uploads arrive after the longest grace window, though their links
+    could carry every round."""
     algorithm = config.algorithm
     arrivals = [(way.rtt_s + way.up_s) / step_s for way in ways]
     quorum = sorted(arrivals)[config.quorum - 1]
@@ -462,6 +463,7 @@ def _left_out(ways: Sequence[Way], config: SyncerConfig, step_s: float) -> tuple
         "algorithm.sync_every"
         for index, way in enumerate(ways)
         if algorithm.grace_rule == "lateness"
+        and max(way.up_s, way.down_s) <= step_s * algorithm.sync_every / algorithm.fragments
         and algorithm.grace_cap_steps < (late := arrivals[index] - quorum) < algorithm.sync_every
     )
 
@@ -476,16 +478,14 @@ def _advice(
     lacks_room: bool,
 ) -> list[str]:
     algorithm, codec, said = config.algorithm, str(config.algorithm.codec), []
+    fitting_h = math.ceil(steady_h * max(1.0, *(row.link_share for row in rows)))  # for every link
     if merging > 0.99:
-        said.append(
-            "the syncer merges all the time: raise its merge_threads (here --merge-threads), or "
-            "take --shards"
-        )
+        said.append("the syncer merges all the time: raise merge_threads, or take --shards")
     elif steady_h > 1.25 * algorithm.sync_every:
         said.append(
             f"rounds come every {steady_h:.0f} steps instead of algorithm.sync_every="
             f"{algorithm.sync_every}: the links or the round trips do not allow more; raise it to "
-            f"{steady_h:.0f}" + (", or take algorithm.codec=int4" if codec != "int4" else "")
+            f"{fitting_h}" + (", or take algorithm.codec=int4" if codec != "int4" else "")
         )
         if lacks_room:
             said.append(
@@ -497,13 +497,14 @@ def _advice(
             said.append(
                 f"learner {row.learner} ({row.region}) cannot take part in every round: its link "
                 f"would be in use {row.link_share:.0%} of the time; raise algorithm.sync_every "
-                f"{row.link_share:.1f} times"
+                f"to {fitting_h}"
             )
     worst = max(rows, key=lambda row: row.latency_steps)
     if algorithm.apply == "overwrite" and worst.latency_steps > steady_h / 5:
+        every = max(fitting_h, 5 * worst.latency_steps)
         said.append(
             f"learner {worst.learner} loses {100 * worst.overwrite_cost:.0f}% of its work between "
-            f"snapshot and apply: algorithm.sync_every={5 * worst.latency_steps:.0f} or more, or "
+            f"snapshot and apply: algorithm.sync_every={every:.0f} or more, or "
             "algorithm.apply=auto"
         )
     if needed > memory:
