@@ -1,4 +1,4 @@
-"""What a resumed run takes from the command line: a later end, its mirror and metrics.
+"""What a resumed run takes from the command line: a later end, how it merges, mirror and metrics.
 
 All else is the run's own `config.yaml`, whatever today's defaults are.
 """
@@ -20,7 +20,8 @@ from dd_lightning.records import SUMMARY
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
 ARGUMENTS = "task.arguments"  # of a script, which decides itself how long it trains
-CHANGEABLE = (*ENDS, ARGUMENTS, "launcher.mirror", "launcher.metrics")
+OF_MERGES = ("merge_threads", "algorithm.merge", "algorithm.grace_cap")  # as warnings advise
+CHANGEABLE = (*ENDS, ARGUMENTS, *OF_MERGES, "launcher.mirror", "launcher.metrics")
 
 
 def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -45,15 +46,15 @@ def with_changes(
     """The run's configuration with the changes. Raises ValueError for an earlier end."""
     values = copy.deepcopy(dict(stored))
     for name, value in changes.items():
-        group, key = name.split(".")
-        before = values[group].get(key)
+        before = _get(values, name)
         is_earlier = name in ENDS and isinstance(value, int | float) and value < (before or 0)
         if is_earlier and not may_shorten:
             raise SettingError(
                 f"{name} is {value}, but the run that is resumed has {before}; allowed: as much or "
                 "more. To end a run early, use `dd-lightning stop`."
             )
-        values[group][key] = value
+        group, _, key = name.rpartition(".")
+        (values[group] if group else values)[key] = value
     return values
 
 
@@ -61,6 +62,7 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
     """Write the checked changes where the run's processes read them; it has not ended any more."""
     if changes:
         syncer = yaml.safe_load((folder / SYNCER_CONFIG).read_text())
+        syncer = with_changes(syncer, {name: changes[name] for name in changes.keys() & OF_MERGES})
         syncer["max_steps"] = settings.syncer.max_steps
         syncer["budget_tokens"] = settings.syncer.budget_tokens
         config = with_changes(
@@ -73,5 +75,5 @@ def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) 
 
 
 def _get(values: Mapping[str, Any], name: str) -> Any:
-    group, key = name.split(".")
-    return (values.get(group) or {}).get(key)
+    group, _, key = name.rpartition(".")
+    return ((values.get(group) or {}) if group else values).get(key)

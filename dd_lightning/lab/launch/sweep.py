@@ -97,7 +97,8 @@ def without_effect(overrides: Iterable[str]) -> list[str]:
     return [
         f"{override} has no effect: with {SETTING} everything is the run's own config.yaml"
         for override in overrides
-        if not override.lstrip("+~").startswith((SETTING, "hydra.", "task=script", *CHANGEABLE))
+        if not override.lstrip("+~").startswith((SETTING, "hydra.", "task=script"))
+        and override.lstrip("+").partition("=")[0] not in CHANGEABLE
     ]
 
 
