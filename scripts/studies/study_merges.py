@@ -18,7 +18,7 @@ from pathlib import Path
 from unittest import mock
 
 from stored_runs import Overrides, StoredRuns, command_of
-from study_quality import RESULTS, Arm, text
+from study_quality import RESULTS, Arm, Task, text
 
 DATA = Path("data", "study_merges")
 NEW_FROM = "1960"  # the era of the addresses that are fine-tuned on
@@ -64,10 +64,14 @@ def language_model(part: str, steps: int, rate: float) -> dict[str, object]:
     }
 
 
+RESNET = Task(200, 32, 0.016, {"task": "vision", "task.module.architecture": "resnet"})
 PRETRAINED = {"task.module.model": DATA / "base", "task.module.pretrained": True}
 SETTINGS: dict[str, Overrides] = {
     "4,800 steps, 170 tokens a parameter": Arm().overrides(text(32, 1, 512, 4800, 16), 0.008, 1),
     "Muon inside": Arm(4, "muon").overrides(text(32, 1, 512, 300, 16), 0.016, 1),
+    "a ResNet on digits": Arm().overrides(RESNET, RESNET.rate, 1),
+    "the same at a 32nd of the rate": Arm().overrides(RESNET, RESNET.rate / 32, 1),
+    "text at a 32nd of the rate": Arm().overrides(text(32, 1, 512, 300, 16), 0.016 / 32, 1),
     "GPT-2's vocabulary": language_model("old", 120, 0.008)
     | {"task.module.tokenizer": "openai-community/gpt2"},
     "fine-tuning": language_model("new", 120, 0.001) | PRETRAINED,

@@ -152,7 +152,8 @@ class Study:
 
     def times_sooner(self, arm: Arm) -> list[str]:
         """Return for each seed how many times the steps a learner alone needs for the arm's loss,
-        interpolated in the logarithm of the steps between whole runs."""
+        interpolated in the logarithm of the steps between whole runs. Seeds with which it
+        gains nothing from more steps are left out."""
         alone = {times: self.losses(replace(ALONE, longer=times)) for times in LONGER}
         found = []
         for seed, loss in self.losses(arm).items():
@@ -162,7 +163,7 @@ class Study:
                     found.append(f"{short * (long / short) ** ((high - loss) / (high - low)):.1f}")
                     break
             else:
-                if len(curve) > 1:
+                if curve and curve[-1][1] < curve[0][1]:
                     found.append("< 1" if loss > curve[0][1] else f"> {curve[-1][0]}")
         return found
 

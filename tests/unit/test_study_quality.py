@@ -39,6 +39,17 @@ def test_the_page_has_the_stored_losses(task):
     assert "4 learners" in shown and shown in RESULTS.with_name("README.md").read_text()
 
 
+def test_nothing_is_sooner_than_a_learner_that_gains_nothing_from_more_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(stored_runs, "train", lambda command: 3.0)
+    study = Study(TEXT, stored_runs.StoredRuns(tmp_path / "runs.jsonl"), [1])
+    assert study.times_sooner(ALONE) == []
+
+
+def test_the_page_has_the_stored_gap_of_the_largest_model():
+    (gap,) = Study(SIZES["1m"], stored_runs.StoredRuns(RESULTS, trains=False), [1]).gaps(Arm())
+    assert f"**{gap:.1f} % above**" in RESULTS.with_name("README.md").read_text()
+
+
 def test_the_page_has_the_stored_losses_of_other_merges():
     for shown in study_merges.tables(stored_runs.StoredRuns(RESULTS, trains=False), [1, 2, 3]):
         assert shown in RESULTS.with_name("README.md").read_text()
