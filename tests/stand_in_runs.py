@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -25,11 +26,15 @@ Links = Sequence[tuple[float, float]]  # Mbit/s up and down, for each learner
 
 
 class Vectors(pl.LightningModule):
-    """Twelve tensors of very unequal sizes."""
+    """Twelve tensors of very unequal sizes. The first `own` of them differ in every learner."""
 
-    def __init__(self) -> None:
+    numbers = itertools.count()
+
+    def __init__(self, own: int = 0) -> None:
         super().__init__()
         self.vectors = torch.nn.ParameterList(torch.zeros(n**3) for n in range(1, 13))
+        for vector in self.vectors[:own]:
+            vector.data += 1e-6 * next(self.numbers)
 
     def training_step(self, batch, _):
         return (torch.cat(list(self.vectors)) - batch.mean()).square().mean()
@@ -49,13 +54,13 @@ class Numbers(pl.LightningDataModule):
         return DataLoader(torch.ones(2), 2)
 
 
-def settings_of(links: Links, overrides: str = "", **network: Any) -> Settings:
+def settings_of(links: Links, overrides: str = "", own: int = 0, **network: Any) -> Settings:
     """Return the default settings, with a learner behind each link."""
     words = f"{COMMON} learners={len(links)} trainer.gradient_clip_val=null {overrides}".split()
     with initialize_config_module("dd_lightning.conf", version_base="1.3"):
         values = OmegaConf.to_container(compose("config", words), resolve=True)
     module, data = ({"_target_": f"{__name__}.{name}"} for name in ("Vectors", "Numbers"))
-    values["task"] = {"name": "vectors", "module": module, "data": data}
+    values["task"] = {"name": "vectors", "module": module | {"own": own}, "data": data}
     sites = [f"site_{index}" for index in range(len(links))]
     values["network"] = network | {
         "name": "sites",

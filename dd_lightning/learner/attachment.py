@@ -49,6 +49,7 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.protocol.messages import RUN_STOPPED, Clock, ClockTaken
 from dd_lightning.protocol.progress import Follower
+from dd_lightning.transport import encode_values
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ class Attachment:
         self._core: LearnerCore | None = None  # once admitted
         self._own: dict[int, Mapping[str, Tensor]] | None = None  # while Θ is in their place
         self._part = part
+        self._has_compared = False
         self._has_given_up = False  # the module has other weights than those that were trained
         self.other_state: OtherState | None = None  # of the first syncer, from the load on
         self._extra_sent: dict[int, tuple[RoundKey, Snapshot]] = {}  # by fragment
@@ -227,11 +229,24 @@ class Attachment:
     def say(self, message: Message) -> None:
         self.comm.call(self.link.say, message)
 
+    def compare_first_weights(self) -> None:
+        """Report the checksums of the module's fragments, once, if the syncer has asked."""
+        if self._has_compared or not (self.welcome and self.welcome.compare) or self.has_weights:
+            return
+        self._has_compared, digests = True, []
+        for fragment in range(self.core.num_fragments):
+            own = self.comm.own[fragment] = self.values.read_whole(fragment)
+            digests.append(encode_values(own).payload.digest)
+        self.comm.call(self.link.report_digests, digests, self.comm.now())
+
     def send_initial(self, fragments: Iterable[int]) -> None:
         """Hand in version 0 of these fragments."""
+        self.compare_first_weights()
         for fragment in fragments:
             header = Initial(generation=0, fragment=fragment)
-            initial = Contribution(header, self.values.read_whole(fragment))
+            is_copied = self._has_compared and not self.core.loaded
+            copied = self.comm.own.get(fragment) if is_copied else None
+            initial = Contribution(header, copied or self.values.read_whole(fragment))
             if self.other_state is not None:
                 initial = replace(initial, extra=self.other_state.first_records(fragment))
             self.comm.call(self.link.contribute, initial)

@@ -63,7 +63,7 @@ from dd_lightning.transport import (
     locate,
     lookup,
 )
-from dd_lightning.transport.own_weights import OwnWeights
+from dd_lightning.transport.own_weights import with_own_bytes
 
 log = logging.getLogger(__name__)
 
@@ -156,10 +156,10 @@ class Comm(ABC):
         self.dial_at_s = 0.0  # not before
         self.failed = ""  # why this learner cannot take part
         self.extra: dict[str, Extra] = {}  # the newest records that came; replaced, not changed
+        self.own: dict[int, Mapping[str, Any]] = {}  # its first weights, until the global ones come
         self._tensors = tensors
         self._codec: PayloadCodec | None = None
         self._theta = ReceivedVersions()
-        self._own = OwnWeights()
         self._watch = MergeWatch(link)
         self._backoff_s = BACKOFF_S[0]
 
@@ -284,7 +284,8 @@ class Comm(ABC):
         elif isinstance(message, Fragment):
             self.traffic.counts["bytes_received"] += message.payload.num_bytes
             try:
-                message, payload = self._own.fill(self.codec, message, payload)
+                own = self.own.pop(message.fragment, None)
+                message, payload = with_own_bytes(message, payload, own)
                 payload = self._theta.take(self.codec, message, payload)
             except ValueError as error:
                 self.link.spoilt(message.fragment)
@@ -310,7 +311,7 @@ class Comm(ABC):
             if not self.channel.send(header, encoded.data):
                 return  # lost: the syncer asks again
             if isinstance(header, Initial):
-                self._own.add(header.fragment, encoded)
+                self.own[header.fragment] = contribution.values
             self.traffic.sent(header)
             reach("learner.upload_sent")
 

@@ -164,6 +164,7 @@ class Joining:
             incarnation=self._runtime.incarnation(),
             number=0,
             release=__version__,
+            can_compare=True,
             takeover=self.takeover,
             run_id=str(restored.get("run_id", "")),
             tensors=values.infos,

@@ -25,6 +25,7 @@ from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.state.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import (
+    NOTHING_HELD,
     Checkpointed,
     JoinState,
     LearnerCore,
@@ -169,11 +170,14 @@ class LearnerSession:
             self._wait_for_delivery(syncer, "joining")
 
     def _load(self, syncer: Attachment) -> None:
+        syncer.compare_first_weights()
         say_at_s = self.now() + SAID_EVERY_S
         while not syncer.core.loaded:
             if self.now() >= say_at_s:
                 say_at_s += SAID_EVERY_S
-                log.warning("waiting for the global weights from %s", syncer.link.address)
+                came = sum(one.version != NOTHING_HELD for one in syncer.core.fragments)
+                text = "waiting for the global weights from %s: %d of %d fragments have come"
+                log.warning(text, syncer.link.address, came, syncer.core.num_fragments)
             self._wait_for_delivery(syncer, "loading the parameters")
             if self._boundary() and not syncer.core.loaded:
                 reach("learner.half_loaded")

@@ -67,6 +67,7 @@ class SendFragment:
     since: Version | None = None
     copy: str = MAIN  # or the name of a `CoarseCopy`
     keep: bool = False  # as in `Fragment`
+    is_held: bool = False  # the learner has these values, so the header alone is sent
 
 
 @dataclass(frozen=True, slots=True)

@@ -207,7 +207,7 @@ class Downloads:
 
     # ------------------------------------------------------------------ sending
 
-    def send(self, member: Member, fragment: int, now: float) -> None:
+    def send(self, member: Member, fragment: int, now: float, is_held: bool = False) -> None:
         """Send the newest version. A downlink that has become thin meanwhile waits for its turn."""
         run, outbox, plan = self.run, member.outbox, self._fragments[fragment].plan
         version, since = run.versions[fragment], outbox.arrived.get(fragment)
@@ -218,8 +218,8 @@ class Downloads:
             outbox.withdraw(fragment)
             return
         size, behind = self.links.size(fragment, WHOLE_BITS), self._changes_behind(held, fragment)
-        if since == version or (not version[1] and member.learner == run.initial_from):
-            size = 0.0  # it holds these values
+        if since == version or is_held:
+            size = 0.0
         elif coarse is not None and held in coarse.sources:
             size = self.links.size(fragment, coarse.bits or FULL_BITS)
         elif coarse is None and behind <= KEPT_CHANGES:
@@ -238,6 +238,7 @@ class Downloads:
                 since,
                 MAIN if coarse is None else coarse.name,
                 self.keeps(member, fragment),
+                is_held,
             )
         )
 

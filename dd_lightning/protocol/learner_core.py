@@ -505,6 +505,9 @@ class LearnerCore:
             # The steps between a merged upload and its prompt result would only be stale later.
             is_prompt = state.steps <= PROMPT_SHARE * self.algorithm.sync_every
             mode = "overwrite" if settled == message.round and is_prompt else "rebase"
+        elif message.coarse and not self._keeps_base:
+            # Our values are stale. Mixed in, they would make the next upload undo the run's work.
+            mode = "overwrite"
         self._write(index, state, arrived, "overwrite" if fresh else mode)
         state.version, state.merged_round, state.reload = message.version, None, False
         state.applied_round = message.round

@@ -176,6 +176,7 @@ class LearnerLink:
         self._first_values_s = connect_timeout_s  # for each first fragment; the welcome adds to it
         self._connect_by_s: float | None = now + connect_timeout_s  # None: all has come
         self._prepares = False
+        self._digests: tuple[str, ...] = ()
         self._missing: set[int] | None = None  # fragments that have not come once; None: unknown
         self._received: dict[int, Version] = {}  # newest that came, by fragment
         self._join_sent_s = self._heard_s = now
@@ -289,6 +290,12 @@ class LearnerLink:
         self._prepares = is_busy
         if self._connect_by_s is not None:
             self._connect_by_s = now + self._first_values_s
+
+    def report_digests(self, digests: Sequence[str], now: float) -> None:
+        """Answer `Welcome.compare`: now, and in each report until a fragment has come."""
+        self._digests = tuple(digests)
+        if self.phase == ATTACHED:
+            self._send_progress(now)
 
     def has_all_fragments(self) -> None:
         """No first fragments are to come."""
@@ -506,7 +513,8 @@ class LearnerLink:
         self._actions.append(SendToSyncer(join))
 
     def _send_progress(self, now: float) -> None:
-        self.send(self.progress.message(self.held, self.last_error, now))
+        report = self.progress.message(self.held, self.last_error, now)
+        self.send(report if self._received else replace(report, digests=self._digests))
         if self._finish is not None:
             self.send(self._finish)
 

@@ -188,6 +188,9 @@ class Member:
     # its healing
     reload_ordered: int = -1  # `reloads` of the last contribution for which it had to reload
     reload_served: int = -1  # the same, once Θ was sent for that
+    # its own first weights (`first_download.py`)
+    owes_digests: bool = False
+    own_digests: dict[int, str] = field(default_factory=dict)
 
     @property
     def live(self) -> bool:

@@ -208,6 +208,7 @@ class Join(Message):
     has_files: bool = False  # such as a tokenizer's: it answers `FilesWanted`
     uses_adam: bool = True  # for all its parameters; `algorithm.merge=auto` asks
     state_epoch: Count = 0  # in which its checkpoint was written
+    can_compare: bool = False  # it answers `Welcome.compare`
 
 
 class Initial(OfGeneration):
@@ -241,6 +242,7 @@ class Progress(OfGeneration):
     bound: OptionalName = ""  # as in `Join`; a loop may know it only after that
     rate: float | None = None  # the highest learning rate of its last step
     reloading: bool = False  # it waits for all of Θ
+    digests: tuple[OptionalName, ...] = ()  # of its own first weights, by fragment
 
 
 class ContributionHeader(OfRound, tag="Contribution"):
@@ -430,6 +432,7 @@ class Welcome(Message):
     position: int | None = None  # where a new process that follows the run begins its schedule
     pace: int = 1  # as in `Pull`, until one comes
     rollbacks: int | None = None  # that the run has had; None: the syncer has lost its records
+    compare: bool = False  # its first download waits for `Progress.digests`
 
 
 class Refused(Message):

@@ -19,6 +19,7 @@ from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.fates import FateReport
+from dd_lightning.protocol.first_download import FirstDownload
 from dd_lightning.protocol.health import ALL_KEPT_OUT, KEPT_OUT
 from dd_lightning.protocol.layout import first_fragment_wait_s, first_transfer_s, restored_layout
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
@@ -114,7 +115,9 @@ class SyncerCore:
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
         self.fates = FateReport()
-        for plugin in (*plugins, self.fates, self.ending.last, FilesCollector(), Remarks()):
+        self.first_download = FirstDownload()
+        own = (self.fates, self.first_download, self.ending.last, FilesCollector(), Remarks())
+        for plugin in (*plugins, *own):
             self.run.plugins.append(plugin)
             plugin.attach(self)
             self._handlers |= plugin.handlers
@@ -217,9 +220,11 @@ class SyncerCore:
             self._lose(member, REVOKED if revoked else "connection closed", now)
             self.settle(now)
 
-    def initialized(self, fragment: int, now: float) -> None:
-        """Version 0 of the fragment is published."""
+    def initialized(self, fragment: int, now: float, digest: str = "") -> None:
+        """Version 0 of the fragment is published, with that checksum."""
         run = self.run
+        if digest:
+            self.first_download.uploaded(fragment, digest)
         run.initial_missing.discard(fragment)
         if run.initial_missing or run.initialized:
             return
@@ -394,6 +399,7 @@ class SyncerCore:
         run = self.run
         member.account.saw(message.odometer)
         run.positions.heard(member.data_slot, message.data_position)
+        self.first_download.reported(member, message.digests)
         if member.released:
             self.ending.say_released(member)
         elif member.told_to_finish and member.state != FINISHING:
@@ -530,6 +536,10 @@ class SyncerCore:
             return
         most = self.schedule.most_in_flight + 1
         for member in run.live:
+            if self.first_download.waits_for(member):
+                continue
+            for held in self.first_download.take_held(member):
+                self.rounds.downloads.send(member, held, now, is_held=True)
             while (fragment := member.outbox.next(most)) is not None:
                 if fragment in member.withheld:
                     member.outbox.withdraw(fragment)

@@ -72,7 +72,6 @@ from dd_lightning.transport import (
     is_16_bit,
     require_finite,
 )
-from dd_lightning.transport.own_weights import Uploaders
 
 log = logging.getLogger(__name__)
 LONGEST_POLL_S = 0.25  # a signal handler cannot wake the poll: its flag is read this often
@@ -89,13 +88,11 @@ class SendQueue:
 
     def __init__(self, channel: SyncerChannel) -> None:
         self._channel = channel
-        self.uploaders = Uploaders()
         self._waiting: dict[str, dict[int, tuple[Fragment, Encoded]]] = {}
         self._relayed: dict[str, deque[tuple[StateChunk, memoryview]]] = {}
 
     def put(self, session: str, message: Fragment, published: Encoded) -> None:
         """Send as soon as the session takes it."""
-        message, published = self.uploaders.trim(session, message, published)
         self._waiting.setdefault(session, {})[message.fragment] = (message, published)
         self._flush(session)
 
@@ -481,10 +478,8 @@ class SyncerServer:
                 version, whole = self._core.run.versions[fragment], encode_values(values)
                 self.published[fragment] = Published(self._codec, fragment, version, whole)
                 self.published[fragment].extra = {one.name: one for one in extra}
-                uploader = self._core.run.members[self._core.run.initial_from]
-                self._outgoing.uploaders.add(fragment, uploader.session, whole)
                 reach("initial.received")
-                self._core.initialized(fragment, now)
+                self._core.initialized(fragment, now, whole.payload.digest)
                 self._ready_if_initialized()
             case Record(event, fields):
                 self._record(event, fields, now)

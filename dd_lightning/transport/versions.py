@@ -30,6 +30,7 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.protocol.actions import DownloadPlan
 from dd_lightning.transport.copies import Copies
+from dd_lightning.transport.own_weights import without_bytes
 from dd_lightning.transport.payload import (
     CHANGE,
     CHECKSUM,
@@ -173,7 +174,7 @@ class Published:
             coarse=bool(action.copy),
             keep=action.keep,
         )
-        return message, sent
+        return without_bytes(message) if action.is_held else (message, sent)
 
     def _since(self, version: Version | None) -> list[Encoded]:
         """What is kept of that version and those after it; nothing if it is not kept."""

@@ -37,6 +37,7 @@ def test_thin_links_are_merged_and_the_run_is_replayed_bit_for_bit(simulate, cap
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "settings",
     [

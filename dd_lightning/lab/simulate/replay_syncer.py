@@ -126,7 +126,7 @@ class ReplaySyncer:
             return None
         version, plan, merged = self._published[place]
         names = (one.name for one in plan.copies if script.learner in one.learners)
-        published = version.copy(next(names, MAIN))
+        published = version.copy(name := next(names, MAIN))
         self._applies[place] -= 1
         if not self._applies[place]:
             del self._published[place]
@@ -137,6 +137,7 @@ class ReplaySyncer:
             round=self.made_by[place],
             merged_upto=merged.get((script.incarnation, apply.fragment)),
             payload=published.payload,
+            coarse=name != MAIN,
             keep=script.learner in plan.keeping,
         )
         return message, published.tensors(self._layout.shapes)

@@ -17,7 +17,7 @@ def seconds(num_bytes: float, mbit_s: float) -> float:
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    settings = settings_of([FAST, (1000, 1000)], "trainer.max_steps=16")
+    settings = settings_of([FAST, (1000, 1000)], "trainer.max_steps=16", own=12)
     return play(settings, tmp_path_factory.mktemp("run"))
 
 
@@ -38,6 +38,14 @@ def test_the_uploader_of_the_first_weights_does_not_download_them(run):
     assert second - first == pytest.approx(WEIGHTS, rel=0.05)
 
 
+@pytest.mark.parametrize("own", [0, 2])
+def test_a_learner_downloads_only_the_fragments_in_which_its_first_weights_differ(own, tmp_path):
+    found = play(settings_of([FAST, (200, 200)], "trainer.max_steps=2", own=own), tmp_path)
+    expected_s = seconds(WEIGHTS, 1e4) + seconds(own * WEIGHTS / 12, 200)
+    assert found.began_s["1"] == pytest.approx(expected_s, abs=1)
+    assert len(found.events("join")) == 2  # no checksum has failed
+
+
 def test_merges_and_waits_are_those_of_the_large_model(run):
     assert min(row["merge_s"] for row in run.events("merge")) > 0.02
     assert any("raised to 60 s" in row["text"] for row in run.events("note"))
@@ -45,7 +53,7 @@ def test_merges_and_waits_are_those_of_the_large_model(run):
 
 def test_all_links_share_the_syncers_line_and_too_few_fragments_are_named(tmp_path):
     more = "trainer.max_steps=2 algorithm.fragments=24 algorithm.sync_every=24"
-    found = play(settings_of([FAST] * 3, more, syncer_mbit_s=4000), tmp_path)
+    found = play(settings_of([FAST] * 3, more, own=12, syncer_mbit_s=4000), tmp_path)
     # one upload, then two downloads
     assert found.began_s["0"] == pytest.approx(3 * seconds(WEIGHTS, 4000), rel=0.05)
     assert any("only 12 of 24 fragments" in line for line in found.said)
@@ -60,7 +68,8 @@ def test_the_data_parallel_baseline_reduces_the_large_gradient(tmp_path):
 
 @pytest.mark.slow
 def test_a_learner_need_not_wait_for_the_others(tmp_path):
-    settings = settings_of([FAST, (4000, 4000)], "trainer.max_steps=20 simulate.start=when_ready")
+    more = "trainer.max_steps=20 simulate.start=when_ready"
+    settings = settings_of([FAST, (4000, 4000)], more, own=12)
     began_s = play(settings, tmp_path).began_s
     assert began_s["1"] - began_s["0"] == pytest.approx(seconds(WEIGHTS, 4000), abs=1)
 
@@ -77,5 +86,5 @@ def test_first_weights_and_optimizer_state_avoid_the_thin_uplink(tmp_path):
 
 @pytest.mark.slow
 def test_first_weights_travel_once_over_links_that_need_minutes_for_a_fragment(tmp_path):
-    found = play(settings_of([(20, 20)] * 2, "trainer.max_steps=2"), tmp_path)
+    found = play(settings_of([(20, 20)] * 2, "trainer.max_steps=2", own=12), tmp_path)
     assert found.began_s["0"] == pytest.approx(2 * seconds(WEIGHTS, 20), rel=0.1)
