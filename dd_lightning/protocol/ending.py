@@ -101,7 +101,10 @@ class RunEnding:
     def keeps_waiting(self, member: Member, now: float) -> bool:
         """Whether the finished learner waits for the others' part in the last merge, which has
         bounds of its own: `timeouts.flush` stands still meanwhile."""
-        return member.state == FINISHING and not member.released and self.last.waits(now)
+        if member.state != FINISHING or member.released:
+            return False
+        is_ready = member.has_handed_in and self.last.is_due
+        return self.last.waits(now) or (is_ready and not self.last.has_all_work)
 
     @staticmethod
     def came(member: Member, fragment: int, now: float) -> None:

@@ -257,6 +257,7 @@ def test_a_finished_sweep_is_still_finished_and_is_reported(release, start, caps
     launcher = start("dd_lightning.cli", *release["commands"]["sweep"])
     assert launcher.wait(WAIT_S) == 0, Path("errors").read_text()
     assert stamps(Path("sweep")) == then and len(then) == 2
+    assert "algorithm.fragments=" not in Path("errors").read_text()  # `auto` chooses as it did
     assert main(["report", "sweep", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert len(report["runs"]) == 2 and report["study"]

@@ -119,7 +119,8 @@ def test_the_merged_share_is_what_the_rule_predicts(bandwidth, both_ways, monkey
     merged, lost = sum(account.merged) - merged, sum(account.lost) - lost
     up, down = (allowance_for(one, 1.0) for one in link)
     delay = 1 + link[0] * up.traffic / up.share + link[1] * down.traffic / down.share
-    assert merged / (480 * 240) == pytest.approx(merged_share(delay, 24, up, down), abs=0.1)
+    assert merged / (merged + lost) == pytest.approx(merged_share(delay, 24, up, down), abs=0.1)
+    assert merged > 0.7 * 480 * 240  # of the tokens of this time; work does not just pile up
     assert lost < 0.2 * merged and not late_since(fleet, began_s)
 
 

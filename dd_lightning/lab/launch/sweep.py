@@ -39,7 +39,7 @@ from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.extension import is_extended, with_changes
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
-from dd_lightning.lab.launch.settings import LAST
+from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.site_settings import merged, with_sites
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
@@ -224,7 +224,7 @@ def _adopt(folder: Path, values: Mapping[str, Any]) -> None:
     write_atomically(folder / ADOPTED, fingerprint(values))
     if read_status(folder) == "finished":
         stored = read_stored(folder / CONFIG)
-        found = _differences(mask(stored), mask(values))
+        found = _differences(mask(stored), mask(_as_stored(values)))
         said = [f"{name}={old} (now {new})" for name, old, new in found]
         changed = ", ".join(said) or "the same settings"
         print(
@@ -233,6 +233,14 @@ def _adopt(folder: Path, values: Mapping[str, Any]) -> None:
             file=sys.stderr,
             flush=True,
         )
+
+
+def _as_stored(values: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the configuration as a run would store it, with what each `auto` comes to."""
+    try:
+        return check_settings(values).values
+    except ValueError:  # a finished job is kept even if it could not be started today
+        return values
 
 
 def _differences(then: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:

@@ -49,7 +49,15 @@ class VirtualProcess(Child):
 
     def __init__(self, name: str, life: int) -> None:
         self.name, self.pid = name, life
-        self.log = Path(f"what {name} raised")  # it has no log: messages show its error instead
+
+    @property
+    def log(self) -> Path:
+        """It has no log: messages show its error instead."""
+        return Path(f"what {self.name} raised")
+
+    @log.setter
+    def log(self, _: object) -> None:
+        """Ignore the module's `log` method, which Lightning gives to each of its callbacks."""
 
     def renice(self) -> bool:
         """It was never nice."""

@@ -11,7 +11,6 @@ from dd_lightning.cli import main
 from dd_lightning.lab.commands.run import to_overrides
 from dd_lightning.lab.simulate import estimate_run
 from tests.fleet import of_a_large_model
-from tests.fleet_learner import Spec
 from tests.protocol.test_links import GOOD, fleet_of
 from tests.stand_in_runs import FAST, play, settings_of
 
@@ -74,9 +73,10 @@ def test_a_merged_share_is_within_ten_points_of_a_fleets(bandwidth, monkeypatch)
     monkeypatch.setattr("tests.fleet.MOST_EVENTS", 10**6)
     fleet = fleet_of(GOOD, (1 / bandwidth,) * 2, steps=10**6, size=24).run(40 / bandwidth + 100)
     account = fleet.core.run.members["1"].account
-    before = sum(account.merged)
+    merged, lost = sum(account.merged), sum(account.lost)
     fleet.advance(480)
-    share = (sum(account.merged) - before) / (480 * 24 * Spec.tokens)
+    merged, lost = sum(account.merged) - merged, sum(account.lost) - lost
+    share = merged / (merged + lost)
     found, _ = estimated([FAST, (bandwidth * NEED / 2,) * 2], "trainer.max_steps=1000")
     assert found.learners[1].merged_share == pytest.approx(share, abs=0.1)
 
