@@ -482,7 +482,7 @@ class Admission:
         that work, the booking waits for the round."""
         odometer, (_, tokens) = member.join.odometer, member.join.pending[fragment]
         if any(round_.involves(member.learner) for round_ in self.run.book.of(fragment)):
-            self.rounds.holds(member, fragment, odometer, tokens)
+            self.rounds.lost_work.holds(member, fragment, odometer, tokens)
         else:
             member.account.advance(fragment, odometer - tokens, cause, self.run.book_loss)
 

@@ -240,7 +240,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     start: float = 60.0  # rounds start with fewer than min_learners after this, with a warning
     pull_least: float = 2.0  # a pull is repeated after max(this, 4 median steps + RTT)
     round: float = 60.0  # a member that has not contributed is struck from the roster
-    reanchor: float = 30.0  # a new epoch's first merges wait for the learners so long
+    reanchor: float = 30.0  # a restarted syncer's first merges wait so long for learners
     cut: float = 20.0  # a distributed checkpoint holds back rounds at most so long
     finish: float = 60.0  # a straggler may train on so long after the last other is done
     flush: float = 90.0  # a finished learner waits so long after its last contribution

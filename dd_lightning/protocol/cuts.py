@@ -429,7 +429,7 @@ class Cuts(SyncerPlugin):
         """Nothing is held back any more."""
         for round_ in list(self.run.book.open.values()):
             self._rounds.close_if_ready(round_, now)
-        self._rounds.book_losses()
+        self._rounds.lost_work.book()
 
     def _record(self, cut: CutInProgress) -> dict[str, Any]:
         """The state of a checkpoint, and what `CutRestore` needs besides."""
@@ -626,7 +626,7 @@ class CutRestore(SyncerPlugin):
         member.held_pull, member.withheld = set(row["held_pull"]), set(row["withheld"])
         member.account.saw(join.odometer)
         for fragment, (_, tokens) in enumerate(join.pending):
-            self._rounds.holds(member, fragment, join.odometer, tokens)
+            self._rounds.lost_work.holds(member, fragment, join.odometer, tokens)
             if member.versions[fragment] < run.versions[fragment]:
                 member.outbox.offer(fragment)
         self._back[join.learner] = join.incarnation
@@ -643,7 +643,7 @@ class CutRestore(SyncerPlugin):
                 self._rounds.ask(round_, member, now, since_s=round_.opened_s)
             self._rounds.close_if_ready(round_, now)
         self._awaited.discard(member.learner)
-        self._rounds.book_losses()
+        self._rounds.lost_work.book()
 
     # ------------------------------------------------------------------ time
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol.actions import Forget, Merge, MergeResult
@@ -18,6 +18,7 @@ from dd_lightning.protocol.downloads import KEPT_CHANGES, Downloads
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
 from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s, slow_ones
 from dd_lightning.protocol.layout import first_transfer_s
+from dd_lightning.protocol.lost_work import LostWork
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merge_choice import MergeChoice
 from dd_lightning.protocol.messages import (
@@ -34,6 +35,7 @@ from dd_lightning.protocol.messages import (
 )
 from dd_lightning.protocol.overshoot import Overshoot
 from dd_lightning.protocol.room import Room
+from dd_lightning.protocol.round_rows import record_contribution, record_merge
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 
 KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
@@ -64,9 +66,7 @@ class Rounds:
         self.quorum_times: dict[tuple[int, int], float | None] = {}  # of recent rounds
         self.missed_pulls: dict[RoundKey, dict[str, SentPull]] = {}  # of the same, by learner
         self.deliveries: dict[int, tuple[int, float, int]] = {}  # fragment: version, when, arrivals
-        # losses still to book: (incarnation, fragment, tokens settled up to) to the member and the
-        # cut id that its message carried
-        self.waiting_applies: dict[tuple[str, int, int], tuple[Member, str]] = {}
+        self.lost_work = LostWork(run)
 
     # ------------------------------------------------------------------ whom a round asks
 
@@ -369,7 +369,7 @@ class Rounds:
         header = held.header
         account = self.run.accounts[held.incarnation]
         if account.closed or account.overlaps(header.fragment, header.odometer, header.tokens):
-            self._record_contribution(held, "late")
+            record_contribution(self.run, held, "late")
             return False
         return True
 
@@ -383,7 +383,7 @@ class Rounds:
         asked = self.missed_pulls.get(header.key, {}).pop(member.learner, None)
         self._time_answer(member, asked, header, now)
         self.run.links.was_late(member, now - (quorum_s or 0.0), now)
-        self._record_contribution(held, "late")
+        record_contribution(self.run, held, "late")
         self._say_closed(member, header.fragment, (self.run.epoch, header.round))
 
     def _say_closed(self, member: Member, fragment: int, key: RoundKey) -> None:
@@ -412,7 +412,7 @@ class Rounds:
         in_full = self.refused.has_row(key, member.learner, f"contribution: {reason}", now)
         if in_full:
             held = Contribution(header, {}, learner=member.learner, arrived_s=now)
-            self._record_contribution(held, reason)
+            record_contribution(self.run, held, reason)
         member.last_error = f"contribution refused: {reason}"
         if reload := reason in FAULTS:
             run.health.fault(member, header, Finding(reason, evidence))
@@ -472,7 +472,7 @@ class Rounds:
             self._record_cancelled(round_)
             for learner in (*round_.unanswered, *round_.contributions):  # they may be waiting
                 self._say_closed(self.run.members[learner], round_.fragment, round_.key)
-            self.book_losses()
+            self.lost_work.book()
         elif round_.has_quorum:
             if round_.quorum_s is None:
                 self._begin_grace(round_, now)
@@ -564,7 +564,7 @@ class Rounds:
             run.health.merged(held.learner)
             steps = run.contains[fragment]
             steps[held.learner] = max(steps.get(held.learner, 0), header.step)
-            self._record_contribution(held, "accepted", staleness.get(held.learner))
+            record_contribution(self.run, held, "accepted", staleness.get(held.learner))
         if DEFERRED in rejected.values():
             self.deferred.add(fragment)
         if used:
@@ -574,7 +574,8 @@ class Rounds:
             run.made_by[fragment] = key
             run.reanchor.discard(fragment)
             self.downloads.merged(fragment, merge.downloads, [run.members[c.learner] for c in used])
-            self._record_merge(round_, merge, result, used, now)
+            self.cancelled = 0
+            record_merge(run, round_, merge, result, used, now)
             self._count_lone_merges(used)
             self.choice.merged(merge, result)
             if result.outer_step is not None:
@@ -584,7 +585,7 @@ class Rounds:
             self.cancelled = 0  # contributions did come in time
             self._record_cancelled(round_)
         self._offer(round_, fragment)
-        self.book_losses()
+        self.lost_work.book()
 
     def _count_lone_merges(self, used: Sequence[Contribution]) -> None:
         """A merge of one contribution moves the global weights to that learner's. Many of them at
@@ -605,7 +606,7 @@ class Rounds:
             self.refuse(member, header, reason, now, evidence)
         else:
             self.run.refusals += 1
-            self._record_contribution(replace(held, weight=0.0), reason)
+            record_contribution(self.run, replace(held, weight=0.0), reason)
 
     def _offer(self, round_: Round, fragment: int) -> None:
         """Every learner gets the fragment, except one that is to contribute first what it did while
@@ -679,8 +680,10 @@ class Rounds:
             done = (message.step, message.fragment, message.version)
             run.record_apply(member, member.generation, done)
             self._forget_older(message.fragment)
-        self.holds(member, message.fragment, message.odometer, message.tokens, message.cut)
-        self.book_losses()
+        self.lost_work.holds(
+            member, message.fragment, message.odometer, message.tokens, message.cut
+        )
+        self.lost_work.book()
 
     def _forget_older(self, fragment: int) -> None:
         """Keep of a fragment what the learners have, and what accepted contributions begin at. One
@@ -709,36 +712,6 @@ class Rounds:
             one for one in member.outbox.versions(fragment) if newest - one[1] <= KEPT_CHANGES
         ]
         return [*needed, max(applied, oldest_base)] if applied[0] == epoch else needed
-
-    def holds(
-        self, member: Member, fragment: int, odometer: int, tokens: int, cut: str = ""
-    ) -> None:
-        """The learner holds so many unmerged tokens of the fragment: all before them is settled."""
-        account, settled = member.account, odometer - tokens
-        account.saw(odometer)
-        if settled > account.settled(fragment):
-            self.waiting_applies[account.incarnation, fragment, settled] = (member, cut)
-
-    def book_losses(self) -> None:
-        """Book what waited for a round to close, then the ends of incarnations."""
-        run = self.run
-        busy = {round_.fragment for round_ in run.book.all()}
-        cause = "mixed" if run.config.algorithm.apply == "mix" else ""
-        for (incarnation, fragment, settled), (member, cut) in list(self.waiting_applies.items()):
-            if fragment not in busy and not run.is_postponed(cut):
-                member.account.advance(fragment, settled, cause, run.book_loss)
-                del self.waiting_applies[incarnation, fragment, settled]
-        unbooked = {incarnation for incarnation, _, _ in self.waiting_applies}
-        held = [held for round_ in run.book.all() for held in round_.ordered()]
-        for inbox in run.final_inbox.values():
-            held += inbox.values()
-        unbooked |= {contribution.incarnation for contribution in held}
-        for account in list(run.accounts.values()):
-            if account.ended and account.incarnation not in unbooked:
-                if not account.closed:
-                    account.close(run.book_loss)
-                if run.superseded(account):
-                    run.fold(account)
 
     # ------------------------------------------------------------------ time
 
@@ -833,75 +806,3 @@ class Rounds:
         self.run.write_row(
             "round_cancelled", epoch=round_.epoch, round=round_.number, fragment=round_.fragment
         )
-
-    def _record_contribution(
-        self, held: Contribution, verdict: str, staleness: int | None = None
-    ) -> None:
-        """Once the verdict is final; `t_s` is the arrival."""
-        header = held.header
-        assert isinstance(header, ContributionHeader)
-        self.run.write_row(
-            "contribution",
-            t_s=held.arrived_s,
-            epoch=header.epoch,
-            round=header.round,
-            fragment=header.fragment,
-            learner=held.learner,
-            generation=header.generation,
-            step=header.step,
-            steps=header.steps,
-            tokens=header.tokens,
-            base_version=list(header.base),
-            digest=header.payload.digest,
-            verdict=verdict,
-            weight=held.weight if verdict == "accepted" else 0.0,
-            odometer=header.odometer,
-            bytes=header.payload.num_bytes,
-            kind=header.payload.kind,
-            bits=header.bits,
-            final=header.final,
-            staleness=staleness,
-        )
-
-    def _record_merge(
-        self,
-        round_: Round,
-        merge: Merge,
-        result: MergeResult,
-        used: list[Contribution],
-        now: float,
-    ) -> None:
-        """To the tape, and into each member's record of the rounds that it took part in."""
-        run, self.cancelled = self.run, 0
-        quorum_s = round_.quorum_s if round_.quorum_s is not None else round_.opened_s
-        run.write_row(
-            "merge",
-            epoch=merge.epoch,
-            round=merge.round,
-            fragment=merge.fragment,
-            version=list(run.versions[merge.fragment]),
-            contributors=[held.learner for held in used],
-            weights=[held.weight for held in used],
-            quorum_s=quorum_s - round_.opened_s,
-            grace_s=(round_.closed_s or now) - quorum_s,
-            agreement=result.agreement,
-            digest=result.digest,
-            tokens_merged=run.tokens_merged,
-            reanchor=merge.reanchor,
-            last=round_.last,
-            outer_norm=result.outer_norm,
-            norms=dict(result.norms),
-            cosine=result.cosine,
-            merge_s=result.seconds,
-            rule=merge.rule,
-            progress=run.progress,
-            stretch=merge.stretch,
-            downloads={name: value for name, value in asdict(merge.downloads).items() if value},
-            opened_s=round_.opened_s,
-            clock=dict(sorted(run.contains[merge.fragment].items())),
-        )
-        for learner in round_.roster:
-            member = run.members[learner]
-            member.took_part.append(any(held.learner == learner for held in used))
-            while len(member.took_part) > 4 * len(run.versions):
-                member.took_part.popleft()

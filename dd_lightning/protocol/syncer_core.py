@@ -155,7 +155,7 @@ class SyncerCore:
                     self.ending.planned.one_came()
                 if epoch := self.run.learners_epoch:
                     self.ending.move(f"its learners have been in epoch {epoch}")
-                self.rounds.book_losses()  # of a process that this one follows
+                self.rounds.lost_work.book()  # of a process that this one follows
                 self.settle(now)
             return
         member = self._sender(session, message)
@@ -486,7 +486,7 @@ class SyncerCore:
         self.admission.end(member, state, cause, now)
         self._write_stats(member, now)
         self.rounds.strike_from_all(member, now)
-        self.rounds.book_losses()
+        self.rounds.lost_work.book()
 
     def _keep_out(self, now: float) -> None:
         """End those that have relapsed too often. Their next join is refused with the reason."""

@@ -21,7 +21,7 @@ from stored_runs import Overrides, StoredRuns
 
 from dd_lightning.lab.report import style
 
-RESULTS = Path(__file__).resolve().parents[2] / "docs" / "results" / "quality_runs.jsonl"
+RESULTS = Path("runs") / "quality" / "quality_runs.jsonl"
 TUNING_SEED = 11
 LONGER = (1, 2, 4, 8)  # times the steps, of the runs of a learner alone
 MOST_DOUBLINGS = 4  # of a task's rate, up or down

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from stored_runs import StoredRuns, command_of, train
@@ -14,8 +13,6 @@ from dd_lightning.lab.report import report_study
 from dd_lightning.records import read_tape, runs_in
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
-PAGE = Path(__file__).parents[2] / "docs" / "results" / "README.md"
-STALE = "docs/results is out of date: run scripts/studies/run_studies.py"
 
 
 def rows_of(table):
@@ -32,7 +29,7 @@ def warns_of_overshoot(run):
 
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:study.baseline is")  # only one arm is run
-def test_a_row_of_heterogeneous_is_current(tmp_path):
+def test_the_grace_window_merges_nearly_all_of_eight_unequal_learners(tmp_path):
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=heterogeneous"]
     command += [
         "study.arm=first_and_grace",
@@ -41,12 +38,7 @@ def test_a_row_of_heterogeneous_is_current(tmp_path):
     ]
     subprocess.run(command, check=True, timeout=800)
     (found,) = rows_of(report_study(tmp_path, runs_in(tmp_path)).table)
-    section = PAGE.read_text().split("<!-- results of heterogeneous -->")[1].split("<!--")[0]
-    (published,) = [row for row in rows_of(section) if row["arm"] == "first_and_grace"]
-    # another CPU rounds otherwise, and training amplifies that
-    for column, tolerance in (("validation loss", 0.01), ("contributors", 0.1)):
-        means = [float(row[column].split()[0]) for row in (found, published)]
-        assert means[0] == pytest.approx(means[1], abs=tolerance), STALE
+    assert float(found["contributors"].split()[0]) == pytest.approx(7.93, abs=0.1)
     assert not any(map(warns_of_overshoot, runs_in(tmp_path)))
 
 

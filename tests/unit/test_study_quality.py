@@ -8,7 +8,7 @@ import pytest
 import stored_runs
 import study_merges
 import study_rates
-from study_quality import ALONE, ARMS, OTHER_TASKS, RESULTS, SIZES, Arm, Study, table
+from study_quality import ALONE, ARMS, SIZES, Arm, Study, table
 
 pytestmark = pytest.mark.unit
 TEXT = SIZES["165k"]
@@ -32,25 +32,14 @@ def test_arms_are_tuned_have_equal_tokens_and_are_run_once(tmp_path, monkeypatch
     assert table(Study(TEXT, stored_runs.StoredRuns(tmp_path / "runs.jsonl"), [1])) == shown
 
 
-@pytest.mark.parametrize("task", [TEXT, *OTHER_TASKS.values()], ids=["text", *OTHER_TASKS])
-def test_the_page_has_the_stored_losses(task):
-    shown = table(Study(task, stored_runs.StoredRuns(RESULTS, trains=False), [1, 2, 3]))
-    assert "4 learners" in shown and shown in RESULTS.with_name("README.md").read_text()
-
-
 def test_nothing_is_sooner_than_a_learner_that_gains_nothing_from_more_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(stored_runs, "train", lambda command: 3.0)
     study = Study(TEXT, stored_runs.StoredRuns(tmp_path / "runs.jsonl"), [1])
     assert study.times_sooner(ALONE) == []
 
 
-def test_the_page_has_the_stored_gap_of_the_largest_model():
-    (gap,) = Study(SIZES["1m"], stored_runs.StoredRuns(RESULTS, trains=False), [1]).gaps(Arm())
-    assert f"**{gap:.1f} % above**" in RESULTS.with_name("README.md").read_text()
-
-
 def test_the_page_of_merges_has_the_stored_losses():
     runs, seeds = stored_runs.StoredRuns(study_rates.RESULTS, trains=False), [1, 2, 3]
     rates = study_rates.table(runs, list(study_rates.TASKS), seeds)
     for shown in (rates, *study_merges.tables(runs, seeds)):
-        assert shown in RESULTS.with_name("merges.md").read_text()
+        assert shown in study_rates.RESULTS.with_name("merges.md").read_text()

@@ -30,6 +30,7 @@ from dd_lightning.lab.simulate.stand_in import element_bytes
 from dd_lightning.learner.transfers import piece_size
 from dd_lightning.protocol import AUTO, LATE_SHARE, Layout, SyncerConfig, room_bytes
 from dd_lightning.protocol.downloads import group_of
+from dd_lightning.protocol.first_download import LEAST_ELEMENTS
 from dd_lightning.protocol.link_plan import FULL, RETURN_USE, cost
 from dd_lightning.protocol.merge_cost import USUAL_TENSORS as USUAL_TENSORS
 from dd_lightning.protocol.merge_cost import MergeCost
@@ -173,7 +174,9 @@ def estimate_run(
     interval_s, in_flight, steady_h = rounds.interval_s, rounds.in_flight, rounds.steady_h
     paced_s = step_s + rounds.stall_s
 
-    late = _late_steps(ways, fragments * whole / down, step_s)
+    # learners that begin together compare their weights instead, unless the model is small
+    is_downloaded = parameters * part < LEAST_ELEMENTS
+    late = _late_steps(ways, is_downloaded * fragments * whole / down, step_s)
     # under the run's clock these skip what they have missed, and get a peer's optimizer state
     skips = [algorithm.shares_clock and one >= algorithm.sync_every / 3 for one in late]
     with_state = _late_steps(ways, 3 * fragments * whole / down, step_s)
@@ -194,7 +197,7 @@ def estimate_run(
         ends = fragments / steps if steps else 0.0
         is_first = index == late.index(0.0)
         first_up = whole * (1 + 2 * sum(skips)) if is_first else 0.0
-        first_down = 0.0 if is_first else whole * (1 + 2 * skips[index])
+        first_down = 0.0 if is_first else whole * (3 if skips[index] else is_downloaded)
         rows.append(
             LearnerEstimate(
                 learner=str(index),
@@ -258,6 +261,7 @@ def estimate_run(
         advice.append("the syncer merges all the time: raise merge_threads, or take --shards")
     else:
         advice += _about_pace(rounds, config, step_s, in_flight == room < fragments)
+    advice += _about_first_weights(rows, steps * paced_s if steps else math.inf, is_downloaded)
     advice += _about_learners(rounds, rows, config, step_s)
     if needed > memory:
         advice.append(
@@ -419,6 +423,19 @@ def _about_learners(
             f"snapshot and apply: algorithm.sync_every={fitting_h} or more, or algorithm.apply=auto"
         )
     return said
+
+
+def _about_first_weights(
+    rows: Sequence[LearnerEstimate], run_s: float, is_downloaded: bool
+) -> list[str]:
+    slowest = max(rows, key=lambda row: row.first_weights_s)
+    if is_downloaded or len(rows) == 1 or slowest.first_weights_s < run_s / 4:
+        return []
+    return [
+        f"learner {slowest.learner} ({slowest.region}) would need {slowest.first_weights_s:.0f} s "
+        f"to download the weights, in a run of {run_s:.0f} s: give all sites the same seed or "
+        "pretrained weights, and start this one no later than the others"
+    ]
 
 
 def _or_fewer_bits(rounds: RoundTimes) -> str:

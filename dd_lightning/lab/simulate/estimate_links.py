@@ -191,12 +191,11 @@ class RoundTimes:
     def lost_share(self, way: Way, steps: int | None = None) -> float:
         """Return the share of a learner's tokens that no merge gets, in a run of so many steps.
 
-        A thin site also loses the work of about one turn at the run's two ends: its link is not
-        measured at first, and the last merges do not wait for it.
+        A thin site also loses about half a turn of work, since the last merge does not wait for it.
         """
         lost = self._steady_loss(way)
         if steps and way.needs_help and way.arrival_s > self._quorum_s:
-            lost += self.steady_h / way.up.share / steps
+            lost += self.steady_h / way.up.share / 2 / steps
         return min(1.0, lost)
 
     def _steady_loss(self, way: Way) -> float:

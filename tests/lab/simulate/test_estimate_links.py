@@ -39,6 +39,13 @@ def test_a_named_codec_leaves_a_thin_site_out():
     assert "algorithm.codec=auto" in found.advice[-1]
 
 
+def test_a_download_that_would_take_much_of_the_run_is_named():
+    short, long = (estimated([FAST, (100, 100)], steps=steps)[0] for steps in (200, 20_000))
+    assert "to download the weights, in a run of 200 s" in short.advice[-1]
+    assert not any("download" in sentence for sentence in long.advice)
+    assert short.learners[1].bytes_down_per_step * 200 < 4e9  # it is taken to hold them
+
+
 def test_the_syncers_line_can_be_the_bottleneck():
     found, _ = estimated([FAST] * 4, "algorithm.codec=int4", syncer_mbit_s=2 * NEED)
     divided, _ = estimated([(NEED / 2, NEED / 2)] * 4, "algorithm.codec=int4")

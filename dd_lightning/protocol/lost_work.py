@@ -1,0 +1,46 @@
+"""Books the tokens that learners have lost, once no open round can merge them any more."""
+
+from __future__ import annotations
+
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.run_state import RunState
+
+
+class LostWork:
+    """The losses that wait for a round to close. `accounts.py` keeps the sums."""
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        # losses still to book: (incarnation, fragment, tokens settled up to) to the member and the
+        # cut id that its message carried
+        self.waiting_applies: dict[tuple[str, int, int], tuple[Member, str]] = {}
+
+    def holds(
+        self, member: Member, fragment: int, odometer: int, tokens: int, cut: str = ""
+    ) -> None:
+        """Note the learner's unmerged tokens of a fragment. All earlier ones are merged or lost."""
+        account, settled = member.account, odometer - tokens
+        account.saw(odometer)
+        if settled > account.settled(fragment):
+            self.waiting_applies[account.incarnation, fragment, settled] = (member, cut)
+
+    def book(self) -> None:
+        """Book the losses whose round has closed, and close the accounts of ended processes."""
+        run = self.run
+        busy = {round_.fragment for round_ in run.book.all()}
+        cause = "mixed" if run.config.algorithm.apply == "mix" else ""
+        for (incarnation, fragment, settled), (member, cut) in list(self.waiting_applies.items()):
+            if fragment not in busy and not run.is_postponed(cut):
+                member.account.advance(fragment, settled, cause, run.book_loss)
+                del self.waiting_applies[incarnation, fragment, settled]
+        unbooked = {incarnation for incarnation, _, _ in self.waiting_applies}
+        held = [held for round_ in run.book.all() for held in round_.ordered()]
+        for inbox in run.final_inbox.values():
+            held += inbox.values()
+        unbooked |= {contribution.incarnation for contribution in held}
+        for account in list(run.accounts.values()):
+            if account.ended and account.incarnation not in unbooked:
+                if not account.closed:
+                    account.close(run.book_loss)
+                if run.superseded(account):
+                    run.fold(account)
