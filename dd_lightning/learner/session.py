@@ -148,6 +148,7 @@ class LearnerSession:
         state = OtherState(lambda: [one.values for one in self.syncers], self.config.algorithm)
         first.other_state = state
         for one in self.syncers:
+            one.compare_first_weights()
             one.comm.call(one.link.prepares, False, self.now())
         asked, self._initial_asked = self._initial_asked or [], None
         for syncer, fragments in asked:
@@ -170,7 +171,6 @@ class LearnerSession:
             self._wait_for_delivery(syncer, "joining")
 
     def _load(self, syncer: Attachment) -> None:
-        syncer.compare_first_weights()
         say_at_s = self.now() + SAID_EVERY_S
         while not syncer.core.loaded:
             if self.now() >= say_at_s:
@@ -199,6 +199,8 @@ class LearnerSession:
 
     def _load_others(self) -> None:
         self._join_others()
+        for one in self.syncers[1:]:
+            one.compare_first_weights()
         for one in self.syncers[1:]:
             self._load(one)
 

@@ -441,6 +441,7 @@ class Admission:
         member.on_tape = previous.on_tape
         member.coalesced_most = previous.coalesced_most
         member.rtt_ms = previous.rtt_ms
+        member.owes_digests, member.own_digests = previous.owes_digests, previous.own_digests
 
     def _hand_over(self, member: Member, continues: bool) -> None:
         """Which fragments the learner gets, and which it gets only after it has contributed."""

@@ -103,8 +103,22 @@ class RunEnding:
         bounds of its own: `timeouts.flush` stands still meanwhile."""
         if member.state != FINISHING or member.released:
             return False
-        is_ready = member.has_handed_in and self.last.is_due
-        return self.last.waits(now) or (is_ready and not self.last.has_all_work)
+        if self.last.waits(now):
+            return True
+        if not self.last.is_due or self._is_uploading(member):
+            return False
+        return any(map(self._is_uploading, self.run.in_state(FINISHING)))
+
+    def _is_uploading(self, member: Member) -> bool:
+        """Whether some of the finished learner's last work is still to arrive."""
+        learner, book = member.learner, self.run.book
+        return not member.released and not all(
+            final.done
+            or self._handed_in(learner, fragment)
+            or any(one.holds(learner, member.generation) for one in book.of(fragment))
+            or not member.account.pending(fragment)
+            for fragment, final in member.finals.items()
+        )
 
     @staticmethod
     def came(member: Member, fragment: int, now: float) -> None:

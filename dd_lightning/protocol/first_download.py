@@ -27,7 +27,7 @@ class FirstDownload(SyncerPlugin):
         run, join = self.run, member.join
         is_new = join.can_compare and not (join.generation or join.continues)
         is_worth_it = sum(run.elements) >= LEAST_ELEMENTS and self._has_unmerged
-        member.owes_digests = is_new and is_worth_it
+        member.owes_digests = (is_new or member.owes_digests) and is_worth_it
         return {"compare": member.owes_digests}
 
     def reported(self, member: Member, digests: Sequence[str]) -> None:

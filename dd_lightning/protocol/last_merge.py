@@ -74,12 +74,7 @@ class LastMerge(SyncerPlugin):
         run = self.run
         if not self.is_due or self.waits(now) or run.book.in_flight:
             return False
-        return self.has_all_work
-
-    @property
-    def has_all_work(self) -> bool:
-        """Whether no finished learner is still handing in its last steps."""
-        return all(one.has_handed_in or one.released for one in self.run.in_state(FINISHING))
+        return all(one.has_handed_in or one.released for one in run.in_state(FINISHING))
 
     def holds_back(self, round_: Round) -> bool:
         """A regular round that was open when the run came to its end waits for the answers that

@@ -183,6 +183,13 @@ def test_the_last_merge_waits_for_a_majority_that_needs_no_turns():
     assert "unsent" not in {row["cause"] for row in fleet.events("lost")} and fleet.now < 50
 
 
+def test_a_finished_learner_waits_for_as_long_as_the_last_uploads_of_the_quorum_advance():
+    specs = [Spec(steps=2, latency=0.02, transfer=up, down=0.1) for up in (0.1, 12.0)]
+    algorithm = {"fragments": 8, "sync_every": 8, "quorum": 2, "codec": "int4"}
+    fleet = LinkFleet(specs, algorithm=algorithm, timeouts={"flush": 36.0, "round": 36.0}).run()
+    assert fleet.now > 72 and all(life.together for life in fleet.lives)
+
+
 def test_overhead_does_not_keep_a_link_thin_after_a_busy_spell():
     fleet = fleet_of((0.01, 0.01), (0.3, 0.01), size=4, steps=90)
     fleet.size_of = lambda _: 1.0  # fewer bits save no time

@@ -224,8 +224,9 @@ def _adopt(folder: Path, values: Mapping[str, Any]) -> None:
     write_atomically(folder / ADOPTED, fingerprint(values))
     if read_status(folder) == "finished":
         stored = read_stored(folder / CONFIG)
-        found = _differences(mask(stored), mask(_as_stored(values)))
-        said = [f"{name}={old} (now {new})" for name, old, new in found]
+        found = _differences(mask(stored), mask(values))
+        real = {name for name, _, _ in _differences(mask(stored), mask(_as_stored(values)))}
+        said = [f"{name}={old} (now {new})" for name, old, new in found if name in real]
         changed = ", ".join(said) or "the same settings"
         print(
             f"warning: {folder} is kept as {_earlier(folder / JOB)} ran it, with {changed}. Jobs "
