@@ -58,7 +58,7 @@ class MovedPackages:
 
 @functools.cache
 def _old_outage(kind: Any) -> type:
-    """A class that makes today's outages from the old arguments, and has them as its instances."""
+    """Return a class that makes today's outages from the old arguments, and fits `isinstance`."""
 
     class Old(type):
         def __call__(
@@ -84,7 +84,7 @@ def find_moved_packages() -> None:
 
 
 def also_with_kind_first(config: type) -> Any:
-    """Lets `OptimizerConfig` also take the order `kind, lr, muon_lr, schedule, ...`."""
+    """Let `OptimizerConfig` also take the order `kind, lr, muon_lr, schedule, ...`."""
     init = config.__init__  # type: ignore[misc]
 
     @functools.wraps(init)
@@ -99,7 +99,7 @@ def also_with_kind_first(config: type) -> Any:
 
 
 def also_with_split_seventh(splits: Collection[str]) -> Callable[[F], F]:
-    """Lets `ShardDataModule.__init__` take one of `splits` in the place of `validation_half`."""
+    """Let `ShardDataModule.__init__` take one of `splits` in the place of `validation_half`."""
 
     def decorate(init: F) -> F:
         @functools.wraps(init)
@@ -117,7 +117,7 @@ def also_with_split_seventh(splits: Collection[str]) -> Callable[[F], F]:
 def also_with_dtype_names(
     from_name: Callable[[Any], Any], default: str | None = None
 ) -> Callable[[C], C]:
-    """Lets a codec's `decode` and `num_bytes` take a dtype's name, or none with a `default`."""
+    """Let a codec's `decode` and `num_bytes` take a dtype's name, or none with a `default`."""
 
     def read(given: Any) -> Any:
         if given is not None and not isinstance(given, str):
@@ -143,7 +143,7 @@ def also_with_dtype_names(
 
 
 def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
-    """Lets `SyncerModule.__init__` take a layout, values and versions in place of a merger."""
+    """Let `SyncerModule.__init__` take a layout, values and versions in place of a merger."""
 
     def convert(
         layout: Any,
@@ -172,7 +172,7 @@ def also_from_layout(make_merger: Callable[..., Any]) -> Callable[[F], F]:
 
 
 def old_member(advice: str) -> Callable[[F], F]:
-    """Marks a method that is only kept for programs of 0.1.0."""
+    """Mark a method that is only kept for programs of 0.1.0."""
 
     def decorate(method: F) -> F:
         @functools.wraps(method)
@@ -232,7 +232,7 @@ class OldStrategyMembers:
 
 
 def with_options_as_attributes(strategy: C) -> C:
-    """Lets the strategy's arguments be read and set as its attributes."""
+    """Let the strategy's arguments be read and set as its attributes."""
 
     def forward(name: str) -> property:
         def read(self: Any) -> Any:
@@ -260,6 +260,6 @@ class TextPrepare(ModuleType):
 
 
 def from_fields(kind: Any, settings: Mapping[str, Any]) -> Any:
-    """A dataclass, made of those settings that are its fields."""
+    """Build the dataclass `kind` from those settings that are its fields."""
     names = {field.name for field in dataclasses.fields(kind)} & set(settings)
     return kind(**{name: settings[name] for name in names})

@@ -145,7 +145,10 @@ _ADVICE: Mapping[Any, str] = {
 
 
 def algorithm_name(name: str) -> Any:
-    """What `dd_lightning.algorithm` had under this name. Raises AttributeError if nothing."""
+    """Return what `dd_lightning.algorithm` had under this name.
+
+    Raises AttributeError if nothing.
+    """
     if name == "PRESETS":
         warn("dd_lightning.algorithm.PRESETS", _ADVICE[preset])
         return {one: preset(one) for one in ("paper", "short_run", "diloco", "streaming")}

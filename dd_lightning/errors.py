@@ -43,12 +43,12 @@ class OutageError(ValueError):
 
 
 def wants_traceback() -> bool:
-    """Whether the user asks for the tracebacks of errors that are otherwise told in one line."""
+    """Return whether the user wants tracebacks for errors that otherwise get one line."""
     return os.environ.get("HYDRA_FULL_ERROR", "") not in ("", "0")
 
 
 def wrong_setting(error: BaseException) -> str | None:
-    """The message of a wrong setting or a missing extra; None for any other error."""
+    """Return the message of a wrong setting or a missing extra; None for any other error."""
     return str(error) if isinstance(error, SettingError) else missing_extra(error)
 
 

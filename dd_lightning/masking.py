@@ -124,7 +124,7 @@ def bare_url(url: str) -> str:
 
 
 def is_record_of(recorded: Any, values: Any) -> bool:
-    """Whether recorded settings equal `values` wherever they are not masked."""
+    """Return whether recorded settings equal `values` wherever they are not masked."""
     if isinstance(recorded, dict) and isinstance(values, dict):
         same_keys = recorded.keys() == values.keys()
         return same_keys and all(is_record_of(recorded[key], values[key]) for key in values)
@@ -150,7 +150,7 @@ def _plain_name(name: str) -> str:
 
 
 def _is_secret(name: str, value: str) -> bool:
-    """Whether a setting, variable or flag of this name holds a secret."""
+    """Return whether a setting, variable or flag of this name holds a secret."""
     name = _plain_name(name)
     if _NO_SECRET.fullmatch(value) or _TOKENIZER_NAME.search(name):
         return False

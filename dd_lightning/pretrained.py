@@ -41,7 +41,7 @@ def _library(class_: type) -> str:
 
 
 def describe(model: Any) -> dict[str, Any]:
-    """Plain values from which `rebuild` makes such a model, but for its weights."""
+    """Return the plain values from which `rebuild` makes such a model, without its weights."""
     class_ = _library_class(model)
     assert class_ is not None  # `find_pretrained` has found it
     found: dict[str, Any] = {"library": _library(class_), "class": class_.__name__}
@@ -73,10 +73,10 @@ def plain(value: Any) -> Any:
 
 
 def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
-    """A model as `describe` saw it, with new weights.
+    """Build a model with new weights from the result of `describe`.
 
     Args:
-        from_source: with the weights that it was loaded from, where it was: for its frozen part.
+        from_source: load the weights of the model's source, if it has one, for its frozen part.
 
     Raises:
         ValueError: the library is missing, or the class is not one of its own.
@@ -108,7 +108,7 @@ def rebuild(described: Mapping[str, Any], from_source: bool = False) -> Any:
 
 
 def dtype_in(described: Mapping[str, Any]) -> torch.dtype:
-    """The dtype of the weights that a model saves: float32, unless all have the same 16 bits."""
+    """Return the dtype of a model's saved weights: float32, unless all share a 16-bit dtype."""
     short = {"bfloat16": torch.bfloat16, "float16": torch.float16}
     return short.get(described.get("dtype", ""), torch.float32)
 

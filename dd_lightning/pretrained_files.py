@@ -33,8 +33,10 @@ MOST_UNPACKED_BYTES = 16 * MOST_FILES_BYTES
 
 
 def pack(module: nn.Module, tokenizer: Any) -> bytes:
-    """The archive of a learner's module; empty where there is nothing to send. A failure here must
-    not cost the training: it is logged, and the export names what it lacks."""
+    """Return an archive of the module's model files, or b"" if there is nothing to send.
+
+    A failure here must not end the training: it is logged, and the export names what it lacks.
+    """
     if not find_pretrained(module):
         return b""
     try:
@@ -102,8 +104,11 @@ def _is_sentence_model(module: nn.Module) -> bool:
 
 
 def _added_rows(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """The last rows of frozen embeddings that were resized below an adapter: no other place has
-    them. Sharded ones are left out."""
+    """Yield the added rows of frozen embeddings that were resized below an adapter.
+
+    Nothing else stores these rows. Small embeddings are yielded whole, and sharded ones are left
+    out.
+    """
     for prefix, model in find_pretrained(module).items():
         before = former_vocabulary(model) if getattr(model, "peft_config", None) else None
         for name, (_, tensor) in embeddings_of(model).items() if before else ():
@@ -128,8 +133,10 @@ def former_vocabulary(model: Any) -> int | None:
 
 
 def embeddings_of(model: Any) -> dict[str, tuple[str, Tensor]]:
-    """The base's parameters that have a row for each token, by name; each with the name of the
-    method that gives its layer."""
+    """Return the base model's parameters that have a row for each token, by name.
+
+    Each comes with the name of the method that returns its layer.
+    """
     found: dict[int, str] = {}
     for method in ("get_output_embeddings", "get_input_embeddings"):
         with contextlib.suppress(AttributeError, NotImplementedError):  # it has no such layer

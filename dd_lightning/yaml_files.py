@@ -41,7 +41,7 @@ _ODD_SPACES = re.compile(r"^ *(?:- *|[\w.-]+: *)?[\u00a0\u2000-\u200b\u202f\u300
 
 
 def read_yaml(path: str | os.PathLike[str]) -> Any:
-    """The values of a YAML file; None if it is empty.
+    """Return the values of a YAML file; None if it is empty.
 
     Raises:
         ValueError: it cannot be read, is no YAML, or is past one of this module's limits.
@@ -50,7 +50,7 @@ def read_yaml(path: str | os.PathLike[str]) -> Any:
 
 
 def read_text(path: str | os.PathLike[str]) -> str:
-    """A file of at most `MAX_BYTES`, in UTF-8 or as its byte order mark says.
+    """Read a text file of at most `MAX_BYTES`, in UTF-8 or as its byte order mark says.
 
     Raises:
         ValueError: it cannot be read, is larger, or is in another encoding.
@@ -74,7 +74,7 @@ def read_text(path: str | os.PathLike[str]) -> str:
 
 
 def parse_yaml(text: str, name: str) -> Any:
-    """The values of a YAML text, read as `read_yaml` does; `name` stands for it in errors."""
+    """Parse a YAML text as `read_yaml` does. `name` stands for the text in errors."""
 
     def refusal(line: int, problem: str) -> ValueError:  # no excerpt: the line may hold a secret
         return SettingError(f"{name}, line {line + 1}: {' '.join(problem.split())}.")

@@ -23,7 +23,7 @@ def save_adapter(
     """Save the adapter, with the embeddings if they were resized or trained.
 
     Args:
-        state: below the model's prefix.
+        state: the trained state below the model's prefix.
         rows: the last rows of resized embeddings.
     """
     wrapper = rebuild(described)

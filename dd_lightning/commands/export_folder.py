@@ -114,8 +114,10 @@ def _write_files(
 
 
 def _choose(prefixes: Collection[str], state: TrainedState, form: str, given: str) -> str:
-    """The prefix of the model to export: the one that was given, or the only one that was trained.
-    Warns of trained tensors outside it."""
+    """Return the prefix of the model to export: the given one, or else the only trained one.
+
+    Trained tensors outside that model get a warning.
+    """
     if form != "hf":
         raise SettingError(
             f"--format is {form!r}, which needs a module with a method export_{form}(folder), as "

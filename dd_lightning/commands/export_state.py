@@ -142,7 +142,7 @@ class TrainedState:
         return unplaced
 
     def warn(self, names: Iterable[str], what: str) -> None:
-        """Add a sentence about these tensors, if there are any."""
+        """Add a warning that names these tensors, if there are any."""
         if found := list(names):
             self.warnings.append(f"{some_names(found, 20)}: {what}.")
 

@@ -79,10 +79,10 @@ class Rank:
 def rehearse(
     rank: Rank, syncer: str | None, key: str | None, timeout_s: float
 ) -> Iterator[Finding]:
-    """Each finding as it is made. Only rank 0 talks to the syncer, as in a learner.
+    """Run the checks and yield each finding. Only rank 0 talks to the syncer, as in a learner.
 
     Args:
-        timeout_s: for each check.
+        timeout_s: the time limit of each check.
     """
     checks: dict[str, Callable[[], str]] = {
         "device": lambda: check_device(rank),
@@ -111,7 +111,7 @@ def _bounded(name: str, check: Callable[[], str], timeout_s: float) -> Finding:
 
 
 def _take_device(rank: Rank) -> torch.device:
-    """The device of this rank, which becomes that of this thread."""
+    """Return this rank's device. A GPU also becomes the thread's current device."""
     if not torch.cuda.is_available():
         return torch.device("cpu")
     if rank.local >= (count := torch.cuda.device_count()):
@@ -124,7 +124,7 @@ def _take_device(rank: Rank) -> torch.device:
 
 
 def check_device(rank: Rank) -> str:
-    """Multiply two matrices there. A GPU that is booked but unusable is a failure."""
+    """Multiply two matrices on this rank's device. A GPU that is booked but unusable fails."""
     device = _take_device(rank)
     booked = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     if device.type == "cpu" and booked not in ("", "-1", "NoDevFiles"):
@@ -143,7 +143,7 @@ def check_device(rank: Rank) -> str:
 
 
 def check_shared_memory(folder: Path, has_gpus: bool) -> str:
-    """NCCL and the workers of a DataLoader need it."""
+    """Check that a GPU machine has enough shared memory for NCCL and DataLoader workers."""
     if not folder.is_dir():
         return f"this system has no {folder}"
     free = shutil.disk_usage(folder).free
@@ -156,7 +156,7 @@ def check_shared_memory(folder: Path, has_gpus: bool) -> str:
 
 
 def check_collectives(rank: Rank, timeout_s: float) -> str:
-    """An all-reduce on the devices, and one in the gloo group that a learner makes beside them."""
+    """Try an all-reduce on the devices, and one in the gloo group that a learner also makes."""
     if rank.count == 1:
         return "none with one process; to try them, start this command by srun or torchrun"
     device, timeout = _take_device(rank), timedelta(seconds=0.8 * timeout_s)
@@ -184,7 +184,7 @@ def check_collectives(rank: Rank, timeout_s: float) -> str:
 
 
 def _all_reduce(ones: torch.Tensor, group: dist.ProcessGroup | None) -> float:
-    """Seconds that it took. Raises RuntimeError for a wrong sum."""
+    """Run an all-reduce and return its seconds. Raises RuntimeError if the sum is wrong."""
     began_s = time.perf_counter()
     dist.all_reduce(ones, group=group)
     if not bool((ones == dist.get_world_size()).all()):
@@ -193,7 +193,7 @@ def _all_reduce(ones: torch.Tensor, group: dist.ProcessGroup | None) -> float:
 
 
 def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
-    """Reach each syncer with the learner's key, and measure the way there."""
+    """Reach each syncer with the learner's key, and measure round-trip time and upload rate."""
     if not target:
         raise SettingError("DD_SYNCER is not set; give it or --syncer, as tcp://HOST:PORT.")
     keys = load_dial_keys(Path(key).expanduser()) if key else None
@@ -215,7 +215,7 @@ def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
 
 
 def _measure(channel: OperatorChannel, timeout_s: float) -> tuple[float, float]:
-    """The round-trip time, and the best rate of some uploads over this one connection.
+    """Return the round-trip time, and the best rate of some uploads over this one connection.
 
     A learner uploads over several at once, and for longer, so it may get more.
     """

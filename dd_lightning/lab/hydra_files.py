@@ -1,4 +1,4 @@
-"""Hydra's files: it reads a user's with `dd_lightning.yaml_files`, and its own keep no secrets."""
+"""Makes Hydra read YAML with `dd_lightning.yaml_files`, and masks secrets in Hydra's records."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class FileConfigSource(file_config_source.FileConfigSource):
     """Hydra's source of `file://`. It has the same name, or Hydra would refuse to keep it."""
 
     def load_config(self, config_path: str) -> ConfigResult:
-        """Raises ValueError, with file and line, for a file that is not what Hydra can compose."""
+        """Read a configuration file. Raises SettingError if Hydra could not compose it."""
         path = Path(self.path, self._normalize_file_name(config_path))
         if not path.exists():
             return super().load_config(config_path)  # Hydra's own error lists the choices
@@ -39,7 +39,10 @@ class FileConfigSource(file_config_source.FileConfigSource):
 
 
 def use_our_yaml_reader() -> None:
-    """From now on, in this process. Hydra has no public way to replace a source."""
+    """Make Hydra use our YAML reader in this process.
+
+    This writes into Hydra's registry, since there is no public way to replace a source.
+    """
     SourcesRegistry.instance().types[FileConfigSource.scheme()] = FileConfigSource
 
 

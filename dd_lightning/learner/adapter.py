@@ -84,7 +84,7 @@ class Adapter:
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:
-        """The adapter of a loop that has set up its process group itself, if it has one."""
+        """Return the adapter of a loop that has set up its process group itself, if it has one."""
         has_ranks = dist.is_available() and dist.is_initialized()
         is_group = has_ranks and (
             dist.get_world_size() > 1 or any(map(is_dtensor, model.parameters()))
@@ -113,7 +113,7 @@ class Adapter:
         return [one.register_step_pre_hook(hook) for one in optimizers]
 
     def observers(self, learner: object) -> list[Callable[[], None]]:
-        """Functions to call after each step: the planned faults of `dd-lightning run`."""
+        """Return the functions that inject the faults of `dd-lightning run` after each step."""
         if RUN_CONFIG not in os.environ:
             return []
         if not (points := entry_points(group=OBSERVERS)):
@@ -121,19 +121,19 @@ class Adapter:
         return [observer for point in points for observer in point.load()(learner)]
 
     def answer_cut(self, syncers: Sequence[Attachment]) -> None:
-        """The syncers ask for this learner's part of a consistent cut. Refuses it."""
+        """Refuse the syncers' request for this learner's part of a consistent cut."""
         for syncer in syncers:
             syncer.cuts.refuse(
                 f"its loop ({self.name}) writes its own checkpoints; cuts need Lightning's Trainer"
             )
 
     def must_exit(self) -> bool:
-        """Whether the learner is to raise SystemExit after this step, because of SIGTERM."""
+        """Return whether SIGTERM requires the learner to raise SystemExit after this step."""
         return self.stop.is_agreed if self.is_group else self.stop.told
 
 
 class TrainerAdapter(Adapter):
-    """Lightning's Trainer, whose strategy and callbacks do all of this themselves."""
+    """The adapter of Lightning's Trainer, whose strategy and callbacks do the methods' work."""
 
     def hook_steps(
         self, optimizers: Sequence[Optimizer], before_step: BeforeStep
@@ -144,14 +144,17 @@ class TrainerAdapter(Adapter):
         return []
 
     def answer_cut(self, syncers: Sequence[Attachment]) -> None:
-        """`CutRecorder` records it."""
+        """Do nothing, because `CutRecorder` records the cut."""
 
     def must_exit(self) -> bool:
         return False
 
 
 def _shares_batches(model: nn.Module) -> bool:
-    """Whether this rank is not the first of a tensor-parallel group, by the names in its mesh."""
+    """Return whether this rank is in a tensor-parallel group, and is not its first rank.
+
+    The group is recognized by the names of the device mesh's dimensions.
+    """
     meshes: set[Any] = {getattr(one, "device_mesh", None) for one in model.parameters()} - {None}
     return any(
         mesh.get_local_rank(name)

@@ -44,7 +44,7 @@ EVALUATION_PASSES = 2  # forward passes in a row in eval mode without gradients:
 
 
 def is_of_fabric(strategy: Any) -> bool:
-    """Whether it is a strategy object of Fabric's, or of a class derived from one."""
+    """Return whether the strategy's class is one of Fabric's, or is derived from one."""
     return bool(_fabric_classes(strategy))
 
 
@@ -67,7 +67,7 @@ class FabricStrategy:
         max_steps: optimizer steps of the whole schedule. With it a slow or late learner ends
             with the others, and the syncer's defaults fit the length of the run.
         package: the Fabric of which a name is meant; default: the one that is imported.
-        **options: those of `Learner`.
+        **options: the options of `Learner`.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -76,7 +76,7 @@ class FabricStrategy:
     def __new__(
         cls, syncer: Any = None, learner: Any = None, inner: Any = "auto", **options: Any
     ) -> Any:
-        """An object of a class made for `cls` and the class of `inner`."""
+        """Create the strategy with a class that inherits from `cls` and from `inner`'s class."""
         if isinstance(inner, str):
             inner = _by_name(inner, options.get("package"))
         names = [base.__name__ for base in _fabric_classes(inner)]
@@ -113,11 +113,17 @@ class FabricStrategy:
         self._shards = self.options.data == "shard"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """For spawned ranks. The class is made at runtime: pickle keeps the two it is made of."""
+        """Pickle the strategy for spawned ranks by its two base classes.
+
+        Its own class is made at runtime, so pickle cannot name it.
+        """
         return _bare, type(self).__bases__, vars(self)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        """A module that is set up holds its strategy. Its copies share it: there is one learner."""
+        """Copy the strategy, or return it as it is once a module is set up.
+
+        Such a module holds its strategy, and copies of the module must share the one learner.
+        """
         if self._modules:
             return self
         other = memo[id(self)] = object.__new__(type(self))
@@ -128,7 +134,9 @@ class FabricStrategy:
 
     @property
     def learner(self) -> Learner:
-        """For `done`, `steps`, `data_slot`, `paused()` and `load_global()`; after `fabric.setup`.
+        """The script's `Learner`, which is available after `fabric.setup`.
+
+        Use it for `done`, `steps`, `data_slot`, `paused()` and `load_global()`.
 
         Raises:
             RuntimeError: no model and optimizer are set up.
@@ -143,7 +151,7 @@ class FabricStrategy:
 
     @contextlib.contextmanager
     def unsharded(self) -> Iterator[None]:
-        """Loaders that are set up in this block stay whole under `data="shard"`: for validation."""
+        """Exempt loaders that are set up in this block from `data="shard"`, as validation needs."""
         before, self._shards = self._shards, False
         try:
             yield
@@ -153,7 +161,10 @@ class FabricStrategy:
     # ------------------------------------------------------------------ setting up
 
     def _configure_launcher(self) -> None:
-        """Fabric has chosen the devices. One process becomes what it would be without us."""
+        """Configure the launcher, now that Fabric has chosen the devices.
+
+        With `inner="auto"` and one process, become a single-device strategy, as plain Fabric would.
+        """
         this: Any = self
         if not self._is_auto or this.num_nodes * this.num_processes > 1:
             self._inner._configure_launcher()
@@ -167,8 +178,11 @@ class FabricStrategy:
         vars(self).update(vars(single))
 
     def add_scheduler(self, scheduler: Any) -> None:
-        """Make a scheduler follow the run that was not given to `fabric.setup`, which takes none
-        in Lightning 2.5. Call it before the scheduler's first step."""
+        """Make a scheduler follow the run. Call this before the scheduler's first step.
+
+        It is for schedulers that were not given to `fabric.setup`, which takes none in Lightning
+        2.5.
+        """
         self._schedulers.append(scheduler)
         self._add_optimizers()
 
@@ -197,7 +211,10 @@ class FabricStrategy:
         return optimizer
 
     def _add_optimizers(self, *optimizers: Optimizer) -> None:
-        """During training, a new optimizer replaces those that have trained its parameters."""
+        """Register optimizers.
+
+        During training, a new one replaces those that share its parameters.
+        """
         learner, new = self._learner, [one for one in optimizers if one not in self._optimizers]
         if learner is None:
             self._optimizers += new
@@ -214,7 +231,10 @@ class FabricStrategy:
         learner.use(self._optimizers, self._schedulers)
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """The learner joins when the loader is first iterated, and gives it an order of its own."""
+        """Set up a loader, and divide it under `data="shard"`.
+
+        When the loader is first iterated, the learner joins and gives it an order of its own.
+        """
         if self._shards:
             slot = ask_slot(self.options) if self._learner is None else self._learner.slot
             dataloader = slot.shard(dataloader)
@@ -228,7 +248,7 @@ class FabricStrategy:
             return kind.__iter__(loader)  # type: ignore[no-any-return]
 
         def reduce(loader: Any) -> tuple[Any, ...]:
-            """Pickle cannot name a class that is made at runtime."""
+            """Pickle the loader as its original class: pickle cannot name one made at runtime."""
             return object.__new__, (kind,), loader.__getstate__()
 
         hooks = {"__iter__": iterate, "__reduce__": reduce}
@@ -300,7 +320,10 @@ class FabricStrategy:
         learner.resume()
 
     def _plan(self, learner: Learner) -> None:
-        """A learner that joins late ends with the others, if it can know when they do."""
+        """Let a late learner without `max_steps` use the run's, to end with the others.
+
+        If the run has none either, warn and leave the schedulers to the script.
+        """
         if learner.first_step and learner.max_steps is None:
             learner.max_steps = learner.welcome.config.get("max_steps")
         if learner.first_step and learner.max_steps is None:
@@ -313,7 +336,7 @@ class FabricStrategy:
             )
 
     def backward(self, tensor: Tensor, module: Any, *args: Any, **kwargs: Any) -> None:
-        """Its batch is counted; of a closure that is called several times, once."""
+        """Count the batch and run the backward pass. A closure that is repeated counts once."""
         if self._trains and not self._passes_in_step:
             self._start()
             self.learner.saw(self._batch, tensor)
@@ -323,7 +346,10 @@ class FabricStrategy:
         self._inner.backward(tensor, module, *args, **kwargs)
 
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
-        """Then the step boundary: when all optimizers have stepped, or one steps again."""
+        """Step the optimizer.
+
+        A step boundary follows once all have stepped, or one has stepped twice.
+        """
         learner = self.learner
         if learner.has_finished and learner.session is None:
             raise RuntimeError(
@@ -353,8 +379,10 @@ class FabricStrategy:
 
     @functools.cached_property
     def _loop_ends_soon(self) -> bool:
-        """Whether a loop that counts its own steps is at its end within `timeouts.finish` after the
-        run's. It is then left to get there, so that the rest of the script runs."""
+        """Whether a loop that counts its own steps will end within `timeouts.finish` of the run.
+
+        Such a loop may make its remaining steps, so that the rest of the script runs.
+        """
         learner = self.learner
         assert learner.session is not None  # it has not left
         made = max(1, learner.own_steps - learner.restored.get("step", 0))
@@ -363,7 +391,7 @@ class FabricStrategy:
         return is_soon if learner.group is None else bool(learner.group.all_gather([is_soon])[0][0])
 
     def _count_open_batch(self) -> None:
-        """After `loss.backward()`, without Fabric."""
+        """Count a batch for which the script called `loss.backward()`, not `fabric.backward`."""
         if self._batch is not None:
             self.learner.saw(self._batch)
         self._batch = None
@@ -371,7 +399,7 @@ class FabricStrategy:
     # ------------------------------------------------------------------ checkpoints
 
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        """Fabric's, with the learner's state where there is an optimizer's to go on with."""
+        """Save Fabric's checkpoint, and add the learner's state if it includes an optimizer."""
         learner = self._learner
         if learner is not None and _has_optimizer(state):
             state = state | {CHECKPOINT_KEY: learner.state_dict()}
@@ -386,8 +414,11 @@ class FabricStrategy:
         self._inner.save_checkpoint(path, state, *args, **kwargs)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Before training the learner goes on from it. After training its work is uploaded first:
-        the weights are about to be others, for a test."""
+        """Load Fabric's checkpoint. Before training, the learner resumes from it.
+
+        After training, the learner first uploads its work and leaves, since the checkpoint replaces
+        the trained weights.
+        """
         learner = self._learner
         if learner is not None and learner.counter is not None:
             if not learner.counter.has_seen:
@@ -415,8 +446,11 @@ class FabricStrategy:
 
 
 def _set_class(loader: Any, kind: type) -> None:
-    """Under `fabric.launch(function)` a plain assignment would be recorded in the loader, to be
-    pickled with it and repeated on its copies."""
+    """Set the loader's class, bypassing its `__setattr__`.
+
+    Under `fabric.launch(function)` a plain assignment would be recorded in the loader, to be
+    pickled with it and repeated on its copies.
+    """
     object.__setattr__(loader, "__class__", kind)
 
 
@@ -434,7 +468,7 @@ def _has_optimizer(state: Any) -> bool:
 
 
 def _end(learner: Learner, error: BaseException | None) -> None:
-    """The script ends."""
+    """End the learner when the script ends. Without its process group it cannot upload first."""
     if learner.session is None:
         return
     if learner.group is not None and not dist.is_initialized() and not learner.has_finished:

@@ -38,7 +38,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     waits for a learner that evaluates or saves. Tokens are counted in the inputs of the model.
 
     Args:
-        **options: those of `Learner`.
+        **options: the options of `Learner`.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -54,7 +54,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
     @property
     def learner(self) -> Learner:
-        """For `data_slot` and `steps`, from the beginning of `train` on."""
+        """The `Learner`, which has `data_slot` and `steps`. It exists once `train` has begun."""
         if self._learner is None:
             raise RuntimeError(
                 "the learner is asked for before `trainer.train()` has begun; its part of the data "
@@ -63,7 +63,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         return self._learner
 
     def load_global(self, module: nn.Module | None = None) -> None:
-        """After `train`: put the global weights into the model. All ranks call it."""
+        """Put the global weights into the model. Call this on all ranks, after `train`."""
         self.learner.load_global(module)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
@@ -89,7 +89,10 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             )
 
     def _divided_loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
-        """The data set is divided, not the loader: any sampler then works as on the whole."""
+        """Build the training loader from this learner's part of the data set.
+
+        The data set is divided rather than the loader, so that any sampler works unchanged.
+        """
         whole, learner = trainer.train_dataset, self._learner
         has_joined = learner is not None and learner.session is not None
         slot = self.learner.slot if has_joined else ask_slot(self.options)
@@ -119,7 +122,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         return adapter
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Join, from the Trainer's checkpoint if it has loaded one."""
+        """Join the run, resuming from the Trainer's checkpoint if one was loaded."""
         if args.deepspeed:
             raise SettingError(
                 "DeepSpeed cannot be a learner: it steps on copies of the parameters that it keeps "
@@ -168,7 +171,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             self.learner.saw(batch_of(args, kwargs))
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """The step boundary."""
+        """Run the step boundary, and raise `max_steps` if the learner has extra steps to make."""
         self._stop_watching()
         if not self.learner.has_finished:
             self.learner.boundary()
@@ -176,7 +179,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
                 state.max_steps += self.learner.extra_steps  # until `on_step_end`
 
     def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """End with the run, and have the learner's state ready for a checkpoint."""
+        """Stop when the run ends, and keep the learner's state ready for a checkpoint."""
         learner = self.learner
         state.max_steps = learner.max_steps
         own = learner.position() | {"seed": torch.initial_seed()}
@@ -198,7 +201,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             self.learner.pause()
 
     def on_log(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """The Trainer's mean loss goes to the syncer with the next step."""
+        """Record the Trainer's mean loss for the syncer, and finish at the training's last log."""
         learner, logs = self._learner, parts.get("logs") or {}
         if learner is None or learner.counter is None:
             return
@@ -225,7 +228,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
 
 def _calling_trainer() -> Any:
-    """The Trainer whose event this is: callbacks are given its parts, but not itself."""
+    """Find the Trainer in the call stack, since callbacks are given only its parts."""
     frame = inspect.currentframe()
     while frame is not None:
         if isinstance(trainer := frame.f_locals.get("self"), Trainer):

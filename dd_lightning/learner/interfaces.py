@@ -46,7 +46,10 @@ def gloo_group(timeout: timedelta | None) -> dist.ProcessGroup:
 
 
 def route_to(host: str) -> Route | None:
-    """Ask the kernel's routing table; nothing is sent. None where there is no route."""
+    """Look up the route in the kernel's table, without sending.
+
+    Return None if there is no route.
+    """
     try:
         family, *_, target = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

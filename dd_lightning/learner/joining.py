@@ -34,13 +34,13 @@ Session = LearnerSession | FollowingSession
 
 @dataclass(slots=True)
 class Joining:
-    """One rank's way into a run.
+    """Builds and opens the session with which one rank joins a run.
 
     Args:
         restored: the learner's part of the checkpoint that was loaded; empty without one.
-        wants_state: whether another learner's optimizer state is welcome.
-        optimizers: as far as they are made.
-        bound: what ends its loop, as in `Join`.
+        wants_state: whether to ask for another learner's optimizer state.
+        optimizers: the optimizers that exist so far.
+        bound: what ends the learner's loop, as in `Join`.
     """
 
     module: nn.Module
@@ -55,7 +55,7 @@ class Joining:
     _files: bytes = b""  # of the model, on rank 0
 
     def open(self) -> Session:
-        """A session that the syncer has admitted.
+        """Join the run, and return the session once the syncer has admitted the learner.
 
         Raises:
             CannotTakePart: no syncer was reached in time, or it refused.
@@ -98,7 +98,7 @@ class Joining:
         return LearnerSession(first, self._attach_others, lambda: self.adapter.stop.told)
 
     def _make_values(self, is_first: bool = True) -> Any:
-        """For one syncer: ModelValues, of a group GroupValues."""
+        """Make the access to the model's tensors for one syncer: `ModelValues` or `GroupValues`."""
         if self.group is None:
             return ModelValues(self.module, self.optimizers)
         return GroupValues(self.module, self.group, self.adapter.root, is_first, self.optimizers)
@@ -106,7 +106,7 @@ class Joining:
     def _attach(
         self, address: str, join: Join, values: ModelValues, part: Mapping[str, Any] | None
     ) -> Attachment:
-        """To the syncer at this address; it is not dialled yet."""
+        """Make the attachment to the syncer at this address, without connecting yet."""
         options, states = self.adapter.options, StateLink(join.wants_state)
         link = LearnerLink(
             join,
@@ -122,7 +122,7 @@ class Joining:
         return Attachment(comm, states, values, part)
 
     def _attach_others(self, first: Attachment) -> list[Attachment]:
-        """To the other syncers of the run, as the first one tells how many there are."""
+        """Make the attachments to the other syncers, once the first has told their number."""
         _, count = first.config.part
         where, welcome = self.adapter.options.identity.syncer, first.welcome
         addresses = each_syncer(where, count)

@@ -117,7 +117,7 @@ class Learner:
         door: the former name of `adapter`.
         **options:
             syncer: "tcp://HOST:PORT", or the run's folder on shared storage; default: DD_SYNCER.
-                Of several syncers all addresses, with commas between them.
+                If the run has several syncers, give all addresses, separated by commas.
             learner: id, the same after a restart; default: DD_LEARNER, else the host name.
             key: path of this learner's key file (`dd-lightning keys new`); default: DD_KEY.
             tokens: function that counts the tokens of a batch.
@@ -228,7 +228,7 @@ class Learner:
 
     @property
     def num_data_slots(self) -> int:
-        """Into how many parts the data is to be divided."""
+        """The number of parts into which the data is divided."""
         return self.welcome.num_data_slots
 
     @property
@@ -243,14 +243,15 @@ class Learner:
         loss: Tensor | float | None = None,
         batch: Any = None,
     ) -> None:
-        """Call after `optimizer.step()`: sends what the syncer asked for, applies what it sent.
+        """Send what the syncer asked for, and apply what it sent. Call it after `optimizer.step()`.
 
         It may be called after every micro-batch. Only steps that the optimizer really made count.
 
         Args:
-            tokens: that this rank has processed since the last call. Learners count in a merge
+            tokens: how many this rank has processed since the last call. Learners count in a merge
                 by their tokens. Default: those of `batch`, and 1 without one.
-            loss: for `dd-lightning status` and the report. Not waited for on an accelerator.
+            loss: the loss to show in `dd-lightning status` and the report. The learner does not
+                wait for an accelerator to compute it.
 
         Raises:
             SystemExit: the process got SIGTERM.
@@ -290,8 +291,11 @@ class Learner:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Around a validation or a long save: nobody waits for this learner meanwhile. Nothing is
-        exchanged, so the model may hold other weights. One rank may use it alone."""
+        """Keep the run from waiting for this learner during a `with` block.
+
+        Use it around a validation or a long save. Nothing is exchanged meanwhile, so the model may
+        hold other weights. One rank may use it alone.
+        """
         self.pause()
         try:
             yield
@@ -318,9 +322,10 @@ class Learner:
             self.streams.reseed(loader, 1 if self.group is None else self.group.size)
 
     def state_dict(self) -> dict[str, Any]:
-        """What this learner needs to go on after a restart; save it with model and optimizer.
+        """Return the state that this learner needs to resume. Save it with model and optimizer.
 
-        No collective, and the same on all ranks. Of a single process it has the random states.
+        The call makes no collective, and gives the same result on all ranks. For a learner of one
+        process, the state includes the random generators.
         """
         state = self.position()
         if self.session is not None and self.counter is not None:
@@ -328,7 +333,7 @@ class Learner:
         return state if self.adapter.is_group else state | {"rng": checkpoints.rng_states()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from a checkpoint. Call it before the first step, best before entering.
+        """Resume from a checkpoint. Call it before the first step, ideally before the `with` block.
 
         Raises:
             RuntimeError: training has begun.
@@ -353,12 +358,13 @@ class Learner:
                 former.close("")
 
     def load_global(self, module: nn.Module | None = None) -> None:
-        """After the last step: put the global weights into the model, which else keeps its own.
+        """Put the global weights into the model after the last step. All ranks must call this.
 
-        They are as this learner got them last; others may train on. All ranks call it.
+        Without this call the model keeps the learner's own weights. The global weights are the last
+        that this learner has received; other learners may still be training.
 
         Args:
-            module: another one than the model that was trained.
+            module: the module to load them into; default: the model that was trained.
 
         Raises:
             ValueError: nothing was trained, or the module is another kind or in FSDP1's shards.
@@ -420,7 +426,7 @@ class Learner:
             self._watch_forward()
 
     def _place(self, session: Session, earlier: Finished | None) -> None:
-        """Where in its schedule this learner begins. A second training begins its own."""
+        """Set the step at which this learner begins. A second training starts its own schedule."""
         welcome = self.welcome
         self._earlier = earlier if earlier is not None and earlier.is_before(welcome) else None
         if self._earlier is not None:
@@ -442,14 +448,20 @@ class Learner:
             )
 
     def count_own_steps(self) -> None:
-        """The loop ends by a count of its own, as of epochs: it skips nothing, and is not cut off.
-        Call it before the first step."""
+        """Declare that the loop ends by its own count, such as a number of epochs.
+
+        The learner then skips no steps, and the run's end does not cut it off. Call this before the
+        first step.
+        """
         self.bound = BY_ITSELF
         if self.session is not None:
             self.session.bound = BY_ITSELF
 
     def _make_streams(self, session: Session) -> None:
-        """The first learner's first training draws what a plain run would."""
+        """Set up this learner's random streams.
+
+        The first learner's first training draws the same numbers as a plain run would.
+        """
         name = self.adapter.options.identity.learner
         is_first = self.data_slot == 0 and (name == "0" or session.config.learners == 1)
         salt = "" if is_first and not self.first_step else f"{name} {self.first_step}"
@@ -463,8 +475,11 @@ class Learner:
 
     @quiet_on_sigterm()
     def start(self) -> None:
-        """Right before the first forward pass, unless that is done: upload the first weights or
-        take over the global ones, and another learner's optimizer state if this one has none."""
+        """Begin training, unless that is done. Call it right before the first forward pass.
+
+        The learner uploads the run's first weights or loads the global ones. If it has no optimizer
+        state, it takes over another learner's.
+        """
         if self.counter is not None:
             return
         self.join()
@@ -545,7 +560,7 @@ class Learner:
         return self.own_steps + self._idle_steps, self._joined.steps - self.has_finished
 
     def _reset_after_reload(self) -> None:
-        """The optimizers' state belongs to the weights that a reload has replaced."""
+        """Reset the optimizers and warm up again if a reload has replaced the weights."""
         if self._joined.reset_inner:
             self._joined.copies.settle()
             for optimizer in self.optimizers:
@@ -559,7 +574,7 @@ class Learner:
             self._rates.warm_up(algorithm.sync_every)
 
     def _watch_forward(self) -> None:
-        """The first forward passes: `start` comes before them, and their inputs are the batches."""
+        """Hook the first forward passes, to call `start` before them and to digest their inputs."""
         if self._watch is not None:
             return
 
@@ -576,7 +591,10 @@ class Learner:
     # ------------------------------------------------------------------ training
 
     def saw(self, batch: Any, output: Any = None, *, tokens: int | Tensor | None = None) -> None:
-        """A micro-batch was trained on; `output` is its loss, or a mapping that has one."""
+        """Count a micro-batch that was trained on.
+
+        `output` is its loss, or a mapping with the loss.
+        """
         assert self.counter is not None  # started
         if self.counter.in_the_middle and not self.counter.step_is_open:
             self._look_for_unknown_optimizer()
@@ -609,7 +627,7 @@ class Learner:
         return self._joined.steps
 
     def before_step(self, closure: Closure | None = None) -> Closure | None:
-        """An optimizer is about to change the weights: copies of them must be complete.
+        """Wait for pending copies of the weights and run the checks, before an optimizer steps.
 
         Returns:
             The closure that the step is to use.
@@ -620,7 +638,10 @@ class Learner:
         return closure
 
     def boundary(self) -> None:
-        """Between two optimizer steps: all that learner and syncer have for each other."""
+        """Run the step boundary: count the step, send what the syncer asked for, and apply merges.
+
+        If the optimizer has made no step, the session is only polled.
+        """
         session, counter, adapter = self._joined, self.counter, self.adapter
         assert counter is not None  # started
         has_stepped = counter.has_stepped()
@@ -656,8 +677,10 @@ class Learner:
 
     @property
     def spare_steps(self) -> int:
-        """Once the run has ended: how many more steps a loop makes that counts to `max_steps`
-        itself. They are allowed, and change nothing."""
+        """The steps that remain after the run's end for a loop that counts to `max_steps` itself.
+
+        These steps are allowed, and change nothing.
+        """
         session = self._joined
         if self.bound != BY_STEPS or not session.config.algorithm.shares_clock:
             return 0
@@ -676,7 +699,10 @@ class Learner:
         return self._joined.steps - self.own_steps
 
     def _count_unseen(self) -> None:
-        """A step of which no batch was seen. Work without tokens would never be merged."""
+        """Count a step whose batch was not seen as one token, and warn once.
+
+        Work without tokens would never be merged.
+        """
         self.saw(None, tokens=1)
         if not self._has_uncounted:
             self._has_uncounted = True
@@ -710,7 +736,10 @@ class Learner:
             self._watch.remove()
 
     def _count_skipped(self) -> None:
-        """Raises RuntimeError where no step is ever made: the loop would not end."""
+        """Count a boundary without an optimizer step.
+
+        Raises RuntimeError after too many in a row, since the loop would never end.
+        """
         self._skipped += 1
         if self.adapter.most_skipped is None or self._skipped < self.adapter.most_skipped:
             return
@@ -728,16 +757,16 @@ class Learner:
         )
 
     def is_done_at(self, steps: int) -> bool:
-        """Whether the loop is to end after so many steps of the schedule."""
+        """Return whether the loop is to end after so many steps of the schedule."""
         return bool(self._joined.finish_reason) or 0 < (self.max_steps or 0) <= steps
 
     def pause(self) -> None:
-        """The beginning of `paused`."""
+        """Tell the syncer not to wait for this learner until `resume`."""
         if self.session is not None and self.counter is not None and not self.has_finished:
             self.session.stand_aside()
 
     def resume(self) -> None:
-        """The end of `paused`."""
+        """Take part in the run again after `pause`."""
         if self.session is not None:
             self.session.resume()
 
@@ -779,7 +808,10 @@ class Learner:
             check.after_finish()
 
     def _refuse_uncounted_training(self) -> None:
-        """The last batches have led to no step. That is an error if they did train the model."""
+        """Raise RuntimeError if the model was trained by steps that the learner did not see.
+
+        If no step was seen and the weights are unchanged, only warn.
+        """
         if len(self._unknown) > 1:  # the first may be a wrapper's, around the last counted step
             raise RuntimeError(UNKNOWN_OPTIMIZER.format(name=self._unknown[-1]))
         if not self._has_stepped and self.trail.has_moved:
@@ -788,14 +820,14 @@ class Learner:
             self._warn(NEVER_STEPPED)
 
     def holds_other_weights(self) -> bool:
-        """Whether the weights were replaced since the last step. All ranks call it."""
+        """Return whether the weights were replaced since the last step. All ranks call it."""
         if self.group is None:
             return self.trail.is_replaced
         reshard(self.adapter.root or self._module)
         return any(row[0] for row in self.group.all_gather([self.trail.is_replaced]))
 
     def end(self, error: BaseException | None = None) -> None:
-        """`finish` unless an error has ended the loop, then `leave`."""
+        """Upload the last work unless an error has ended the loop, and then leave the run."""
         is_in_order = error is None or (isinstance(error, SystemExit) and not error.code)
         if self.session is not None and is_in_order:
             try:
@@ -839,7 +871,7 @@ class Learner:
         session.close(reason if says_goodbye else "")
 
     def _remember(self, module: nn.Module) -> None:
-        """A later training in this process may go on with these weights."""
+        """Remember a sample of the weights, which a later training in this process may reuse."""
         if (finished := FINISHED.get(self.adapter.options.identity)) is not None:
             if self.group is not None and dist.is_initialized():
                 reshard(module)
@@ -849,7 +881,7 @@ class Learner:
 
     @property
     def welcome(self) -> Welcome:
-        """What the syncer said when it admitted this learner; joins if that has not happened."""
+        """The syncer's answer to this learner's join. Reading it joins the run if necessary."""
         if self.session is None and self.has_finished and self._last_welcome is not None:
             return self._last_welcome
         self.join()
@@ -857,7 +889,7 @@ class Learner:
         return self._joined.welcome
 
     def position(self) -> dict[str, Any]:
-        """`state_dict` without the random states: numbers and strings."""
+        """Return `state_dict` without the random states, which leaves only numbers and strings."""
         if (session := self.session) is None and self._last_state:
             return dict(self._last_state)
         state = {"run_id": "", "step": 0, "start_step": 0, "data_position": 0}
@@ -889,12 +921,12 @@ class Learner:
         return self.session
 
     def _say(self, message: Message) -> None:
-        """To the first syncer; of a group, only rank 0 does."""
+        """Send a message to the first syncer. In a group, only rank 0 sends it."""
         for syncer in self._joined.syncers[:1]:
             syncer.say(message)
 
     def _warn(self, text: str) -> None:
-        """In this learner's log, and among the run's warnings."""
+        """Log a warning, and add it to the run's warnings."""
         warn(text, self._say)
 
     def _named(self, module: nn.Module) -> nn.Module:

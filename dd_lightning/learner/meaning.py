@@ -47,7 +47,7 @@ def tokenizer_of(options: Options, *owners: Any) -> Any:
 
 
 def with_datamodule(options: Options, module: nn.Module, data: Any) -> Options:
-    """The options with what a LightningDataModule knows: `skip_to`, its tokenizer and meaning."""
+    """Return the options with a LightningDataModule's `skip_to`, tokenizer and meaning."""
     meaning = _stated(data) | dict(options.meaning or {})
     return dataclasses.replace(
         options,

@@ -112,8 +112,11 @@ class StepRates:
         self._applied = _rates_of(optimizer)
 
     def _present_factor(self) -> float:
-        """A rise in any one group must show, whether toward its configured rate or beyond it. A
-        rate that was set by hand counts only up to the configured one, since it may be a fault."""
+        """Return the present learning rates relative to the configured ones, as one factor.
+
+        A rise in any one group must show, whether toward its configured rate or beyond it. A rate
+        that was set by hand counts only up to the configured one, since it may be a fault.
+        """
         shares = []
         for place, rate in self._rates.items():
             if rate > 0 and (configured := self._configured_rate(place)):

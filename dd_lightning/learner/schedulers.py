@@ -64,11 +64,11 @@ class Schedule:
         raise NotImplementedError
 
     def look(self, made: int) -> bool:
-        """Count the steps that the script has made of it, and return whether there were any."""
+        """Count the scheduler steps that the script has made, and return whether there were any."""
         return False
 
     def target(self, position: int) -> int:
-        """Return the number of its steps that belongs to the position."""
+        """Return the number of scheduler steps that belongs to the position."""
         raise NotImplementedError
 
     def step(self, position: int) -> None:
@@ -77,21 +77,21 @@ class Schedule:
 
     @property
     def last(self) -> float:
-        """The highest count to which it may be moved."""
+        """The highest step count to which the scheduler may be moved."""
         return self.most
 
     @property
     def can_jump(self) -> bool:
-        """Whether its rates depend on its count alone, so that steps can be left out."""
+        """Whether the scheduler's rates depend on its count alone, so it can skip steps."""
         return type(self.scheduler) is lr_scheduler.LambdaLR or self.is_told_its_count
 
     @property
     def is_told_its_count(self) -> bool:
-        """Whether it is of timm's kind, which keeps no count."""
+        """Whether the scheduler keeps no count and is given one at each step, as timm's are."""
         return hasattr(self.scheduler, "step_update") and hasattr(self.scheduler, "t_in_epochs")
 
     def jump(self, count: int) -> None:
-        """Set its count without computing rates."""
+        """Set the scheduler's step count without computing rates."""
         self.at = count
         if self._counter is not None:
             self._counter.last_epoch = count
@@ -102,7 +102,7 @@ class Schedule:
         self.at = 0
 
     def attributes(self) -> Attributes:
-        """Return a shallow copy of its state, for `restore`."""
+        """Return a shallow copy of the scheduler's state, for `restore`."""
         return [dict(vars(part)) for part in self.parts]
 
     def restore(self, at: int, attributes: Attributes) -> None:
@@ -115,7 +115,7 @@ class Schedule:
                     vars(part)[name] = value
 
     def drives(self, index: int, group: dict[str, Any]) -> bool:
-        """Return whether this is its optimizer's group of that index. True if that is unknown."""
+        """Return whether the scheduler's optimizer has this group at `index`; True if unknown."""
         groups = getattr(getattr(self.scheduler, "optimizer", None), "param_groups", None)
         return groups is None or (index < len(groups) and groups[index] is group)
 
@@ -207,7 +207,10 @@ class WatchedSchedule(Schedule):
         return bool(size)
 
     def _learn(self, made: int, size: int) -> None:
-        """A single surplus of calls is not counted: a gradient scaler has skipped steps."""
+        """Update the loop's habit after it has stepped the scheduler `size` times.
+
+        A single surplus of calls is not counted: it means that a gradient scaler has skipped steps.
+        """
         habit = self._habit
         before = (habit.size, habit.period)
         habit.calls += habit.size
@@ -264,7 +267,7 @@ def _with_nested(scheduler: Any) -> Iterator[Any]:
 
 
 def _restart(scheduler: Any) -> None:
-    """Repeat the first step, which its constructor has made."""
+    """Reset a scheduler, and repeat the first step that its constructor has made."""
     for part in _with_nested(scheduler):
         part.last_epoch = -1
         if isinstance(part, lr_scheduler.CosineAnnealingWarmRestarts):

@@ -154,7 +154,7 @@ class Schedules:
         return by_script
 
     def accept_rates(self) -> None:
-        """Take the present rates for the work of the schedulers."""
+        """Record the present rates as set by the schedulers, not by hand."""
         self._rates = {place: as_number(group.get("lr")) for place, group in self._groups()}
 
     def is_set_by_hand(self, place: Place) -> bool:
@@ -201,7 +201,10 @@ class Schedules:
         return None
 
     def _step(self, schedule: Schedule, passed: int, position: int) -> bool:
-        """Return False if the scheduler refuses: the script may have meant to replace it by now."""
+        """Step a scheduler, and return False if it refuses.
+
+        The script may have meant to replace the scheduler by now.
+        """
         for part in schedule.parts:  # else torch warns that no optimizer step came first
             if hasattr(part, "optimizer"):
                 part.optimizer._opt_called = True
@@ -242,7 +245,7 @@ class Schedules:
         return 0
 
     def _hold_added(self, position: int) -> None:
-        """A group that was added during training keeps its first rate until its position."""
+        """Keep each added group at its first rate, up to the position at which it was added."""
         for place, (added_at, options) in self._added.items():
             if position <= added_at and _drives(self._followed, place):
                 _set_options(place, options)

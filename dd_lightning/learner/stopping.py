@@ -53,7 +53,7 @@ class SignalStop:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def obey(self) -> None:
-        """The loop is to end after this step."""
+        """Make the loop end after this step."""
         self.is_agreed = True
 
     def _note(self, number: int, frame: FrameType | None) -> None:
@@ -92,10 +92,10 @@ class TrainerStop:
             ]
 
     def release(self) -> None:
-        """Lightning restores the handlers."""
+        """Do nothing, because Lightning restores the handlers."""
 
     def obey(self) -> None:
-        """Lightning's loop ends before the next batch, on every rank."""
+        """Make Lightning's loop end before the next batch. Every rank calls this."""
         self._connector.received_sigterm = True
 
     def _note(self, number: int, frame: FrameType | None) -> None:

@@ -100,7 +100,10 @@ class TrainerLoops:
 
     @contextlib.contextmanager
     def _limit_of_the_run(self) -> Iterator[None]:
-        """No code of the script runs while Lightning compares its step with this limit."""
+        """Replace the loop's `max_steps` in a `with` block, so that the run decides when it ends.
+
+        No code of the script runs while Lightning compares its step with this limit.
+        """
         loop = self._trainer.fit_loop.epoch_loop
         given = loop.max_steps
         if self._is_training():
@@ -139,8 +142,11 @@ class TrainerLoops:
 
     @contextlib.contextmanager
     def _updating(self, interval: str, is_for_plateau: bool) -> Iterator[None]:
-        """The Trainer steps its schedulers. In a learner that has strayed from its own count,
-        those steps give way to the ones that lead to its position."""
+        """Wrap the Trainer's update of its schedulers.
+
+        If the learner has strayed from its own count, the Trainer's scheduler steps are replaced by
+        those that lead to the learner's position.
+        """
         configs = self._trainer.lr_scheduler_configs
         has_work = any(one.reduce_on_plateau or not is_for_plateau for one in configs)
         if not (has_work and self._is_automatic and self._has_started):

@@ -31,7 +31,7 @@ class Epoch(NamedTuple):
         return -(-self.batches // self.accumulated)
 
     def calls(self, steps: int, frequency: int) -> int:
-        """Return how many of its first steps end at a batch whose number `frequency` divides."""
+        """Count how many of the first steps end at a batch whose number `frequency` divides."""
         batches = min(steps * self.accumulated, self.batches)
         is_last_one_too = batches % self.accumulated and not batches % frequency
         return batches // math.lcm(self.accumulated, frequency) + bool(is_last_one_too)

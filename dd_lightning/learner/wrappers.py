@@ -24,7 +24,7 @@ class UncopiedHook:
 
 
 def unwrapped(model: nn.Module) -> nn.Module:
-    """The module inside DDP's, `torch.compile`'s and Fabric's wrappers."""
+    """Return the module inside DDP's, `torch.compile`'s and Fabric's wrappers."""
     while True:
         if isinstance(model, DistributedDataParallel | nn.DataParallel):
             model = model.module

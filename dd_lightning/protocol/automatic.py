@@ -17,13 +17,15 @@ LR_OF_OWN_OPTIMIZER = 0.7  # the rule is about SGD's gain, and says nothing of o
 
 
 def momentum_for(merges: float) -> float:
-    """Outer momentum where each fragment is merged so often: its memory stays a small part of
-    the run."""
+    """Return the outer momentum for a run in which each fragment is merged so many times.
+
+    The momentum's memory stays a small part of the run.
+    """
     return MOST_MOMENTUM * merges / (merges + HALF_MOMENTUM_MERGES)
 
 
 def gain_for(momentum: float, learners: int) -> float:
-    """lr / (1 - momentum): how far the global weights move when the learners move by 1.
+    """Return the gain lr / (1 - momentum): how far the global weights move if learners move by 1.
 
     The gain multiplies the inner learning rate. So it is 1 for one learner, and grows only as
     learners and momentum average noise out.
@@ -37,8 +39,8 @@ def decide(
     """Return values for the settings in `names`, which suit the other settings of `algorithm`.
 
     Args:
-        steps: of each learner; None: unknown.
-        learners: planned; None: unknown.
+        steps: the steps of each learner, or None if unknown.
+        learners: the planned number of learners, or None if unknown.
     """
     size = 12 if steps is None or steps < SHORT_RUN_STEPS else 24
     sync_every = size if "sync_every" in names else algorithm["sync_every"]
@@ -75,5 +77,5 @@ def with_values(algorithm: Mapping[str, Any], values: Mapping[str, Any]) -> dict
 
 
 def _is_below(value: Any, bound: float) -> bool:
-    """Whether the rule can use it. `check_outer` refuses the rest, in the user's own words."""
+    """Return whether `value` is a number in [0, bound). `check_outer` refuses other values."""
     return isinstance(value, int | float) and 0 <= value < bound

@@ -30,7 +30,7 @@ CRASH_COST = (
 
 
 def mirror_interval_s(config: SyncerConfig) -> float:
-    """The least time between two periodic copies to the mirror."""
+    """Return the least time between two periodic copies to the mirror."""
     if config.mirror_every_s is None:
         return CHECKPOINTS_A_COPY * config.least_checkpoint_s
     return config.mirror_every_s
@@ -48,20 +48,20 @@ class Job:
     retry_s: float = 0.0  # it does not begin before
 
     def is_due(self, now: float) -> bool:
-        """Whether it is to begin."""
+        """Return whether the job is wanted, is not in flight, and has waited out its back-off."""
         return self.wanted and not self.in_flight and now >= self.retry_s
 
     def begin(self, now: float) -> None:
-        """It is handed to the driver."""
+        """Record that the job was handed to the driver."""
         self.wanted, self.in_flight, self.began_s = False, True, now
 
     def succeeded(self, now: float) -> None:
-        """The driver has done it."""
+        """Record that the driver has done the job, and reset the back-off."""
         self.in_flight, self.failures, self.retry_s = False, 0, 0.0
         self.longest_s = max(self.longest_s, now - self.began_s)
 
     def failed(self, now: float) -> None:
-        """It is wanted again, after a pause."""
+        """Record a failure, and schedule another try after a pause."""
         self.in_flight, self.wanted = False, True
         self.retry_s = now + min(RETRY_S[0] * 2.0 ** min(self.failures, 16), RETRY_S[1])
         self.failures += 1
@@ -92,7 +92,7 @@ class Checkpoints:
         self._is_mirror_behind = False
 
     def request(self) -> None:
-        """Have one written as soon as no merge is under way."""
+        """Request a checkpoint, which is written as soon as no merge is under way."""
         self.write.wanted = True
 
     def request_copy(self) -> None:
@@ -100,8 +100,7 @@ class Checkpoints:
         self.copy.wanted = True
 
     def request_if_due(self, now: float) -> None:
-        """The periodic one, `checkpoint_every_s` after the last if anything was merged since; and
-        a snapshot at once."""
+        """Request a checkpoint if there are new merges, and the interval or a snapshot is due."""
         has_news = self.run.merges > max(0, self.saved_merges)
         is_due = now >= self._due_s and self.run.merges >= self._due_merges
         if has_news and (is_due or self._is_snapshot_due()) and not self.write.in_flight:
@@ -137,7 +136,7 @@ class Checkpoints:
         return every is not None and self.run.tokens_merged // every > self._saved_tokens // every
 
     def _state(self) -> dict[str, Any]:
-        """The run's, with what the history says of a checkpoint."""
+        """Return the run's state, with the mean loss and the snapshot mark for the history."""
         run, state = self.run, self.run.state()
         means = [sum(one.losses) / len(one.losses) for one in run.live if one.losses]
         if means and math.isfinite(sum(means)):
@@ -149,7 +148,7 @@ class Checkpoints:
         return state
 
     def request_last(self) -> bool:
-        """Have all merges saved. Returns whether a checkpoint is still to come."""
+        """Request a checkpoint of all merges, and return whether one is still to be written."""
         run, write = self.run, self.write
         unsaved = run.initialized and self.saved_merges < run.merges
         if unsaved and not (write.in_flight and self._asked_merges >= run.merges):
@@ -157,15 +156,21 @@ class Checkpoints:
         return unsaved or write.in_flight
 
     def request_for(self, learner: str) -> bool:
-        """Have it saved that a learner has finished, with all its work: a syncer that is resumed
-        from an older checkpoint would wait for it. Returns whether that is still to come."""
+        """Request a checkpoint that records a learner as finished, with all its work.
+
+        Returns whether that checkpoint is still to be written. A syncer that is resumed from an
+        older one would wait for the learner.
+        """
         is_saved = learner in self.saved_finished and self.saved_merges >= self.run.merges
         if not is_saved and not self.write.in_flight:
             self.request()
         return not is_saved
 
     def hand_out(self, now: float, *, merges_follow: bool = True) -> None:
-        """Begin what is due. `merges_follow` is False for a syncer that moves."""
+        """Hand the jobs that are due to the driver.
+
+        `merges_follow` is False if the syncer is moving.
+        """
         run = self.run
         if run.initialized and self.write.is_due(now) and self.rounds.pause_merges():
             self.write.begin(now)
@@ -195,7 +200,7 @@ class Checkpoints:
                 self.run.report_problem(key, text)
 
     def written(self, state: dict[str, Any], now: float) -> None:
-        """The checkpoint with that state is on disk."""
+        """Record that the checkpoint with this state is on disk, and plan the next one."""
         run = self.run
         self.write.succeeded(now)
         self.saved_merges = max(self.saved_merges, state["merges"])
@@ -209,8 +214,11 @@ class Checkpoints:
         run.end_problem(DISK, "checkpoints are written again")
 
     def not_written(self, reason: str, now: float, is_disk_full: bool = False) -> None:
-        """The disk did not take it. Nothing is lost yet: learners that have finished stay until
-        one is written, at most `timeouts.flush`."""
+        """Report that a checkpoint could not be written, and schedule another try.
+
+        Nothing is lost yet: finished learners stay until one is written, at most for
+        `timeouts.flush`.
+        """
         self.write.failed(now)
         self._is_disk_full = is_disk_full
         self.run.report_problem(
@@ -218,7 +226,10 @@ class Checkpoints:
         )
 
     def copied(self, now: float, error: str = "") -> None:
-        """The mirror is up to date; or `error` says why not."""
+        """Record the end of a copy to the mirror.
+
+        With an `error`, report it and try again later.
+        """
         if not error:
             self.copy.succeeded(now)
             self.run.end_problem(MIRROR, "the mirror is up to date again")
@@ -229,13 +240,13 @@ class Checkpoints:
         )
 
     def last_write_s(self, least_s: float) -> float:
-        """How long the last checkpoint may take: by those before it, or else by its size."""
+        """Return the time allowed for the final checkpoint, by earlier writes or by its size."""
         return max(least_s, 3 * self.write.longest_s or self.run.whole_state_s)
 
     def last_copy_s(self, least_s: float) -> float:
-        """How long the last copy may go without progress."""
+        """Return how long the final copy to the mirror may go without progress."""
         return max(least_s, 3 * self.copy.longest_s, 2 * self.run.whole_state_s)
 
     def deadlines(self) -> list[float]:
-        """When a failed job is tried again."""
+        """Return the times at which failed jobs are tried again."""
         return [job.retry_s for job in (self.write, self.copy) if job.wanted and job.failures]

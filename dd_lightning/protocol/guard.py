@@ -33,7 +33,7 @@ class Measured:
     """The sizes of one contribution.
 
     Attributes:
-        size: of its outer gradient.
+        size: the root mean square of its outer gradient.
         span: the training that it covers, in units of `sync_every` steps.
         buffers: the size of each tensor that is averaged without the outer optimizer.
         rate_factor: the highest learning rate that its learner's schedule has reached, relative
@@ -48,12 +48,12 @@ class Measured:
 
     @property
     def least(self) -> float:
-        """The smallest size per span that explains it: all its steps went the same way."""
+        """The contribution's size per span if all its steps went the same way: a lower bound."""
         return self.size / max(1.0, self.span)
 
     @property
     def typical(self) -> float:
-        """Its size per span, if its steps were a random walk."""
+        """The contribution's size per span if its steps were a random walk."""
         return self.size / math.sqrt(self.span)
 
 
@@ -198,7 +198,10 @@ class Guard:
         global_size: Callable[[str | None], float],
         can_defer: bool,
     ) -> Finding | None:
-        """Statistics follow a learner's data, so its first ones may be of almost any size."""
+        """Return a finding if one of the contribution's buffers is an outlier, and None otherwise.
+
+        Statistics follow a learner's data, so its first ones may be of almost any size.
+        """
         assert self.ratio is not None
         history = self._history[fragment]
         is_known = self.knows(fragment) and one.learner in history.senders

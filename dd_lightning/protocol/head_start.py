@@ -18,7 +18,7 @@ LEAST_STEPS = 3  # that a learner makes in H of the run's, to be waited for
 
 
 def slow_ones(run: RunState, members: Sequence[Member]) -> list[Member]:
-    """Return those of these learners that get a head start."""
+    """Return those of the learners that are slow enough to get a head start."""
     algorithm, links = run.config.algorithm, run.links
     least_s = SLOW * min(filter(None, map(_step_s, members)), default=0.0)
     most_s = run.step_s * max(SLOW, algorithm.sync_every / LEAST_STEPS)
@@ -33,12 +33,12 @@ def slow_ones(run: RunState, members: Sequence[Member]) -> list[Member]:
 
 
 def head_start_s(run: RunState, members: Sequence[Member]) -> float:
-    """Return by how much a round may take longer for them."""
+    """Return how much longer a round may take because of the slow learners."""
     return max((_lead_s(run, one) for one in slow_ones(run, members)), default=0.0)
 
 
 def answers_at(run: RunState, members: Sequence[Member], now: float) -> float:
-    """Return when the last of them can answer a pull that leaves now; without any, `now`."""
+    """Return when the last slow learner can answer a pull sent now, or `now` if none is slow."""
     times = [now]
     for one in slow_ones(run, members):
         ends_s = one.stepped_s + _step_s(one)  # its present step, as the syncer will hear of it

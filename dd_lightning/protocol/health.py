@@ -123,7 +123,7 @@ class Health:
 
     @property
     def are_all_kept_out(self) -> bool:
-        """Whether that is so of every learner that has joined."""
+        """Whether learners have joined, and all of them are kept out."""
         members = self.run.members.values()
         return bool(members) and all(self.kept_out(one.join) for one in members)
 

@@ -83,7 +83,10 @@ class LossWatch:
         self.declare(state.get(RUINED, ""))
 
     def declare(self, ruined: str) -> None:
-        """Say that the run is ruined, and why; or with "" that it no longer is."""
+        """Declare the run ruined for this reason.
+
+        An empty reason declares that it has recovered.
+        """
         if bool(ruined) == bool(self.ruined):
             return
         self.ruined = ruined

@@ -7,7 +7,7 @@ from dd_lightning.protocol.run_state import RunState
 
 
 class LostWork:
-    """The losses that wait for a round to close. `accounts.py` keeps the sums."""
+    """Holds lost tokens until their round closes. `accounts.py` keeps the sums."""
 
     def __init__(self, run: RunState) -> None:
         self.run = run

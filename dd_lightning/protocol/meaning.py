@@ -31,11 +31,11 @@ class Meaning:
     files: str = ""
 
     def differing(self, join: Join) -> list[str]:
-        """The fields in which this learner has another value than the run."""
+        """Return the names of the fields in which this learner has another value than the run."""
         return [name for name, own in join.meaning.items() if self.fields.get(name, own) != own]
 
     def objection(self, join: Join) -> str | None:
-        """Why this learner is refused, or None."""
+        """Return why this learner is refused, or None."""
         patterns = (*HARMLESS, *self.may_differ, *join.may_differ)
         refused = [
             name

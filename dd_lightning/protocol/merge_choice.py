@@ -34,7 +34,7 @@ class Choice:
     """The choice for one merge. Its text is such as "adaptive strips=2 tile=1024 bf16=0".
 
     Args:
-        strips: into how many the widest matrix is cut; 0: nothing is whitened.
+        strips: into how many strips the widest matrix is cut; 0: nothing is whitened.
         tile: the most rows of a strip.
     """
 

@@ -135,12 +135,12 @@ class MergeCost:
         return next(fit, 0)
 
     def describe(self, strips: int) -> str:
-        """Return words that complete "merges are ..."."""
+        """Describe how the run merges, in words that complete "merges are ..."."""
         if strips > 1:
             return f"whitened in strips of {self.tile(strips):,} rows"
         return "whitened" if strips else "not whitened"
 
     def remedy(self, contributions: int, step_s: float) -> str:
-        """Return what lets the syncer whiten whole matrices."""
+        """Return advice on what the syncer needs to whiten whole matrices."""
         needed = self.threads_needed(contributions, step_s)
         return f"whole matrices need {needed} free cores at the syncer, and merge_threads={needed}"

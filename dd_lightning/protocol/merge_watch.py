@@ -45,7 +45,10 @@ class MergeWatch:
             self._verdict_s = now
 
     def is_news(self, refusal: str, now: float) -> bool:
-        """Whether to warn of this refusal; attempts to join follow each other every second."""
+        """Return whether to warn of this refusal, which is False if it was warned of recently.
+
+        Attempts to join follow each other every second.
+        """
         if now < self._refusals.get(refusal, -math.inf) + SAME_REASON_S:
             return False
         if len(self._refusals) >= MOST_REASONS:

@@ -81,7 +81,7 @@ class RunProgress:
         return max(2, self.run.config.algorithm.sync_every // 3, jitter)
 
     def follows(self, member: Member) -> bool:
-        """Whether the learner's schedule follows the run's progress."""
+        """Return whether the learner's schedule follows the run's progress."""
         return self.run.config.algorithm.shares_clock and member.bound == BY_STEPS
 
     def target(self, member: Member) -> int:
@@ -92,11 +92,11 @@ class RunProgress:
         return int(length * min(1.0, self.run.tokens_merged / budget))
 
     def begin_anew(self, position: int) -> None:
-        """A syncer that has stayed gets another training, which begins at that position."""
+        """Reset the run's progress to `position`, as the syncer begins another training."""
         self.run.progress, self.run.is_at_its_end, self.end = position, False, None
 
     def place(self, member: Member) -> int | None:
-        """Return where a new process begins its schedule; None: where it would by itself."""
+        """Return where a new process begins its schedule, or None to leave that to the process."""
         run, join = self.run, member.join
         if member.reload:
             self._undone.add(member.learner)
@@ -137,7 +137,7 @@ class RunProgress:
     # ------------------------------------------------------------------ reports
 
     def reported(self, member: Member, message: Progress, steps: int, now: float) -> None:
-        """The learner has made so many `steps` since its last report."""
+        """Take a report of `steps` new steps: advance the run, and correct the learner."""
         run, pace = self.run, member.pace
         member.bound = message.bound or member.bound
         # not its first step, which may compile for minutes or find its batch ready
@@ -181,7 +181,10 @@ class RunProgress:
         )
 
     def _voters(self, now: float) -> list[Member]:
-        """Learners whose steps move the run. One that pauses counts for `timeouts.round`."""
+        """Return the learners whose steps move the run.
+
+        A paused one counts for `timeouts.round`.
+        """
         since_s = now - self.run.config.timeouts.round
         found = [
             one
@@ -192,7 +195,7 @@ class RunProgress:
         return [one for one in found if self.follows(one)] or found
 
     def _advance(self, member: Member, now: float) -> None:
-        """The run is as far as the learners are that bring most of the tokens."""
+        """Advance the run to the step reached by the learners that bring most of the tokens."""
         run = self.run
         if not (voters := [one for one in self._voters(now) if not self.ends(one)]):
             return
@@ -210,7 +213,7 @@ class RunProgress:
         member.pace.lead = min(max(member.pace.lead or 0, least), most)
 
     def is_ahead(self, member: Member) -> bool:
-        """Whether the learner steps faster than the run moves. Rounds do not follow it."""
+        """Return whether the learner steps much faster than the run. Rounds do not follow it."""
         step_s = member.pace.step_s or math.inf
         return self.follows(member) and 1.5 * step_s < self.run.step_s
 
@@ -318,7 +321,7 @@ class RunProgress:
     # ------------------------------------------------------------------ the end
 
     def finished(self, member: Member, now: float) -> None:
-        """The learner's loop has come to its end. If the run is there too, it ends."""
+        """Record that a learner's loop has ended, and end the run if it has come about as far."""
         run, position = self.run, member.pace.position
         if member.learner in self._undone and position > run.progress + self.slack:
             remedy = "When the run has ended, roll its folder back and resume it"
@@ -335,13 +338,13 @@ class RunProgress:
             run.is_at_its_end = all(map(self.ends, run.members.values()))
 
     def ends(self, member: Member) -> bool:
-        """Whether the run's end is also the end of this learner's schedule."""
+        """Return whether the run's end is also the end of this learner's schedule."""
         if self.end is None or not self.follows(member):
             return False
         return self.run.has_met_budget or (member.join.max_steps or 0) <= (self.end.max_steps or 0)
 
     def ends_soon(self, member: Member) -> bool:
-        """Whether the learner ends with the run, or by its own count within H steps."""
+        """Return whether the learner ends with the run, or by its own count within H steps."""
         if (end := self.end) is None:
             return False
         is_near = 0 <= end.position - member.pace.position <= self.run.config.algorithm.sync_every
@@ -365,7 +368,7 @@ def _tokens_per_s(member: Member) -> float:
 
 
 def _reached_by_most(members: Sequence[Member], value: Callable[[Member], float]) -> float:
-    """The median of a value, weighted by the learners' tokens a second."""
+    """Return the median of a value, weighted by the learners' tokens per second."""
     ranked = sorted(((value(one), _tokens_per_s(one)) for one in members), reverse=True)
     missing = MAJORITY * sum(weight for _, weight in ranked)
     for reached, weight in ranked:

@@ -26,8 +26,8 @@ def rolled_back(
 
     Args:
         target, newest: the core's states in two checkpoints.
-        epoch: above all that the run has had.
-        number: of this rollback, the same at all syncers of the run.
+        epoch: a start number above all that the run has had.
+        number: the number of this rollback, the same at all syncers of the run.
     """
     state = deepcopy({"past": {}, **target, **{key: newest[key] for key in GO_ON if key in newest}})
     for mark in ("cut", "snapshot"):  # of the older file alone

@@ -26,7 +26,7 @@ class _SinceMerge:
 
 
 class Stalls:
-    """A stall is a problem of the run until that learner is merged again, or is gone."""
+    """Reports each stall as a problem of the run, until that learner is merged again or is gone."""
 
     def __init__(self, run: RunState) -> None:
         self.run = run
@@ -34,7 +34,7 @@ class Stalls:
         self._due_s = 0.0
 
     def uploaded(self, member: Member) -> None:
-        """A contribution has arrived, whatever becomes of it."""
+        """Count a contribution that has arrived, whether or not it will be merged."""
         if since := self._since.get(member.learner):
             since.uploads += 1
 

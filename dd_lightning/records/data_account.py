@@ -51,11 +51,11 @@ class Account:
             _add_examples(entry, [mask(name)])
 
     def count(self, kind: str) -> int:
-        """How many are noted under `kind`, for whatever reason."""
+        """Return how many files or samples are noted under `kind`, for whatever reason."""
         return sum(entry["count"] for entry in self.notes.get(kind, {}).values())
 
     def add(self, other: Account) -> None:
-        """Add another reader's. All list the same files, so those left out count once."""
+        """Add another reader's account. All list the same files, so files left out count once."""
         if other.sources:  # those that were read from a file are masked
             known = mask(self.sources)
             self.sources += [source for source in other.sources if mask(source) not in known]
@@ -77,7 +77,7 @@ class Account:
         self.notes["left_out"] = {f"{why}, {dataset}": entry for why, entry in reasons.items()}
 
     def lines(self) -> list[str]:
-        """The account in sentences, for a terminal."""
+        """Return the account in sentences, for a terminal."""
         lines = [_describe(source) for source in self.sources]
         if self.held_out:
             lines.append(f"held out: {mask_text(self.held_out)}")
@@ -89,7 +89,7 @@ class Account:
         return ["".join(c if c.isprintable() else ascii(c)[1:-1] for c in line) for line in lines]
 
     def lines_of(self, kind: str) -> list[str]:
-        """One sentence for each reason that is noted under `kind`."""
+        """Return one sentence for each reason that is noted under `kind`."""
         lines = []
         for reason, entry in self.notes.get(kind, {}).items():
             shown = entry["examples"][:3]
@@ -98,7 +98,7 @@ class Account:
         return lines
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values: `data` of `summary.json`."""
+        """Return the account as plain values, which are `data` in `summary.json`."""
         return {
             "sources": mask(self.sources),
             "read": dict(self.read),
@@ -110,7 +110,7 @@ class Account:
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> Account:
-        """The inverse of `to_dict`."""
+        """Build an account from the result of `to_dict`."""
         notes = {kind: values[kind] for kind in KINDS}
         read = Counter(values["read"])
         return cls(list(values["sources"]), read, values["epochs"], values["held_out"], notes)
@@ -135,7 +135,7 @@ class Account:
 
 
 def read_account(run_dir: str | os.PathLike[str]) -> Account | None:
-    """The sum of all accounts in a run's folder; None where its task keeps none."""
+    """Return the sum of all accounts in a run's folder; None where its task keeps none."""
     pattern = f"{ACCOUNT}*.json"
     run = Path(run_dir)
     files = [*sorted(run.glob(pattern)), *sorted(run.glob(f"learners/*/{pattern}"))]

@@ -52,7 +52,10 @@ class RunningSummary:
         self._thread.join(EVERY_S)
 
     def finish(self) -> dict[str, Any]:
-        """The summary of the whole tape. Raises TapeError or OSError if that cannot be read."""
+        """Return the summary of the whole tape.
+
+        Raises TapeError or OSError if that cannot be read.
+        """
         self.stop()
         if not self._thread.is_alive():
             while self._read_batch():

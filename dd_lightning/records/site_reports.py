@@ -113,7 +113,7 @@ def final_report(run: Path, site: str) -> SiteReport | None:
 
 
 def _checked(values: Mapping[str, Any]) -> Account:
-    """An account that a summary can add up and print."""
+    """Parse a site's data account. Raises ValueError unless it can be added up and printed."""
     account = Account()
     try:
         account.add(Account.from_dict(values))

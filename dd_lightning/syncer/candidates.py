@@ -40,7 +40,10 @@ class Candidate:
         return held[name] - computed(self.moves[name])
 
     def measured(self, job: Merge, sync_every: int) -> Measured:
-        """Return its sizes. The outer gradient also spans the merges between its base and now."""
+        """Return the contribution's sizes for the guard.
+
+        The outer gradient also spans the merges between its base and now.
+        """
         elements = sum(move.shape.numel() for move in self.moves.values())
         merges_between = abs(job.version[1] - 1 - self.header.base[1])
         values = self.contribution.values
@@ -54,7 +57,7 @@ class Candidate:
 
 
 def size_of(tensors: Iterable[Tensor | Source]) -> float:
-    """Return the root mean square of all their elements."""
+    """Return the root mean square of all elements of the tensors."""
     squares, elements = 0.0, 0
     for tensor in tensors:
         squares += float(products([as_source(tensor)]))

@@ -28,20 +28,20 @@ class CheckpointInfo(msgspec.Struct, frozen=True, dict=True, cache_hash=True):
 
     @functools.cached_property
     def number(self) -> tuple[int, int]:
-        """(epoch, merges), by which checkpoints are ordered."""
+        """The pair (start number, merges), by which checkpoints are ordered."""
         return number_of(Path(self.file))
 
     @property
     def stays(self) -> bool:
-        """Whether it is kept for good: a snapshot, or the initial weights."""
+        """Whether the checkpoint is kept for good, as snapshots and the initial weights are."""
         return self.is_snapshot or self.number[1] == 0
 
 
 def read_core(checkpoint: Path) -> dict[str, Any]:
-    """The state of the syncer's core in a checkpoint; no tensor is read.
+    """Return the state of the syncer's core in a checkpoint; no tensor is read.
 
     Raises:
-        ValueError: the file is damaged, or none of a syncer.
+        ValueError: the file is damaged, or is not a syncer's checkpoint.
     """
     import torch
 
@@ -57,7 +57,7 @@ def read_core(checkpoint: Path) -> dict[str, Any]:
 
 
 def read_history(folder: Path) -> list[CheckpointInfo]:
-    """The readable checkpoints in a folder, newest first. Raises OSError."""
+    """Return the readable checkpoints in a folder, newest first. Raises OSError."""
     found = []
     for path in list_checkpoints(folder):
         with contextlib.suppress(ValueError, FileNotFoundError):
@@ -75,7 +75,7 @@ def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
 
 
 def checkpoint_at(folder: Path, step: int) -> Path:
-    """The newest checkpoint at or before a step. Raises SettingError."""
+    """Return the newest checkpoint at or before a step. Raises SettingError."""
     history = read_history(folder)
     for one in history:
         if one.step <= step:
@@ -105,7 +105,7 @@ def _ancestors(ordered: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
 
 
 def _at_marks(line: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
-    """The Tower of Hanoi rotation of backups, the most valuable first.
+    """Return the checkpoints that a Tower of Hanoi rotation keeps, the most valuable first.
 
     Level k keeps the first checkpoint since the latest step that is an odd multiple of 2**k. These
     marks depend on the step alone, so the syncers of one run keep parts that fit together. Where

@@ -157,7 +157,7 @@ class _Server(socketserver.ThreadingTCPServer):
         super().__init__((address.host, address.port), _Pages)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that hangs up is not worth a traceback in the run's log."""
+        """Report a request's error, except an OSError, as from a client that hangs up."""
         if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 
@@ -186,4 +186,4 @@ class _Pages(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Scrapes are not logged."""
+        """Do nothing, so that scrapes are not logged."""

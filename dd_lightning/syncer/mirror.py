@@ -83,7 +83,7 @@ class Contents:
 
 @dataclass(frozen=True, slots=True)
 class Mirrored:
-    """How a copy has ended."""
+    """The result of one copy to the mirror."""
 
     file: str = ""  # the checkpoint that is now in the mirror, if the run has one
     error: Exception | None = None
@@ -131,7 +131,7 @@ class Mirror:
         self._number = 0
 
     def contents(self) -> Contents:
-        """Look into the store. Raises MirrorError."""
+        """Return what the mirror holds. Raises MirrorError."""
         with self._errors():
             copies = tuple(self._read_copies().values())
             starts = self._read_all(STARTS, Started).values()
@@ -139,7 +139,7 @@ class Mirror:
             return Contents(next(own, None), copies)
 
     def has_ended(self, copy: Copy) -> bool:
-        """Whether that copy is of a run that has finished, or was stopped. Raises MirrorError."""
+        """Return whether the copy's run has finished or was stopped. Raises MirrorError."""
         with self._errors(), contextlib.suppress(_Damaged, IndexError, msgspec.DecodeError):
             tail = b"".join(map(self._read_part, copy.files[TAPE][-2:]))
             last = msgspec.json.decode(tail.splitlines()[-1], type=dict)
@@ -221,7 +221,7 @@ class Mirror:
     def _upload(
         self, run_dir: Path, checkpoints: list[str], before: list[Copy]
     ) -> dict[str, list[str]]:
-        """Returns the parts of each file that is whole in the store now."""
+        """Upload the parts that the store lacks, and return the names of each file's parts."""
         there = _parts_of(before) & self._list(FILES)
         folder = run_dir / "syncer"
         cuts = [folder / cut_file(cut) for cut in complete_cuts(folder)]
@@ -403,7 +403,10 @@ def _parts_of(copies: Iterable[Copy]) -> set[str]:
 
 
 def _spans(file: IO[bytes], name: str) -> Iterator[tuple[tuple[Any, ...], str, int, int]]:
-    """The parts of a file: what identifies the content of each, its name, its begin and end."""
+    """Yield each part of a file as (key of its content, name, begin, end).
+
+    Only the tape is split.
+    """
     stat = os.fstat(file.fileno())
     if name != TAPE:
         yield (name, stat.st_ino, stat.st_mtime_ns, stat.st_size), name, 0, stat.st_size

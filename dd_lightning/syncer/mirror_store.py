@@ -53,7 +53,7 @@ class Store:
         self._has_warned = False
 
     def names(self, folder: str) -> set[str]:
-        """What a folder holds now."""
+        """Return the names in a folder, bypassing the client's cache."""
         self._fs.invalidate_cache()
         try:
             return set(map(posixpath.basename, self._fs.ls(self._path(folder), detail=False)))
@@ -61,7 +61,7 @@ class Store:
             return set()
 
     def read(self, folder: str, name: str) -> bytes:
-        """A small file."""
+        """Return the whole content of a small file."""
         return bytes(self._fs.cat_file(self._path(folder, name)))
 
     def write(self, folder: str, name: str, blocks: Iterable[bytes]) -> None:
@@ -77,7 +77,7 @@ class Store:
                 os.fsync(file.fileno())
 
     def upload(self, folder: str, name: str, file: IO[bytes], begin: int, end: int) -> None:
-        """Write those bytes of an open file, which may have been deleted meanwhile."""
+        """Upload a byte range of an open file, which may have been deleted meanwhile."""
         is_whole = (begin, end) == (0, os.fstat(file.fileno()).st_size)
         if not (self._is_bucket and is_whole and end > PART_BYTES):
             self.write(folder, name, blocks_of(file, begin, end))
@@ -92,7 +92,10 @@ class Store:
         self._for_parts.get_file(self._path(folder, name), target)
 
     def remove(self, folder: str, names: Iterable[str]) -> bool:
-        """Returns whether all are gone. A refusal only costs space, so it is one warning."""
+        """Delete files and return whether all are gone.
+
+        A failure only costs space, so warn once.
+        """
         try:
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
@@ -109,6 +112,6 @@ class Store:
 
 
 def blocks_of(file: IO[bytes], begin: int, end: int) -> Iterator[bytes]:
-    """Those bytes of a local file, in small blocks."""
+    """Yield the bytes from `begin` to `end` of a local file, in small blocks."""
     for at in range(begin, end, READ_BYTES):
         yield os.pread(file.fileno(), min(READ_BYTES, end - at), at)

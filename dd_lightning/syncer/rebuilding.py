@@ -34,7 +34,7 @@ TOLD = ("algorithm", "timeouts", "learners", "max_steps", "budget_tokens", "seed
 
 
 def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> SyncerSettings:
-    """The settings of the start that rebuilds the run.
+    """Wait for a learner that holds the run's weights, and return the settings to rebuild the run.
 
     Args:
         announce: is given the address, once learners can come.
@@ -70,8 +70,11 @@ def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> S
 
 
 def _best_join(channel: SyncerChannel, config: SyncerConfig) -> Join:
-    """Of the first learner that has lived on. One that was restarted from its checkpoint has older
-    weights, so the others get `timeouts.rejoin` to come."""
+    """Wait for learners, and return the `Join` of the first one that has kept running.
+
+    A learner that was restarted from its checkpoint has older weights. Its `Join` is returned only
+    if no better one comes within `timeouts.rejoin`.
+    """
     best, until_s = None, time.monotonic() + config.timeouts.resume
     while time.monotonic() < until_s:
         for join in _joins(channel):
@@ -99,7 +102,11 @@ def _joins(channel: SyncerChannel) -> Iterable[Join]:
 
 
 def _without_classes(told: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """No learner chooses code for the syncer to import. Raises ValueError unless it is given."""
+    """Return a learner's settings, with each class replaced by the one given to the syncer.
+
+    No learner may choose code for the syncer to import, so a class that was not given raises
+    SettingError.
+    """
     classes = [name for name, value in told.items() if "'_target_'" in repr(value)]
     for name in classes:
         if name not in given:

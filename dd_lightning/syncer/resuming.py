@@ -40,14 +40,14 @@ class Past:
 
 
 def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
-    """Of the folder or the mirror, whichever has the newer checkpoint.
+    """Return the run's past from the folder or the mirror, whichever has the newer checkpoint.
 
     Args:
-        needs_mirror: where the folder has no checkpoint, nothing may start without its answer.
+        needs_mirror: the mirror must answer if the folder has no checkpoint.
 
     Raises:
-        MirrorError: it is needed, and does not answer.
-        ValueError: it holds another run than the folder.
+        MirrorError: the mirror is needed, and does not answer.
+        ValueError: the mirror holds another run than the folder.
     """
     started = read_started(run_dir / "syncer")
     checkpoint, config = _newest_readable(run_dir / "syncer")
@@ -75,7 +75,7 @@ def find_past(run_dir: Path, mirror: Mirror | None, needs_mirror: bool) -> Past:
 
 
 def _newest_readable(folder: Path) -> tuple[Path | None, dict[str, Any] | None]:
-    """A checkpoint and its settings."""
+    """Return the newest readable checkpoint and its settings, or (None, None)."""
     for path in list_checkpoints(folder):
         with contextlib.suppress(ValueError, FileNotFoundError):
             return path, read_config(path)
@@ -83,8 +83,10 @@ def _newest_readable(folder: Path) -> tuple[Path | None, dict[str, Any] | None]:
 
 
 def still_given(past: Past) -> dict[str, Any]:
-    """The settings that earlier starts were given, but for those on which a checkpoint has the
-    last word. (Release 0.1 stored them even if it then refused them.)"""
+    """Return the settings given to earlier starts, except those that a checkpoint fixes.
+
+    Release 0.1 stored such settings even if it then refused them.
+    """
     given = dict(past.started.settings) if past.started else {}
     if past.config is not None and isinstance(algorithm := given.get("algorithm"), dict):
         given["algorithm"] = {k: v for k, v in algorithm.items() if k not in (*FIXED, "preset")}
@@ -92,8 +94,10 @@ def still_given(past: Past) -> dict[str, Any]:
 
 
 def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConfig:
-    """The settings `before`, but for those that are given. No preset and no `auto` is worked out
-    again, since another release may mean something else by them.
+    """Return a resumed run's settings: those from `before`, overridden by the `given` ones.
+
+    No preset and no `auto` is worked out again, since another release may mean something else by
+    them.
 
     Raises:
         ValueError: a setting is wrong, or may not change.
@@ -119,7 +123,7 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
 
 
 def overlay(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Nested settings, merged. Another class (`_target_`) takes no arguments from the one below."""
+    """Merge nested settings, with `above` winning. A new `_target_` inherits no arguments."""
     if above.get("_target_", below.get("_target_")) != below.get("_target_"):
         return dict(above)
     merged = dict(below)

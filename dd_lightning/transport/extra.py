@@ -20,14 +20,14 @@ MOST_KEPT_BYTES = 3 * MOST_EXTRA_BYTES // 2  # constants and changing values; a 
 
 
 def record_of(name: str, fate: str, why: str, tensor: Tensor, shape: Sequence[int]) -> Extra:
-    """The record of a tensor, without its values. `shape`: of the whole, if it is in shards."""
+    """Return a tensor's record without values. `shape` is the full shape of a sharded tensor."""
     sparse = "" if tensor.layout == torch.strided else str(tensor.layout).removeprefix("torch.")
     dtype = str(tensor.dtype).removeprefix("torch.")
     return Extra(name, fate, why, dtype, tuple(shape), sparse=sparse)
 
 
 def with_values(extra: Extra, dense: Tensor) -> Extra:
-    """The record with the values of a tensor in host memory."""
+    """Return a copy of the record with the values of `dense`, which must be in host memory."""
     flat = dense.detach().contiguous().view(-1)
     return replace(extra, data=flat.view(torch.uint8).numpy().tobytes() if flat.numel() else b"")
 
@@ -64,7 +64,7 @@ def check_extra(records: Sequence[Extra]) -> None:
 
 
 def can_average(dtype: torch.dtype) -> bool:
-    """Whether `merge_extra` can average tensors of this dtype."""
+    """Return whether `merge_extra` can average tensors of this dtype."""
     real = dtype.to_real() if dtype.is_complex else dtype
     return real in (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
@@ -72,8 +72,11 @@ def can_average(dtype: torch.dtype) -> bool:
 def merge_extra(
     kept: Mapping[str, Extra], uploads: Sequence[Sequence[Extra]], weights: Sequence[float]
 ) -> dict[str, Extra]:
-    """The records of a fragment after a merge: an average where that is the fate, else the first
-    uploader's. What no upload has stays as it was."""
+    """Return a fragment's records after a merge.
+
+    A record is averaged if that is its fate, and is otherwise taken from the first uploader. A
+    record that no upload has stays as it was.
+    """
     sent: defaultdict[str, list[tuple[Extra, float]]] = defaultdict(list)
     for records, weight in zip(uploads, weights, strict=True):
         for one in records:
@@ -110,7 +113,7 @@ def _average(senders: Sequence[tuple[Extra, float]]) -> Extra | None:
 
 
 def as_real(tensor: Tensor) -> Tensor:
-    """A complex tensor as pairs of real numbers, in place; any other as it is."""
+    """View a complex tensor as pairs of real numbers, and return any other tensor as it is."""
     return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
 
 
@@ -132,7 +135,7 @@ def plain_parts(tensor: Tensor) -> list[Tensor]:
 
 
 def digest_of(tensor: Tensor) -> Tensor:
-    """A 64-bit checksum of all its values and their places, computed on its device without a wait.
+    """Return a 64-bit checksum of a tensor's values and their places, without a device sync.
 
     Floating-point values count as rounded to bfloat16, so that learners of different precisions
     agree.
@@ -154,7 +157,7 @@ def digest_text(digest: Tensor) -> str:
 
 @functools.cache
 def _weights(device: torch.device) -> Tensor:
-    """Odd numbers without a pattern, the same on every machine."""
+    """Return odd numbers without a pattern, the same on every machine."""
     with torch.inference_mode(False):
         mixed = torch.arange(1, CHUNK + 1, dtype=torch.int64, device=device) * 0x2545F4914F6CDD1D
         return ((mixed ^ (mixed >> 29)) * 0x5851F42D4C957F2D) | 1

@@ -71,7 +71,7 @@ class Proxy:
         return str(self.address).replace("tcp", self.scheme, 1)
 
     def connect(self, target: Address, timeout_s: float) -> socket.socket:
-        """A connection to `target`. Raises ProxyError."""
+        """Open a connection to `target` through the proxy. Raises ProxyError."""
         if self in _refused_logins:
             raise ProxyRefused(_refused_logins[self])
         deadline, failure = time.monotonic() + timeout_s, "cannot be reached"
@@ -162,7 +162,7 @@ def receive(connection: socket.socket, length: int, deadline: float) -> bytes:
 
 
 def configured_proxy() -> Proxy | None:
-    """The proxy of `DD_PROXY`, if that is set. Raises SettingError."""
+    """Return the proxy of `DD_PROXY`, if that is set. Raises SettingError."""
     text = os.environ.get("DD_PROXY", "").strip()
     if not text:
         return None
@@ -181,7 +181,7 @@ def configured_proxy() -> Proxy | None:
 
 
 def proxy_hint() -> str:
-    """Advice after a failed direct dial, where the environment names a proxy for other programs."""
+    """Return advice for a failed direct dial if the environment names a proxy, or else ""."""
     for name in (*USUAL_VARIABLES, *map(str.upper, USUAL_VARIABLES)):
         if os.environ.get(name):
             return f" {name} is set, but not used: to dial through it, set DD_PROXY=${name}."
@@ -209,7 +209,10 @@ class Tunnels:
             self._sockets = close.pop_all()
 
     def take(self) -> tuple[Address, int]:
-        """Where the next tunnel may be dialled, once; and the descriptor of its way out."""
+        """Return the next tunnel's local address, and the descriptor of its socket to the proxy.
+
+        The address can be dialled once.
+        """
         remote = self._unused.pop()
         listener = self._sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
         listener.setblocking(False)
@@ -225,6 +228,6 @@ class Tunnels:
             await self._relay.join(local, remote)
 
     def close(self, linger_s: float) -> None:
-        """Close all, after at most `linger_s` for the bytes that they hold."""
+        """Close all tunnels, waiting at most `linger_s` for the bytes that they hold."""
         self._relay.close(linger_s)
         self._sockets.close()

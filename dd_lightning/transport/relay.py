@@ -108,7 +108,7 @@ class Relay:
             target.shutdown(socket.SHUT_WR)
 
     async def _move_until_full(self, source: socket.socket, target: socket.socket) -> bytes:
-        """Returns the first bytes that `target` has not taken."""
+        """Move bytes until `target` is full, and return those that it has not taken."""
         full: asyncio.Future[bytes] = self._loop.create_future()
 
         def move() -> None:

@@ -1,4 +1,4 @@
-"""Conversations as they are published, as the `messages` of transformers' chat templates."""
+"""Converts published conversation formats into the `messages` of transformers' chat templates."""
 
 from __future__ import annotations
 
@@ -58,12 +58,12 @@ def conversation_columns(names: Collection[str]) -> list[str]:
 
 
 def is_turns(cell: object) -> bool:
-    """Whether a cell is a list of turns, rather than of strings or numbers."""
+    """Return whether a cell is a list of turns, rather than of strings or numbers."""
     return isinstance(cell, list) and bool(cell) and isinstance(cell[0], Mapping)
 
 
 def read_messages(row: Mapping[str, Any]) -> Messages:
-    """The conversation of a row that has `conversation_columns`. Raises BadSample."""
+    """Return the conversation of a row that has `conversation_columns`. Raises BadSample."""
     row = in_lower_case(row)
     columns = conversation_columns([name for name in row if row[name] is not None])
     if not columns:
@@ -98,7 +98,7 @@ def check_question(messages: Messages) -> None:
 
 
 def image_parts(messages: Messages) -> list[dict[str, Any]]:
-    """The parts that stand for images; `image` is the path, where a part has its own."""
+    """Return the messages' image parts. A part that names its own file has the path in `image`."""
     return [part for one in messages for part in one["content"] if part["type"] == "image"]
 
 
@@ -117,12 +117,12 @@ def with_images(messages: Messages, count: int) -> Messages:
 
 
 def captioned(caption: str) -> Messages:
-    """An image with its caption, as a conversation."""
+    """Return a conversation in which the caption is the answer to one image."""
     return with_images([{"role": "assistant", "content": _parts(_MARK.sub(" ", caption))}], 1)
 
 
 def text_of(message: Mapping[str, Any]) -> str:
-    """The text of a message, without its images."""
+    """Return the text of a message, without its images."""
     return "".join(part.get("text", "") for part in message["content"])
 
 
@@ -173,7 +173,7 @@ def _objects(row: Mapping[str, Any], names: tuple[str, ...]) -> list[dict[str, A
 
 
 def _call(call: dict[str, Any]) -> dict[str, Any]:
-    """Templates take a call's arguments as an object, where OpenAI's format has a string."""
+    """Parse a tool call's arguments: templates take an object, but OpenAI's format has a string."""
     if isinstance(call.get("function"), dict):
         return call | {"function": _call(call["function"])}
     return call | {"arguments": _from_json(call["arguments"])} if "arguments" in call else call

@@ -1,4 +1,4 @@
-"""From what a user names (file, folder, glob, brace list, URL) to a list of files.
+"""Lists the files that a user names by a file, folder, glob, brace list or URL.
 
 Only names and sizes are looked at. The names tell which files are the user's validation and test
 sets.
@@ -58,8 +58,8 @@ class File:
     Args:
         url: an absolute path, a URL or a `pipe:`.
         name: below the folder that was named, with `/`: the same for every copy of the data.
-        size: bytes; None of a single image and of a `pipe:`.
-        named: by the user, one by one; not found in a folder or by a glob.
+        size: bytes; None for a single image and for a `pipe:`.
+        named: the user has named this very file; it was not found in a folder or by a glob.
         real: where it is, if links lead to it.
         splits: the role of each folder in its name; empty where none has one.
         only_train: rows that a column `split` holds out are not to be used.
@@ -82,7 +82,7 @@ class File:
         return self.real or (unquote(self.url) if web.is_http(self.url) else self.url)
 
     def has_suffix(self, *suffixes: str) -> bool:
-        """Whether the name ends in one of the suffixes, in any letter case."""
+        """Return whether the name ends in one of the suffixes, in any letter case."""
         return self.name.lower().endswith(suffixes)
 
 
@@ -234,7 +234,7 @@ def keep(files: Sequence[File], kept: Sequence[File], reason: str, account: Acco
 
 
 def describe(role: str, path: str, files: Sequence[File], weight: float = 1.0) -> dict[str, object]:
-    """An entry of `Account.sources`."""
+    """Return an entry of `Account.sources`."""
     sizes = [file.size for file in files if file.size is not None]
     size = sum(sizes) if len(sizes) == len(files) else None
     return {"role": role, "path": path, "files": len(files), "bytes": size, "weight": weight}
@@ -275,7 +275,7 @@ def _canonical(folder: str) -> str:
 
 
 def _root(pattern: str) -> str:
-    """The folder before the first wildcard, with its slash."""
+    """Return the folder before the first wildcard, with its slash."""
     return re.split(r"[*?\[]", pattern)[0].rpartition("/")[0] + "/"
 
 

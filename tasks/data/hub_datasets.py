@@ -39,7 +39,7 @@ def share_listings(broadcast: Callable[[bytes], bytes]) -> None:
 
 
 def is_hub_name(path: str) -> bool:
-    """Whether a path looks like `owner/name`, and there is no folder `owner` here."""
+    """Return whether a path looks like `owner/name`, and there is no folder `owner` here."""
     looks_so = _NAME.fullmatch(path) and not _SUFFIX.search(path)
     return bool(looks_so) and not os.path.lexists(path.partition("/")[0])
 
@@ -47,7 +47,7 @@ def is_hub_name(path: str) -> bool:
 def dataset_files(
     path: str, subsets: Sequence[str], split: str | None, revision: str | None, setting: str
 ) -> dict[str, list[File]]:
-    """The files of a data set on the hub or in a folder, by what they are for.
+    """Return the files of a data set on the hub or in a folder, by what they are for.
 
     Args:
         subsets: none: the default one.
@@ -101,7 +101,7 @@ def _list(
 
 @contextmanager
 def _library(where: str) -> Iterator[Any]:
-    """`datasets`, which meanwhile asks the hub alone: not its viewer, nor its download counter."""
+    """Yield the `datasets` module, with its viewer's exports and download counter turned off."""
     try:
         import datasets
     except ImportError as error:
@@ -144,7 +144,7 @@ def _asked(call: Callable[..., Any], path: str, where: str, waits: bool, **more:
 
 
 def _files(urls: Sequence[str], base: str) -> list[File]:
-    """With the sizes that the library's listing has left in the file system's cache."""
+    """Return a `File` for each URL, with the size that the library's listing has cached."""
     sizes = {url: os.path.getsize(url) for url in urls if not fetch.is_url(url)}
     for folder in {url.rpartition("/")[0] for url in urls if url not in sizes}:
         for entry in fetch.from_store(folder, lambda system, at: system.ls(at, detail=True)):

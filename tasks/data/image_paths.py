@@ -82,7 +82,7 @@ class ImageFinder:
 
 
 def read_file(url: str, missing: str) -> bytes:
-    """The content of an image or a caption. Raises BadSample(missing) where there is none."""
+    """Read an image's or a caption's file. Raises BadSample(missing) if it does not exist."""
     try:
         with open_file(url) as stream:
             return stream.read()

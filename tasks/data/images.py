@@ -89,16 +89,16 @@ class Example(NamedTuple):
 
     @property
     def images(self) -> tuple[bytes, ...]:
-        """All its images."""
+        """All encoded images of the example."""
         has_none = self.messages is not None and not image_parts(self.messages)
         return () if has_none else (self.encoded, *self.more)
 
 
 def decode_image(encoded: bytes) -> Image:
-    """The image in RGB as a viewer shows it: upright, 16 bits scaled to 8, transparency on white.
+    """Decode an image to RGB as a viewer would: upright, in 8 bits, with transparency on white.
 
     Raises:
-        BadSample: it is none, is cut off, or has more pixels than Pillow allows.
+        BadSample: it is no image, is cut off, or has more pixels than Pillow allows.
     """
     from PIL import Image, ImageOps
 
@@ -128,13 +128,15 @@ def decode_image(encoded: bytes) -> Image:
 
 
 def is_tar(file: File) -> bool:
-    """Whether it is read as one."""
+    """Return whether the file is read as a tar of samples."""
     return format_of(file, CAPTIONS) is TAR
 
 
 def class_of(file: File) -> str | None:
-    """The folder of an image file's class: the first one, after `train/`, `val/` or the like. A
-    `train/` that holds the images itself is a class, as in CIFAR-100."""
+    """Return an image file's class: its first folder, not counting `train/`, `val/` or the like.
+
+    A `train/` that holds the images itself is a class, as in CIFAR-100.
+    """
     folders = file.name.split("/")[:-1]
     if _split_of(file) is not None:  # an archive unpacks as `train/train/`
         return folders[2 if folders[0] == folders[1] and folders[2:] else 1]
@@ -146,7 +148,7 @@ def _split_of(file: File) -> str | None:
 
 
 def folder_classes(files: Sequence[File]) -> tuple[str, ...]:
-    """The classes of image files, sorted as torchvision's ImageFolder numbers them."""
+    """Return the classes of image files, sorted as torchvision's ImageFolder numbers them."""
     names = {class_of(file) for file in files if file.has_suffix(*IMAGE_SUFFIXES)}
     return tuple(sorted(name for name in names if name is not None))
 
@@ -172,11 +174,11 @@ class ImageFormats:
     image_folder: str | None = None
 
     def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """Those that hold the images or name them; see `choose`."""
+        """Return the files that hold the images or name them; see `choose`."""
         return self._in_classes(choose(files, self._kind, self, setting, account), setting, account)
 
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """See `Formats`."""
+        """Select files as 0.2.0 did, or with `select` if that finds none."""
         notes = Account()
         if not (found := images_by_suffix(files, self._kind, self, notes)):
             return self.select(files, setting, account)
@@ -194,7 +196,7 @@ class ImageFormats:
         return found.open(file, Reading(decode, self._columns, self._image_path))
 
     def stored_classes(self, file: File) -> tuple[str, ...]:
-        """The names that a file of `datasets` gives to its labels, if any."""
+        """Return the names that a file of `datasets` gives to its labels, if any."""
         if format_of(file, self._kind) in (TAR, IMAGE):
             return ()
         with open_chunks(self, file) as chunks:
@@ -267,7 +269,7 @@ class ImageFormats:
         return _captioned(finder.read(cells[0]), _caption_lines(row[targets[0]]))
 
     def _conversation(self, row: Row) -> Row | None:
-        """The cells of the row's conversation; None where it has a caption instead."""
+        """Return the cells of the row's conversation; None where it has a caption instead."""
         targets = self._targets(row)
         if conversation_columns(targets):
             return {name: row[name] for name in targets}
@@ -275,7 +277,7 @@ class ImageFormats:
         return {**row, "messages": row[targets[0]]} if is_named else None
 
     def _targets(self, names: Collection[str]) -> list[str]:
-        """The columns of what is learned: the class, the turns, the captions, or a question's."""
+        """Return the columns to learn from: a class, turns, captions, or question and answer."""
         usual = CAPTION_COLUMNS if self.classes is None else LABEL_COLUMNS
         found = _column(names, self.caption_column, usual)
         is_open = self.classes is None and self.caption_column is None
@@ -285,7 +287,7 @@ class ImageFormats:
     def _find_columns(
         self, names: Collection[str], usual: tuple[str, ...], error: type[Unfit]
     ) -> tuple[str | None, list[str]]:
-        """The column of the image, which a list of turns may lack, and `_targets`."""
+        """Return the image's column, which a conversation may lack, and the target columns."""
         image, targets = _column(names, self.image_column, usual), self._targets(names)
         is_optional = bool(targets) and targets[0].lower() in TURN_COLUMNS
         if targets and (image or (is_optional and not (self.image_column and error is UnfitFile))):
@@ -324,7 +326,7 @@ class ImageFormats:
 
 
 def _column(names: Collection[str], given: str | None, usual: tuple[str, ...]) -> str | None:
-    """The given column, else the first of the usual ones; capitals do not count."""
+    """Find the given column or, if none is given, the first usual one. Letter case is ignored."""
     spelled = spellings(names)
     wanted = usual if given is None else (given.lower(),)
     return next((spelled[name] for name in wanted if name in spelled), None)
@@ -343,7 +345,7 @@ def _conversation(messages: Messages, images: Sequence[bytes]) -> Example:
 
 
 def _caption_lines(cell: Any) -> bytes:
-    """A line for a string, whatever paragraphs it has, or for each string of a list."""
+    """Return a caption, or each caption of a list, as one line."""
     captions = cell if isinstance(cell, list) else [cell]
     if not all(isinstance(one, str) for one in captions):
         raise BadSample("no string", "needed is a caption, a list of them, or a conversation")

@@ -22,7 +22,7 @@ class ProgressLog:
         self._began = self._logged = time.monotonic()
 
     def advance(self, count: int = 1) -> None:
-        """Count so many more as done."""
+        """Count more units as done."""
         self._done += count
         if (now := time.monotonic()) - self._logged >= EVERY_S:
             self._logged = now

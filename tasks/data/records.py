@@ -231,7 +231,7 @@ class Inspector:
         return True
 
     def nothing_read(self) -> ValueError:
-        """The error for a pass over the data that gave no sample."""
+        """Return the error for a pass over the data that gave no sample."""
         why = "; ".join(self._skipped.lines_of("skipped")) or "it is empty"
         return SettingError(f"{self.source} has no usable sample: {why}{self._last}")
 
@@ -259,7 +259,7 @@ class Inspector:
 
 
 def attempt(load: Callable[[], Any]) -> Any:
-    """The sample, or the BadSample that says why there is none."""
+    """Return the loaded sample, or the BadSample that says why there is none."""
     try:
         return load()
     except BadSample as error:
@@ -269,7 +269,7 @@ def attempt(load: Callable[[], Any]) -> Any:
 def read_all(
     files: Sequence[File], opener: Opener, inspector: Inspector
 ) -> Iterator[tuple[File, str, Any]]:
-    """File, name and content of every good sample, in stored order.
+    """Yield the file, name and content of every good sample, in stored order.
 
     Raises:
         ValueError: too much is bad, or nothing is good.
@@ -300,7 +300,7 @@ def wide_encoding(head: bytes) -> str | None:
 
 
 def decode_text(content: bytes) -> tuple[str, tuple[str, ...]]:
-    """The text with `\\n` for line ends and without a byte order mark, and what was repaired."""
+    """Return the text with `\\n` line ends and no byte order mark, and what was repaired."""
     try:
         text, repaired = content.decode("utf-8-sig"), tuple[str, ...]()
     except UnicodeDecodeError:
@@ -318,13 +318,13 @@ codecs.register_error("dd_lightning.cp1252", _as_cp1252)
 
 
 def check_split(file: File, split: object) -> None:
-    """Raises Unused if a row's `split` holds it out of a file that is trained on."""
+    """Raise Unused if a row's `split` holds it out of a file that is trained on."""
     if file.only_train and isinstance(split, str) and role_of_word(split) in (VALIDATION, TEST):
         raise Unused(f"its {SPLIT} is {split!r}")
 
 
 def fail(error: BadSample) -> NoReturn:
-    """The `decode` of a record that is known to be bad."""
+    """Raise the error. This is the `decode` of a record that is known to be bad."""
     raise error
 
 

@@ -30,7 +30,7 @@ REMEDIES = {
 
 
 def remedy(url: str, error: BaseException) -> str | None:
-    """What to do if `error` says that access to `url` is denied; None if it says anything else."""
+    """Return advice if `error` says that access to `url` is denied, and None otherwise."""
     if any(type(one).__name__ == "OfflineModeIsEnabled" for one in _causes(error)):
         return "unset HF_HUB_OFFLINE, or download the files and name their folder"
     if any(map(web.is_refused_by_proxy, _causes(error))):
@@ -43,7 +43,7 @@ def remedy(url: str, error: BaseException) -> str | None:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether a library has failed because its server is away or overloaded."""
+    """Return whether a library has failed because its server is away or overloaded."""
     if any(map(web.is_refused_by_proxy, _causes(error))):
         return False
     kinds = {kind.__name__ for one in _causes(error) for kind in type(one).__mro__}
@@ -53,7 +53,7 @@ def is_outage(error: BaseException) -> bool:
 
 
 def is_busy(error: BaseException) -> bool:
-    """Whether a server has answered that it cannot serve us now, as with a 429 or a 503."""
+    """Return whether a server has answered that it cannot serve us now, as with a 429 or a 503."""
     return any(_status(one) in (*web.PASSING, 500, 502, 503, 504) for one in _causes(error))
 
 

@@ -22,7 +22,7 @@ def role_of_word(word: str) -> str | None:
 
 
 def role_of_folder(name: str) -> str | None:
-    """The role of `train`, `val2017` and the like; `test_tube` has none."""
+    """Return the role of `train`, `val2017` and the like; `test_tube` has none."""
     return _PLAIN.get(name.lower().rstrip("0123456789"))
 
 

@@ -80,11 +80,11 @@ class TextFormats:
     vocabulary: int = 0
 
     def select(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """Those that hold the text; see `choose`."""
+        """Return the files that hold the text; see `choose`."""
         return choose(files, TEXT, self, setting, account)
 
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """See `Formats`."""
+        """Select files as 0.2.0 did, or with `select` if that finds none."""
         notes = Account()
         if found := text_by_suffix(files, self.field, setting, notes):
             account.add(notes)
@@ -153,7 +153,7 @@ def _from_conversation(row: Row) -> Text:
 
 
 def _from_ids(cell: Any, row: Row) -> Text:
-    """Pre-tokenized rows lose their padding, and keep their labels."""
+    """Make a `Text` of a pre-tokenized row, dropping its padding and keeping its labels."""
     if not len(cell):
         raise Unused("empty")
     if (ids := _integers(cell)) is None:

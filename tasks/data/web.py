@@ -51,12 +51,11 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
 
 
 def is_http(url: str) -> bool:
-    """Whether `url` is one for this module."""
     return url.startswith(("http://", "https://"))
 
 
 def shown(url: str) -> str:
-    """`url` for logs and reports: without its password and its query, which may be a signature."""
+    """Return `url` for logs: without its password and its query, which may be a signature."""
     return bare_url(url).partition("?")[0] if is_http(url) else str(mask(url))
 
 
@@ -68,13 +67,13 @@ def request(
     end: int | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> Any:
-    """The open response, of the bytes from `start` to `end` where the server knows ranges.
+    """Return an open response, for the bytes from `start` to `end` if the server supports ranges.
 
     Without `headers`, as for a token, they come from fsspec's configuration of the protocol.
 
     Raises:
-        FileNotFoundError, PermissionError, Refused: for good.
-        Unavailable, OSError: for now.
+        FileNotFoundError, PermissionError, Refused: the failure is permanent.
+        Unavailable, OSError: another try may succeed.
     """
     parts = urlsplit(url)
     login, _, host = parts.netloc.rpartition("@")
@@ -104,14 +103,17 @@ def request(
 
 
 def is_refused_by_proxy(error: object) -> bool:
-    """Whether a proxy has refused a connection. urllib and httpx give its status only as text."""
+    """Return whether a proxy has refused a connection.
+
+    urllib and httpx give its status only as text.
+    """
     said = f"{type(error).__name__}: {error}"
     status = re.search(r"(?:Tunnel connection failed|ProxyError): (\d{3})|HTTP (407)", said)
     return status is not None and int(status[1] or status[2]) in DENIED
 
 
 def info(url: str, timeout_s: float) -> dict[str, Any]:
-    """`size` (None where it is not told), `ETag` and the like. Raises as `request`."""
+    """Return a file's `size` (None if unknown), `ETag` and the like. Raises as `request` does."""
     try:
         response = request(url, timeout_s, "HEAD")
     except (PermissionError, Refused) as error:  # a signed URL is for GET alone
@@ -124,7 +126,7 @@ def info(url: str, timeout_s: float) -> dict[str, Any]:
 
 
 def links(folder: str, timeout_s: float) -> list[str]:
-    """URLs of what a server's index page lists in `folder`; those of folders end in a slash."""
+    """Return the URLs that a server's index page lists in `folder`. Folders end in a slash."""
     with request(folder, timeout_s) as response:
         is_page = response.headers.get_content_type() == "text/html"
         page = response.read().decode(errors="replace") if is_page else ""
@@ -152,16 +154,16 @@ class Download:
         return self._size
 
     def has_ranges(self) -> bool:
-        """Whether the server sends parts of the file. Raises as `request`."""
+        """Return whether the server sends parts of the file. Raises as `request`."""
         if self._ranges is None:
             self._open(0, 1)
         return bool(self._ranges)
 
     def read(self, position: int, count: int, end: int | None = None) -> bytes:
-        """At most `count` bytes; none only at the end of the file. Raises as `request`.
+        """Read at most `count` bytes, and none only at the file's end. Raises as `request` does.
 
         Args:
-            end: of the range that is asked for, if a request is needed.
+            end: the end of the range that is asked for, if a request is needed.
         """
         if self._size is not None and position >= self._size:
             return b""
@@ -183,7 +185,7 @@ class Download:
             self._response = None
 
     def _reaches(self, position: int) -> bool:
-        """Whether the open response is the cheapest way to `position`."""
+        """Return whether the open response is the cheapest way to `position`."""
         ahead = position - self._position
         if self._response is None or ahead < 0 or (self._end and position >= self._end):
             return False

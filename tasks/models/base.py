@@ -83,19 +83,22 @@ class PretrainingModule(pl.LightningModule):
         raise NotImplementedError
 
     def loss(self, batch: Batch) -> Tensor:
-        """The training loss of a batch."""
+        """Return the training loss of a batch."""
         raise NotImplementedError
 
     def measure(self, batch: Batch) -> Sums:
-        """What a validation batch adds to each metric. `val_loss` judges the global weights."""
+        """Return what a validation batch adds to each metric.
+
+        `val_loss` judges the global weights.
+        """
         raise NotImplementedError
 
     def count_tokens(self, batch: Batch) -> int | Tensor:
-        """How much a batch counts in merges, budgets and rates."""
+        """Return how much a batch counts in merges, budgets and rates."""
         raise NotImplementedError
 
     def summarize(self, means: dict[str, float]) -> dict[str, float]:
-        """The metrics of a validation, from the means of `measure` over all batches and ranks."""
+        """Return a validation's metrics, from the means of `measure` over batches and ranks."""
         return means
 
     def group_options(self, name: str, group: Mapping[str, Any]) -> dict[str, Any]:
@@ -103,7 +106,7 @@ class PretrainingModule(pl.LightningModule):
         return {}
 
     def has_fixed_cost(self, batch: Batch) -> bool:
-        """Whether batches of this kind all take the same FLOPs, as the MFU assumes."""
+        """Return whether batches of this kind all take the same FLOPs, as the MFU assumes."""
         return True
 
     # --- Building ---------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ def compile_blocks(network: nn.Module) -> None:
 
 @contextmanager
 def parameters_on_meta() -> Iterator[None]:
-    """Parameters that this thread makes meanwhile are on the meta device, and take no memory.
+    """Put the parameters that this thread makes in the `with` block on the meta device.
 
     Unlike under `torch.device("meta")`, constructors can still compute with tensors, as some of
     torchvision's and timm's do.

@@ -28,21 +28,21 @@ from .settings import applying, check_fields, check_flag, check_number, require_
 
 
 def document_positions(ids_BL: Tensor, end: int) -> Tensor:
-    """Positions that begin at 0 after each `end`. transformers masks attention by them."""
+    """Return positions that begin at 0 after each `end`. transformers masks attention by them."""
     places = torch.arange(ids_BL.shape[1], device=ids_BL.device)
     begins = F.pad(ids_BL[:, :-1] == end, (1, 0))
     return places - (places * begins).cummax(1).values
 
 
 def with_perplexity(means: dict[str, float]) -> dict[str, float]:
-    """The metrics, and `perplexity` where they have a `val_loss`."""
+    """Return the metrics, with `perplexity` added if they have a `val_loss`."""
     if "val_loss" not in means:
         return means
     return means | {"perplexity": math.exp(min(means["val_loss"], 80.0))}  # finite in float32
 
 
 def check_length(config: Any, length: int, setting: str) -> None:
-    """Raises ValueError if a model has fewer positions than a sequence has tokens."""
+    """Raise ValueError if a model has fewer positions than a sequence has tokens."""
     most = getattr(config.get_text_config(), "max_position_embeddings", None)
     if most is not None and 0 < most < length:
         raise SettingError(
@@ -169,8 +169,10 @@ class CausalLMModule(PretrainingModule):
 
 @torch.no_grad()
 def _separates_documents(network: Any) -> bool:
-    """Whether a document's logits are the same after two different ones. Recurrent layers and
-    some older models take the positions, and look across them all the same."""
+    """Return whether a document's logits are the same after two different ones.
+
+    Recurrent layers and some older models take the positions, and look across them all the same.
+    """
     ids = torch.tensor([[5, 6, 9, 10], [7, 8, 9, 10]], device=network.device)
     positions = ids.new_tensor([[0, 1, 0, 1]] * 2)
     logits = network.eval()(input_ids=ids, position_ids=positions, use_cache=False).logits
@@ -213,7 +215,7 @@ def _checked_lora(fields: Mapping[str, Any], pretrained: bool) -> Mapping[str, A
 
 
 def _with_adapters(network: Any, fields: Mapping[str, Any]) -> nn.Module:
-    """The network with LoRA. Raises ValueError for fields that do not fit it."""
+    """Add LoRA adapters to the network. Raises ValueError for fields that do not fit it."""
     from peft import LoraConfig, get_peft_model
     from transformers.pytorch_utils import Conv1D
 

@@ -66,7 +66,10 @@ class Incomplete(Encoded):
 
 
 def chat_template_of(tokenizer: Any, file: str | None) -> str:
-    """The template in `file`, else the tokenizer's, else a plain one. Raises SettingError."""
+    """Return the template in `file`, else the tokenizer's, else a plain one.
+
+    Raises SettingError.
+    """
     if file is not None:
         from jinja2 import TemplateError
 
@@ -102,7 +105,10 @@ class ConversationEncoder:
         self._image_tokens, self._limit = image_tokens, limit
 
     def __call__(self, messages: Messages) -> Encoded:
-        """Raises ValueError if this conversation does not suit the template or the model."""
+        """Encode a conversation.
+
+        Raises ValueError if it does not suit the template or the model.
+        """
         from jinja2 import TemplateError
 
         parts = [_parts(message) for message in messages]
@@ -125,7 +131,7 @@ class ConversationEncoder:
         return encoded
 
     def stop_token(self) -> int | None:
-        """The special token that ends an answer, if the template has one."""
+        """Return the special token that ends an answer, if the template has one."""
         text = self._render([_QUESTION, _STAND_IN])
         _, answer, rest = text.partition(_STAND_IN["content"])
         if not answer:
@@ -187,7 +193,7 @@ class ConversationEncoder:
         return self._probe([_QUESTION, _STAND_IN]).rstrip().endswith(_STAND_IN["content"])
 
     def _opening(self, role: str) -> str:
-        """The special token with which a turn of this role begins after an answer, or "".
+        """Return the special token with which a turn of this role begins after an answer, or "".
 
         Some templates, such as GLM's, have no other mark for the end of an answer.
         """
@@ -241,7 +247,7 @@ class ConversationEncoder:
         return ids, labels
 
     def _answer(self, messages: Messages, turn: int, text: str) -> tuple[int, int]:
-        """Where the answer of a turn begins and ends in the text of all."""
+        """Return where a turn's answer begins and ends in the text of the whole conversation."""
         whole = text
         if messages[turn].get("tool_calls"):
             # Some templates print a tool's result only after its call: a stand-in removes both.
@@ -300,7 +306,7 @@ def _with_text_arguments(call: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _shared(text: str, other: str) -> int:
-    """The length of the beginning that both have."""
+    """Return the length of the two texts' common prefix."""
     return bisect_left(range(len(text)), True, key=lambda n: not other.startswith(text[: n + 1]))
 
 

@@ -138,7 +138,7 @@ class ClassifierModule(PretrainingModule):
 
     @staticmethod
     def _head(network: nn.Module) -> list[str]:
-        """The names of the last layer's parameters."""
+        """Return the names of the last layer's parameters."""
         names = [name for name, _ in network.named_parameters()]
         return [name for name in names if name.startswith(names[-1].rpartition(".")[0] + ".")]
 
@@ -184,5 +184,5 @@ class ClassifierModule(PretrainingModule):
         return len(batch["labels"])
 
     def export_state_dict(self) -> dict[str, Tensor]:
-        """The weights under torchvision's own names."""
+        """Return the weights under torchvision's own names."""
         return dict(self.model.state_dict())

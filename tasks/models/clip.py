@@ -114,7 +114,7 @@ class CLIPModule(PretrainingModule):
         return dict(open_clip.get_model_preprocess_cfg(network))
 
     def image_transform(self, train: bool) -> Callable[[Any], Tensor]:
-        """open_clip's preprocessing of a PIL image; for training with a random crop."""
+        """Return open_clip's preprocessing of a PIL image; for training with a random crop."""
         from open_clip.transform import PreprocessCfg, image_transform_v2
 
         return image_transform_v2(PreprocessCfg(**self._preprocess), is_train=train)
@@ -194,7 +194,7 @@ class CLIPModule(PretrainingModule):
         return {"val_loss": (self._contrast(output, 0, 1) * len(images), len(images))}
 
     def _embed_classes(self, classes: Iterable[Any]) -> Tensor:
-        """`[D, classes]`: the mean embedding of each class's name in open_clip's prompts."""
+        """Return the mean embedding of each class's name in open_clip's prompts, `[D, classes]`."""
         import open_clip
 
         if self._class_embeddings is None:
@@ -226,7 +226,7 @@ class CLIPModule(PretrainingModule):
 
 
 def _find(model: str) -> tuple[str, dict[str, Any]]:
-    """open_clip's name for a model, and its configuration. Raises ValueError."""
+    """Return open_clip's name for a model, and its configuration. Raises ValueError."""
     import open_clip
 
     name = hub.located(model)
@@ -266,7 +266,7 @@ def _check_config(own: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
 
 
 def _check_same_tokenizer(own: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
-    """Raises ValueError where the export would name another tokenizer than training has used."""
+    """Raise ValueError where the export would name another tokenizer than training has used."""
     for name in TOKENIZER_FIELDS:
         if name in fields and fields[name] != own.get(name):
             raise SettingError(
@@ -296,7 +296,7 @@ def _checked_weights(name: str, pretrained: bool | str) -> bool | str:
 
 
 def _encode_caption(tokenizer: Any, text: str) -> tuple[Tensor, bool]:
-    """The ids of a caption, padded to the context length, and whether it was cut."""
+    """Return the ids of a caption, padded to the context length, and whether it was cut."""
     ids, mask = tokenizer([text], output_mask=True)
     if not mask.all():
         return ids[0], False
@@ -305,6 +305,6 @@ def _encode_caption(tokenizer: Any, text: str) -> tuple[Tensor, bool]:
 
 
 def _keys(rows: Tensor) -> Tensor:
-    """A hash of each row, by which equal images and equal captions are known."""
+    """Return a hash of each row, by which equal images and equal captions are known."""
     flat = rows.flatten(1).cpu().contiguous().view(torch.uint8).numpy()
     return torch.tensor([xxhash.xxh3_64_intdigest(row.data) >> 1 for row in flat])

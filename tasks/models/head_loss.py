@@ -114,13 +114,16 @@ class HeadLoss:
 
 
 def _ramp(head: nn.Linear) -> Tensor:
-    """Known logits of one token, which the model gets in place of its head's."""
+    """Return known logits of one token, which the model gets in place of its head's."""
     options: dict[str, Any] = {"device": head.weight.device, "dtype": torch.float32}
     return torch.linspace(-50, 50, head.out_features, **options)[None, None]
 
 
 def _factor_and_cap(network: Any) -> tuple[float, float | None]:
-    """What Cohere, Granite and Gemma apply to their logits. LLaVA applies nothing."""
+    """Return the factor and the soft cap that Cohere, Granite and Gemma apply to their logits.
+
+    LLaVA applies neither.
+    """
     config = network.config
     if config.model_type != "llava":
         config = config.get_text_config()

@@ -22,8 +22,10 @@ PER_LAYER = ("layer_types", "mlp_layer_types", "no_rope_layers")  # lists in a c
 
 
 def _transformer(layers: int, heads: int, width: int) -> dict[str, Any]:
-    """A decoder with QK-norm, rotary positions and tied embeddings. Its gated MLP has as many
-    weights as a plain one of four times the width."""
+    """Return the configuration of a decoder with QK-norm, rotary positions and tied embeddings.
+
+    Its gated MLP has as many weights as a plain one of four times the width.
+    """
     return {
         "model_type": "qwen3",
         "num_hidden_layers": layers,
@@ -85,7 +87,7 @@ def located(name: object) -> str:
 
 
 def load_config(setting: str, name: str, presets: Mapping[str, Mapping[str, Any]]) -> Any:
-    """The configuration of a preset, a hub model or a folder. Raises ValueError."""
+    """Return the configuration of a preset, a hub model or a folder. Raises ValueError."""
     from transformers import AutoConfig
 
     if name in presets:
@@ -132,7 +134,7 @@ def with_fields(config: Any, setting: str, fields: Mapping[str, Any]) -> Any:
 
 
 def load_tokenizer(name: str) -> Any:
-    """The tokenizer "bytes", or that of a hub model, a folder or a file of `tokenizers`.
+    """Load the tokenizer "bytes", or that of a hub model, a folder or a file of `tokenizers`.
 
     Raises:
         ValueError: it cannot be loaded, or has no token for the end of a document.
@@ -172,7 +174,7 @@ def _lone_tokenizer(path: Path) -> Any:
 
 
 def _byte_tokenizer() -> Any:
-    """Ids 0 to 255 are the bytes of UTF-8; 256 ends a document."""
+    """Build a tokenizer whose ids 0 to 255 are the bytes of UTF-8, and 256 ends a document."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
     from transformers.convert_slow_tokenizer import bytes_to_unicode
@@ -187,13 +189,13 @@ def _byte_tokenizer() -> Any:
 def language_model(
     setting: str, name: str, pretrained: bool, tokenizer: str | None, fields: Mapping[str, Any]
 ) -> tuple[Any, Any]:
-    """The configuration of a causal language model, and its tokenizer.
+    """Return the configuration of a causal language model, and its tokenizer.
 
     A model that starts from random weights gets the vocabulary of the tokenizer.
 
     Args:
         tokenizer: None takes the model's own.
-        fields: of the configuration, that are to differ.
+        fields: the fields of the configuration to override.
 
     Raises:
         ValueError: it is no causal language model, or the tokenizer does not fit it.
@@ -223,7 +225,10 @@ def language_model(
 
 
 def _sees_ahead(config: Any, fields: Mapping[str, Any]) -> bool:
-    """Whether the model is an encoder. BERT loads as a causal model, but can see its labels."""
+    """Return whether the model is an encoder.
+
+    BERT loads as a causal model, but can see its labels.
+    """
     from transformers import MODEL_FOR_MASKED_LM_MAPPING
 
     if config.is_encoder_decoder or config.model_type == "xlnet":

@@ -15,7 +15,7 @@ QUERIES_AT_ONCE = 1024  # bounds the memory of the scores
 def recalls(
     images_ND: Tensor, texts_ND: Tensor, image_keys_N: Tensor, text_keys_N: Tensor
 ) -> dict[str, float]:
-    """`image_to_text_r1` and so on: the share of queries with a match among their k best.
+    """Return `image_to_text_r1` and so on: the share of queries with a match in their k best.
 
     Args:
         images_ND, texts_ND: normalized embeddings of the pairs.

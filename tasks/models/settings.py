@@ -22,7 +22,7 @@ NEEDS = {
 
 
 def require_packages(class_name: str) -> None:
-    """Raises ValueError, naming the extra to install, if a package of this module is missing."""
+    """Raise ValueError, naming the extra to install, if a package of this module is missing."""
     task, extra, packages = NEEDS[class_name]
     for package in packages:
         require(package, f"task={task}", "vision" if package == "torchvision" else extra)
@@ -56,7 +56,7 @@ def check_number(name: str, value: object, low: float, high: float = float("inf"
 
 
 def check_fields(setting: str, fields: object, known: Collection[str]) -> None:
-    """Raises ValueError unless `fields` is a mapping with known keys."""
+    """Raise ValueError unless `fields` is a mapping with known keys."""
     allowed = ", ".join(known)
     if not isinstance(fields, Mapping):
         raise SettingError(f"{setting} is {fields!r}; allowed: {{FIELD: VALUE}} of {allowed}.")
@@ -77,6 +77,6 @@ def applying(setting: str, value: object, allowed: str) -> Iterator[None]:
 
 
 def did_you_mean(given: object, known: Collection[str]) -> str:
-    """A sentence with the known names nearest to a mistyped one; "" if none is near."""
+    """Return a sentence with the known names nearest to a mistyped one; "" if none is near."""
     near = difflib.get_close_matches(str(given), list(known))
     return f" Did you mean {' or '.join(near)}?" if near else ""

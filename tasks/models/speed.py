@@ -38,7 +38,7 @@ PEAK_TFLOPS = {
 
 
 def peak_flops(device: torch.device, precision: str) -> float | None:
-    """FLOP/s of one device's tensor cores; None if they are unknown, or not used."""
+    """Return the FLOP/s of one device's tensor cores, or None if they are unknown or unused."""
     if device.type == "cpu":
         return None
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
@@ -102,8 +102,10 @@ def _flops(operator: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result
 
 
 def _gradients(operator: str, args: Sequence[Any]) -> int:
-    """How many products of the same size the backward pass makes: one for each factor that needs
-    a gradient."""
+    """Return how many products of the same size the backward pass makes.
+
+    It makes one for each factor that needs a gradient.
+    """
     if not torch.is_grad_enabled() and "grouped_mm" not in operator:  # a custom one turns it off
         return 0
     needs = [one.requires_grad for one in args[:3] if isinstance(one, Tensor)]
@@ -142,7 +144,7 @@ class Speedometer:
 
     @contextmanager
     def forward(self, tokens: int | Tensor) -> Iterator[None]:
-        """Context of the forward pass of a batch with so many tokens."""
+        """Wrap a batch's forward pass to count its tokens and, for the first batch, its FLOPs."""
         self._batches += 1
         self._tokens = self._tokens + tokens
         if self._peak is None or self._batch_flops is not None:
@@ -170,7 +172,10 @@ class Speedometer:
         self._eager.close()
 
     def report(self, ranks: int) -> dict[str, float]:
-        """`tokens_per_s` of all ranks, taken to be as fast as this one, and `mfu`; then restart."""
+        """Return `tokens_per_s` and, if known, `mfu`, and restart the measurement.
+
+        All ranks are taken to be as fast as this one.
+        """
         tokens = float(self._tokens)
         seconds = self._clock() - self._since_s
         rates = {"tokens_per_s": ranks * tokens / seconds}

@@ -190,7 +190,7 @@ class VLMModule(PretrainingModule):
             _copy(language.get_output_embeddings(), network.lm_head)
 
     def _predict(self, batch: Batch) -> tuple[Tensor, Tensor]:
-        """The summed loss of the captions or answers, and their tokens."""
+        """Return the summed loss of the captions or answers, and the number of their tokens."""
         # padding needs no mask: it comes last, and attention is causal
         ids, labels, images = batch["input_ids"], batch.get("labels"), batch.get("pixel_values")
         if labels is None:
@@ -232,7 +232,7 @@ class VLMModule(PretrainingModule):
         return with_perplexity(means)
 
     def count_tokens(self, batch: Batch) -> Tensor:
-        """Tokens of the images, the captions or conversations, and the plain text."""
+        """Count the tokens of the images, the captions or conversations, and the plain text."""
         captions_BC = batch["input_ids"]
         text = batch["text_ids"].numel() if "text_ids" in batch else 0
         if "labels" in batch:
@@ -246,7 +246,7 @@ class VLMModule(PretrainingModule):
 
 
 def _sources(vision: str, language: str, pretrained: bool, freeze: Sequence[str]) -> dict[str, str]:
-    """Where the weights of each pretrained part come from. Raises ValueError."""
+    """Return where the weights of each pretrained part come from. Raises ValueError."""
     named: dict[str, tuple[str, Mapping[str, Any]]]
     named = {"vision": (vision, VISION_PRESETS), "language": (language, hub.LANGUAGE_PRESETS)}
     sources = {
@@ -266,7 +266,7 @@ def _sources(vision: str, language: str, pretrained: bool, freeze: Sequence[str]
 
 
 def _rates(given: Mapping[str, Any], lr: float, pretrained: Container[str]) -> dict[str, float]:
-    """The peak rate of each part that `part_lr` names. Raises SettingError."""
+    """Return the peak rate of each part that `part_lr` names. Raises SettingError."""
     check_fields("part_lr", given, PREFIXES)
     rates = dict(given)
     for part, rate in given.items():
@@ -281,7 +281,7 @@ def _rates(given: Mapping[str, Any], lr: float, pretrained: Container[str]) -> d
 
 
 def _llava(name: str, tokenizer: str | None, fields: Mapping[str, Any] | None) -> tuple[Any, Any]:
-    """The configuration and the processor of an export. Raises ValueError."""
+    """Return the configuration and the processor of an export. Raises ValueError."""
     from transformers import AutoProcessor
 
     config = hub.load_config("vision", name, VISION_PRESETS)
@@ -317,7 +317,7 @@ def _image_encoder(name: str) -> tuple[Any, Any]:
 
 
 def _processor(vision: Any, images: Any, tokenizer: Any) -> Any:
-    """LLaVA's processor. Only its copy of the tokenizer gains the image token."""
+    """Return LLaVA's processor. Only its copy of the tokenizer gains the image token."""
     from transformers import LlavaProcessor
 
     tokenizer = copy.deepcopy(tokenizer)
@@ -341,7 +341,7 @@ def _image_prefix(processor: Any) -> list[int]:
 
 
 def _has_experts(text: Any) -> bool:
-    """Whether the model has experts, even without a balancing loss, as in DeepSeek-V3."""
+    """Return whether the model has experts, even without a balancing loss, as in DeepSeek-V3."""
     from transformers import AutoModel
 
     with torch.device("meta"):
@@ -350,7 +350,7 @@ def _has_experts(text: Any) -> bool:
 
 
 def _with_llava_head(name: str, text: Any, pretrained: bool) -> Any:
-    """The configuration of a language model whose head LLaVA replaces by a plain matrix.
+    """Return the configuration of a language model whose head LLaVA replaces by a plain matrix.
 
     Raises:
         ValueError: its own head does more, so it would not predict what it has learned.
@@ -405,7 +405,7 @@ def _pixel_values(image_processor: Any, image: Any) -> Tensor:
 
 
 def _encode_caption(tokenizer: Any, image_id: int, length: int, text: str) -> tuple[Tensor, bool]:
-    """`length` ids, of which -100 is padding, and whether the caption was cut."""
+    """Return a caption as `length` ids, padded with -100, and whether it was cut."""
     ids = [one for one in tokenizer.encode(text, add_special_tokens=False) if one != image_id]
     ids.append(tokenizer.eos_token_id)
     return torch.tensor((ids + [IGNORED] * length)[:length]), len(ids) > length

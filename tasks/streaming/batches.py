@@ -42,7 +42,7 @@ class Recipe:
     """How a training batch is made; picklable.
 
     Args:
-        collate: of the samples of each ingredient, a key for whatever it draws at random (no other
+        collate: takes each ingredient's samples, a key for whatever it draws at random (no other
             batch of the run has it), and the account.
     """
 

@@ -142,7 +142,10 @@ class StreamDataModule(pl.LightningDataModule):
         return self.formats
 
     def recipe(self) -> Recipe:
-        """How training batches are made; the Trainer has its module by now."""
+        """Return the recipe for training batches.
+
+        The Trainer has its module when this is called.
+        """
         raise NotImplementedError
 
     @cached_property
@@ -170,8 +173,10 @@ class StreamDataModule(pl.LightningDataModule):
         check_records(_unshuffled(source, formats, Mixing()), 1, Account(), self.max_skipped)
 
     def account(self) -> Account:
-        """The files, what is left out of them, what training has read so far, and the bad ones
-        among the first samples for validation, which are read for that.
+        """Return the account of the files, what is left out, and what training has read so far.
+
+        The first validation samples are read, so that the account also names the bad ones among
+        them.
 
         Raises:
             ValueError: there is nothing to validate on, or too much of it is bad.
@@ -199,7 +204,10 @@ class StreamDataModule(pl.LightningDataModule):
         return total
 
     def from_module(self, name: str) -> Any:
-        """An attribute of the LightningModule that is trained. Raises ValueError without it."""
+        """Return an attribute of the LightningModule that is trained.
+
+        Raises ValueError without it.
+        """
         module = None if self.trainer is None else self.trainer.lightning_module
         if not hasattr(module, name):
             raise SettingError(
@@ -216,7 +224,7 @@ class StreamDataModule(pl.LightningDataModule):
             return None
 
     def validation_set(self, ingredient: Ingredient, setting: str = "validation") -> list[Any]:
-        """`validation_samples` of the ingredient's sources.
+        """Draw at most `validation_samples` samples from the ingredient's sources.
 
         Raises:
             ValueError: there is none, or too much is bad.
@@ -253,7 +261,7 @@ class StreamDataModule(pl.LightningDataModule):
 
     @property
     def feeds_gpu(self) -> bool:
-        """Whether the Trainer's device is one."""
+        """Whether the Trainer's device is a CUDA GPU."""
         strategy = getattr(self.trainer, "strategy", None)
         return strategy is not None and strategy.root_device.type == "cuda"
 
@@ -274,7 +282,7 @@ class StreamDataModule(pl.LightningDataModule):
         self._workers = value if value == AUTO else whole_number("num_workers", value)
 
     def begin(self) -> tuple[int, dict[int, dict[str, Any]]]:
-        """The loader begins: the batches before its first, and its readers' states."""
+        """Start a loader: return the number of batches consumed so far, and the readers' states."""
         self._adopt()
         is_back = self.trainer is not None and self.batches_consumed and not self._read.read
         if is_back and (file := self._account_file()).is_file():
@@ -283,7 +291,10 @@ class StreamDataModule(pl.LightningDataModule):
         return self.batches_consumed, dict(self._states)
 
     def receive(self, delivery: tuple[Any, Receipt]) -> Any:
-        """The batch of a delivery. Without a Trainer it counts as trained on at once."""
+        """Keep a delivery's receipt and return its batch.
+
+        Without a Trainer it counts as trained at once.
+        """
         batch, receipt = delivery
         self._receipts.append(receipt)
         if self.trainer is None:
@@ -310,7 +321,7 @@ class StreamDataModule(pl.LightningDataModule):
         self.batches_consumed = max(self.batches_consumed, batches)
 
     def state_dict(self) -> dict[str, Any]:
-        """The positions of all ranks, so every rank calls it, as Lightning does."""
+        """Return the data positions of all ranks. Every rank must call this, as Lightning does."""
         self._adopt()
         self._write_account()
         plan = self._plan()
@@ -399,12 +410,12 @@ class StreamDataModule(pl.LightningDataModule):
         return StreamPlan(self.seed, self.data_slot, self.num_data_slots, *ranks)
 
     def _stream(self) -> dict[str, Any]:
-        """With any of these changed, what was read says nothing about what is to be read."""
+        """Return the files and the slot. If they change, a saved position no longer applies."""
         files = [source.identity for one in self.recipe().ingredients for source in one.sources]
         return {"files": files, "data_slot": self.data_slot, "num_data_slots": self.num_data_slots}
 
     def _readers(self) -> dict[str, Any]:
-        """With any of these changed, a reader's state names another sample."""
+        """Return the settings that must stay equal for a reader's state to name the same sample."""
         return {
             "format": FORMATS[self.order],
             "seed": self.seed,

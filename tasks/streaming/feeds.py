@@ -1,4 +1,4 @@
-"""From records to samples: what all feeds share, and mixtures of sources.
+"""Turns records into samples: the base class of all feeds, and mixtures of sources.
 
 A feed's state is a few numbers that name its next sample. What it has read ahead is not in it.
 """
@@ -83,11 +83,14 @@ class Feed:
         self._paused: dict[str, Any] | None = None
 
     def take(self) -> Any:
-        """The next sample. Raises ValueError where too much is bad, or there is nothing."""
+        """Return the next sample.
+
+        Raises ValueError if too many samples are bad, or there are none.
+        """
         raise NotImplementedError
 
     def state(self) -> dict[str, Any]:
-        """Plain values for `restore`."""
+        """Return plain values for `restore`."""
         return {"position": self._position.plain(), "drawn": self.drawn, "progress": self.progress}
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -112,7 +115,7 @@ class Feed:
 
     @contextmanager
     def resumed(self) -> Iterator[None]:
-        """Go on where the last such block ended; between them no file is open."""
+        """Continue reading where the last such `with` block ended. No file is open in between."""
         if self._paused is not None:
             self.restore(self._paused)
         try:
@@ -126,15 +129,17 @@ class Feed:
         self._items.close()
 
     def _waiting(self) -> int:
-        """Samples that count in `progress`, and have not been drawn."""
+        """Return the number of samples that count in `progress`, but have not been drawn."""
         return 0
 
     def _pass_one(self) -> None:
         self.take()
 
     def _pass_file(self, most: int) -> int:
-        """Pass the rest of the open files; how many samples that were. Of pipes, only whole
-        files tell how far a reader has come."""
+        """Skip the rest of the open files, and return the number of skipped samples.
+
+        For pipes, only whole files tell how far a reader has come.
+        """
         file = self._position[:2]
         for passed in range(most):
             if self._position[:2] != file:
@@ -149,7 +154,7 @@ class Feed:
         self._items = self.stream.items(position, self._epochs)
 
     def _accept(self, item: Item, loaded: Any) -> bool:
-        """Account for a record and step behind it; whether it is good."""
+        """Account for a record, move the position past it, and return whether it is good."""
         self._position = item.position._replace(taken=item.position.taken + 1)
         self.progress = item.progress
         is_good = self.inspector.accept(item.record, loaded, item.position.epoch == 0)
@@ -176,7 +181,10 @@ class Mixture:
         self._open = list(feeds)
 
     def take(self, count: int | None) -> list[Any]:
-        """So many samples; fewer only where finite feeds end. None: all."""
+        """Return `count` samples, or all if it is None.
+
+        There are fewer only if finite feeds end.
+        """
         samples: list[Any] = []
         while self._open and (count is None or len(samples) < count):
             feed = min(self._open, key=lambda one: (one.drawn + 0.5) / one.stream.source.weight)
@@ -187,7 +195,7 @@ class Mixture:
         return samples
 
     def skip(self, count: int) -> None:
-        """Pass so many samples, see `Feed.skip`."""
+        """Skip `count` samples; see `Feed.skip`."""
         weights, before = (
             [f.stream.source.weight for f in self.feeds],
             [f.drawn for f in self.feeds],

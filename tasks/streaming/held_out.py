@@ -82,7 +82,7 @@ class HeldOut:
         return cls(frozenset(file.url for file in chosen), density)
 
     def slice(self, file: File, chunks: Chunks) -> Slice | None:
-        """The slice of this file, if it has one."""
+        """Return the slice that is held out of this file, or None if it has none."""
         if file.url not in self.urls:
             return None
         most, size = MAX_BYTES // len(self.urls), file.size or 0

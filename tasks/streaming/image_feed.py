@@ -163,7 +163,7 @@ class ImageCollate:
     def training(
         self, samples: list[list[Any]], key: tuple[int, ...], account: Account
     ) -> dict[str, Any]:
-        """A batch of images and, if there are any, of sequences of text."""
+        """Collate a training batch of images and any text sequences, and record what was cut."""
         batch = self(samples[0])
         for one in samples[0]:
             for reason in sorted(one.cuts) if one.epoch == 0 else ():

@@ -24,7 +24,11 @@ log = logging.getLogger(__name__)
 
 
 class _ImageDataModule(StreamDataModule):
-    """The LightningModule gives `image_transform(train: bool)`: from a PIL image to a tensor."""
+    """The base of the image DataModules.
+
+    The LightningModule's `image_transform(train: bool)` gives a function from a PIL image to a
+    tensor.
+    """
 
     @property
     def formats(self) -> ImageFormats:
@@ -76,7 +80,7 @@ class ClassStreamDataModule(_ImageDataModule):
 
     @cached_property
     def classes(self) -> tuple[str, ...]:
-        """Their names, in the order of their labels."""
+        """The names of the classes, in the order of their labels."""
         role = "validation" if self.train is False else "train"
         return class_names(getattr(self, role), self._classes, role, *self._columns)
 
@@ -154,7 +158,7 @@ class CaptionStreamDataModule(_ImageDataModule):
 
     @cached_property
     def classes(self) -> tuple[str, ...]:
-        """The names of those of `zero_shot`, in the order of their labels."""
+        """The names of the classes of `zero_shot`, in the order of their labels."""
         return class_names(self.zero_shot, self._classes, "zero_shot") if self.zero_shot else ()
 
     @property

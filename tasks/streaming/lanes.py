@@ -49,12 +49,12 @@ class Piece(NamedTuple):
 
     @property
     def width(self) -> float:
-        """Its share of the chunk."""
+        """The piece's share of its chunk."""
         return float(self.part.end - self.part.start)
 
 
 def pieces_of(part: Part, count: int, held: Slice | None) -> list[Piece]:
-    """The pieces in a part of a file that has `count` chunks."""
+    """Return the pieces in a part of a file that has `count` chunks."""
     if count <= 1:
         return [Piece(0, part, held)] * count
     # On the line the chunks lie shuffled, so that every part of a sorted file is a fair sample.
@@ -73,7 +73,7 @@ class Lane:
     """The pieces of one open file that a reader goes through in order.
 
     Args:
-        share: of the reader's epoch.
+        share: the lane's share of the reader's epoch.
         shuffle: reorders the records of a piece, if given.
     """
 

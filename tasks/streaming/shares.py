@@ -142,7 +142,7 @@ class Source:
         return Part(*map(moved, own)) if self.is_streamed else own
 
     def files_in(self, part: Part) -> tuple[np.ndarray, np.ndarray]:
-        """The numbers of the files that a part touches, and their shares of it."""
+        """Return the numbers of the files that a part touches, and their shares of it."""
         borders = self.borders
         if self.layers > 1:
             parts = (self.part_of(number, part) for number in range(len(self.files)))

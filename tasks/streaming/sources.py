@@ -90,7 +90,7 @@ def find_sources(
 def find_validation(
     value: Any, role: str, formats: Formats, account: Account, order: str = MIXED
 ) -> list[Source]:
-    """The sources of `task.data.ROLE`; of a folder with splits its `val`, else its `test`."""
+    """Return the sources of `task.data.ROLE`. A folder with splits gives `val`, or else `test`."""
     sources = []
     for component in read_mixture(value, f"task.data.{role}"):
         files = _listed(component, role, formats, account, order).validation
@@ -102,7 +102,7 @@ def find_validation(
 def find_training(
     value: Any, role: str, formats: Formats, account: Account, order: str = MIXED
 ) -> list[Source]:
-    """The sources of `task.data.ROLE`, which are only trained on: no part is held out."""
+    """Return the sources of `task.data.ROLE`, which are only trained on: no part is held out."""
     sources = []
     for component in read_mixture(value, f"task.data.{role}"):
         roles = _listed(component, role, formats, account, order)
@@ -121,7 +121,7 @@ def class_names(
     image_column: str | None = None,
     label_column: str | None = None,
 ) -> tuple[str, ...]:
-    """The classes of `task.data.ROLE`, in the order of their numbers.
+    """Return the classes of `task.data.ROLE`, in the order of their numbers.
 
     Args:
         classes: None: the names of its folders, of a `ClassLabel`, or in its classnames.txt. Else
@@ -161,7 +161,7 @@ def class_names(
 def _stored_classes(
     value: Any, role: str, formats: ImageFormats, account: Account
 ) -> tuple[str, ...]:
-    """The names of the folders, else those in the files' schema, else those in a file beside."""
+    """Return the class names from the folders, else the files' schema, else a file beside them."""
     files = []
     for component in read_mixture(value, f"task.data.{role}"):
         roles = _listed(component, role, formats, account, MIXED)
@@ -186,7 +186,7 @@ def _lines(content: bytes) -> tuple[str, ...]:
 def _listed(
     component: Component, role: str, formats: Formats, account: Account, order: str
 ) -> Roles:
-    """The files of a component. Of a setting that names validation data, all are `validation`."""
+    """List a component's files by role. A setting for validation gives only validation files."""
     setting, validates = f"task.data.{role}", role in ("validation", "zero_shot")
     choose = formats.select if order == MIXED else formats.select_by_suffix
     named = (component.subsets, component.split, component.revision)
@@ -222,7 +222,7 @@ def _describe(role: str, source: Source) -> dict[str, object]:
 
 
 def _check_apart(sources: Sources) -> None:
-    """Raises ValueError where one component of a mixture trains on what another validates on."""
+    """Raise ValueError if one component of a mixture trains on what another validates on."""
     if len(sources.train) < 2:
         return
     for own, held_out in zip(sources.train, sources.validation, strict=False):

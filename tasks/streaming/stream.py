@@ -150,7 +150,7 @@ class RecordStream:
             return next((item.position for item in stored), Position(epoch + 1))
 
     def progress_before(self, epoch: int, group: int) -> float:
-        """The epochs that have been read when this group of files begins."""
+        """Return the epochs that have been read when this group of files begins."""
         order = self._order(len(self.files), _FILES, epoch)
         return epoch + float(self._shares[order[: self._first_file(group)]].sum())
 
@@ -158,7 +158,7 @@ class RecordStream:
         return group * len(self.files) // self._groups
 
     def _stored(self, start: Position, wanted: float = 0.0) -> Generator[Item, None, None]:
-        """The rest of an epoch before it is shuffled in windows, from the progress `wanted` on."""
+        """Yield the rest of an epoch from the progress `wanted` on, not yet shuffled in windows."""
         order = self._order(len(self.files), _FILES, start.epoch)
         progress = self.progress_before(start.epoch, start.file)
         for group in range(start.file, self._groups):
@@ -195,7 +195,7 @@ class RecordStream:
     def _merged(
         self, lanes: list[Lane], start: Position, progress: float, wanted: float
     ) -> Iterator[Item]:
-        """The records of a group: the lane that is furthest behind gives the next."""
+        """Yield the records of a group, always from the lane that is furthest behind."""
         cursors = [Cursor(*one) for one in start.lanes] or [Cursor(start.chunk, start.record)]
         cursors += [Cursor()] * (len(lanes) - len(cursors))
         dones = [0.0] * len(lanes)
@@ -227,7 +227,7 @@ class RecordStream:
             progress += share
 
     def _waves(self, lanes: list[Lane]) -> list[range]:
-        """The lanes that are read at the same time: all of them, if they fit into memory."""
+        """Group the lanes into waves that are read together: one wave, if all fit into memory."""
         needed = sum(lane.chunks.memory_bytes for lane in lanes)
         count = min(len(lanes), 1 + needed // (LANES_MEMORY * self.mixing.memory_bytes))
         if count > 1 and len(lanes) // count < FEW_LANES:

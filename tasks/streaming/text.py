@@ -24,7 +24,7 @@ from .text_feed import TextFeed, with_labels
 
 
 def encoder_of(data: StreamDataModule, tokenizer: Any = None) -> DocumentEncoder | None:
-    """The encoder of `tokenizer`, else of the LightningModule's, if that has one."""
+    """Return an encoder for `tokenizer`, else for the LightningModule's tokenizer, else None."""
     tokenizer = tokenizer or data.offered("tokenizer")
     return None if tokenizer is None else DocumentEncoder(tokenizer)
 
@@ -38,7 +38,7 @@ def text_ingredient(
     encoder: DocumentEncoder | None,
     chat: EncodeConversation | None = None,
 ) -> Ingredient:
-    """`count` sequences of `length` tokens a batch; see `TextFeed`."""
+    """Return an ingredient of `count` sequences of `length` tokens a batch; see `TextFeed`."""
     vocabulary = data.offered("vocab_size")
     formats = replace(formats, vocabulary=vocabulary or getattr(encoder, "vocabulary", 0))
     feed = partial(TextFeed, length=length, encoder=encoder, vocabulary=vocabulary, chat=chat)

@@ -171,7 +171,7 @@ class TextFeed(Feed):
         return np.concatenate([with_labels(part) for part in (*parts, padding)], axis=1)
 
     def _begin(self, document: _Document) -> bool:
-        """Account for a document; whether it is good."""
+        """Account for a document, and return whether it is good."""
         item, loaded, ids, cuts = document
         if not self._accept(item, loaded):
             return False
@@ -200,7 +200,7 @@ class TextFeed(Feed):
             )
 
     def _nears_end(self) -> bool:
-        """Whether the next packed sequence would end the epoch, whose middles must come first."""
+        """Return whether the next sequence would end the epoch, whose middles must come first."""
         tokens, index = -self._offset, 0
         while tokens < self._length:
             if index == len(self._ahead) and not self._read_ahead():
@@ -241,7 +241,7 @@ class TextFeed(Feed):
         return documents
 
     def _ids(self, text: Text, encoded: Iterator[np.ndarray]) -> tuple[np.ndarray, list[str]]:
-        """The ids of a document, and what was cut from it. Raises BadSample."""
+        """Return the ids of a document, and what was cut from it. Raises BadSample."""
         cuts: list[str] = []
         if text.messages:
             if self._chat is None:
@@ -273,7 +273,7 @@ class TextFeed(Feed):
 
 
 def with_labels(ids: np.ndarray, end: int | None = None) -> np.ndarray:
-    """Ids, labels and positions as `[3, n]`, of `[n]` ids or of the first rows of these.
+    """Return ids, labels and positions as `[3, n]`, given `[n]` ids or the first of these rows.
 
     Args:
         end: positions begin anew after this id.

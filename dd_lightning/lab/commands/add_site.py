@@ -13,7 +13,7 @@ from dd_lightning.lab.sites.home import add_site
 
 
 def main(argv: list[str]) -> None:
-    """Write the site's file, and say what to do with it."""
+    """Write the site's file, and tell the user what to do with it."""
     parser = OneLineParser(prog="dd-lightning add-site", description=__doc__)
     add = parser.add_argument
     add("run", metavar="RUN", help="the run's folder")

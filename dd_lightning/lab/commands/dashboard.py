@@ -28,7 +28,7 @@ NO_RUNS = (
 
 
 def main(argv: list[str]) -> int:
-    """Serve until SIGINT or SIGTERM; 1 where Aim ends by itself, 2 where there is nothing."""
+    """Serve until SIGINT or SIGTERM. Return 1 if Aim ends by itself, and 2 without `.aim`."""
     parser = OneLineParser(prog="dd-lightning dashboard", description=__doc__)
     parser.add_argument("--repo", type=Path, default=Path("."), help="folder that holds .aim")
     parser.add_argument(
@@ -60,7 +60,7 @@ def main(argv: list[str]) -> int:
 
 
 def _opening(server: str) -> str:
-    """The address of the losses, the goodput and each learner's speed."""
+    """Return the URL of the overview of losses, goodput and speeds, or else Aim's start page."""
     try:
         return aim_overview(server)
     except OSError as error:

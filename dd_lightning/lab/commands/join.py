@@ -32,7 +32,7 @@ from dd_lightning.transport.keys import make_private_folder
 
 
 def main(argv: list[str]) -> int:
-    """Run the site; the exit code is its learner's last."""
+    """Run the site, and return the last exit code of its learner."""
     given = _parser().parse_intermixed_args(argv)
     if given.wait is not None and not given.wait >= 0:
         raise refuse("--wait", given.wait, "seconds >= 0")

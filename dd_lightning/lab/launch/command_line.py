@@ -1,5 +1,7 @@
-"""The words of `dd-lightning launch`, before Hydra reads them: keys that no file lists, and
-mistakes that Hydra would carry out silently."""
+"""Prepares the command line of `dd-lightning launch` for Hydra.
+
+It allows keys that no file lists, and refuses mistakes that Hydra would carry out silently.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
 def check_command_line(words: Sequence[str]) -> None:
     """Raise ValueError for a URL as the run's folder, or a brace list that the shell has expanded.
 
-    Of the latter Hydra would take the last file alone.
+    Hydra would take only the last file of such a list.
     """
     settings = [word.lstrip("+").partition("=")[::2] for word in words]
     for key, value in settings:
@@ -65,12 +67,12 @@ def check_command_line(words: Sequence[str]) -> None:
 
 
 def check_run_folder(setting: str, folder: str) -> None:
-    """Raise ValueError where it is a URL, of which Hydra would make a folder named `s3:`."""
+    """Raise ValueError if the run's folder is a URL: Hydra would make a folder named `s3:`."""
     if is_url(folder):
         fix = "For a copy of the run in a bucket, add launcher.mirror=URL."
         raise refuse(setting, folder, "a path on a disk, no URL", fix)
 
 
 def quoted_twice(key: str, value: str) -> str:
-    """The setting as one types it so that the shell and Hydra both leave the value alone."""
+    """Return `KEY=VALUE`, quoted so that both the shell and Hydra leave the value alone."""
     return f"""'{key}="{value}"'"""

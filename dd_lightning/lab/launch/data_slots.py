@@ -42,7 +42,10 @@ class SlotData(pl.Callback):
         self._restored = checkpoint.get(type(self.data).__qualname__)
 
     def on_joined(self, trainer: Any) -> None:
-        """The strategy calls this on every rank, before the training loader is made."""
+        """Rebuild the data module if the syncer has assigned an unexpected part of the data.
+
+        The strategy calls this on every rank, before the training loader is made.
+        """
         part, parts = self._share(trainer.strategy.given_slot)
         log.info("data: it reads part %d of %d of its files", part + 1, parts)
         if (part, parts) == self._built_for:

@@ -21,7 +21,7 @@ MAY_USE_GPUS = ("auto", "gpu", "cuda")  # values of `accelerator`
 
 
 def visible_gpus(count: int | None = None) -> list[str]:
-    """The GPUs that this process may use, as `CUDA_VISIBLE_DEVICES` names them.
+    """Return the GPUs that this process may use, as `CUDA_VISIBLE_DEVICES` names them.
 
     Args:
         count: how many torch finds; None: as many as have a device file.
@@ -34,7 +34,7 @@ def visible_gpus(count: int | None = None) -> list[str]:
 
 
 def deal_by_ranks(ranks: Mapping[str, int], gpus: Sequence[str]) -> dict[str, list[str]]:
-    """A GPU for each rank of each role, in order; from the first again when they have run out.
+    """Assign a GPU to each rank of each role in order, starting over when the GPUs run out.
 
     No role gets a GPU twice, so one with more ranks than there are GPUs gets too few.
     """
@@ -47,12 +47,12 @@ def deal_by_ranks(ranks: Mapping[str, int], gpus: Sequence[str]) -> dict[str, li
 
 
 def deal_evenly(number: int, learners: int, gpus: Sequence[str]) -> list[str]:
-    """The share of a user's script, whose number of ranks is not known."""
+    """Return an even share of the GPUs for a user's script, whose number of ranks is unknown."""
     return list(gpus[number::learners]) or [gpus[number % len(gpus)]]
 
 
 def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
-    """The GPUs of each process of this machine that computes, by role; empty without any GPU."""
+    """Return the GPUs of this machine's processes by role. Without GPUs the result is empty."""
     if not gpus:
         return {}
     if settings.launcher.is_cluster and GPUS not in os.environ:
@@ -72,7 +72,7 @@ def deal_gpus(settings: Settings, gpus: Sequence[str]) -> dict[str, list[str]]:
 
 
 def devices_of(number: int, learners: int) -> dict[str, str]:
-    """Variables that give a script its share of this machine's GPUs; none where there is none."""
+    """Return the environment variables that give a script its share of the GPUs, if any."""
     gpus = visible_gpus()
     return {GPUS: ",".join(deal_evenly(number, learners, gpus))} if gpus else {}
 

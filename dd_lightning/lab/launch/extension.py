@@ -89,7 +89,7 @@ def without_effect(
 
 
 def is_extended(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
-    """Whether the changes give a finished run more to do. A script may have been given more."""
+    """Return whether the changes give a finished run more to do. For a script they always may."""
     is_script = "script" in stored.get("task", ())
     return is_script or any(changes[key] != value_at(stored, key) for key in changes.keys() & ENDS)
 
@@ -97,7 +97,7 @@ def is_extended(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
 def with_changes(
     stored: Mapping[str, Any], changes: Mapping[str, Any], may_shorten: bool = False
 ) -> dict[str, Any]:
-    """The run's configuration with the changes. Raises ValueError for an earlier end."""
+    """Return the changed configuration. An earlier end raises SettingError unless `may_shorten`."""
     values = copy.deepcopy(dict(stored))
     for name, value in changes.items():
         before = value_at(values, name)
@@ -112,7 +112,7 @@ def with_changes(
 
 
 def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) -> None:
-    """Write the checked changes where the run's processes read them; it has not ended any more."""
+    """Write the checked changes into the run's files, and delete its outdated summary."""
     if changes:
         # Only what changes is written: an earlier release's run keeps that release's defaults.
         syncer = yaml.safe_load((folder / SYNCER_CONFIG).read_text())

@@ -21,10 +21,10 @@ SILENCE_S = 30.0
 
 
 def failure_reason(log: Path, start: int = 0) -> str:
-    """One line: the exception of the log's last traceback, else its last line; "" for no log.
+    """Return the exception of the log's last traceback, else its last line, or "" without a log.
 
     Args:
-        start: offset in bytes from which on the log is of the process in question.
+        start: the byte offset at which the output of the failed process begins.
     """
     if not log.is_file():
         return ""
@@ -45,7 +45,7 @@ def failure_reason(log: Path, start: int = 0) -> str:
 
 
 class DataProgress:
-    """Shows what data preparation logs from now on, and while it is silent that it goes on."""
+    """Shows the new log lines of the data preparation, and a sign of life while it is silent."""
 
     def __init__(
         self, log: Path, say: Callable[[str], None], clock: Callable[[], float] = time.monotonic
@@ -55,7 +55,7 @@ class DataProgress:
         self._began_s = self._said_s = clock()
 
     def show(self) -> None:
-        """Say what is new."""
+        """Show the data preparation's progress since the last call."""
         now = self._clock()
         lines = PROGRESS.findall(self._lines.read())
         if not lines and now - self._said_s >= SILENCE_S:
@@ -73,7 +73,7 @@ class NewLines:
         self._offset = log.stat().st_size if log.exists() else 0
 
     def read(self) -> str:
-        """The whole lines that were added since the last call."""
+        """Return the whole lines that were added since the last call."""
         if not self._log.exists():
             return ""
         with open(self._log, "rb") as file:

@@ -27,7 +27,10 @@ class AsTrainer:
 
 
 def observers_of(learner: Learner, config: Path) -> list[Callable[[], None]]:
-    """What the learner is to call after each step. `config` is the run's `config.yaml`."""
+    """Return the functions that the learner calls after each step.
+
+    `config` is the path of the run's `config.yaml`.
+    """
     name = learner.adapter.options.identity.learner
     values = learner_values(read_yaml(config), name)
     callbacks: list[Any] = callbacks_of_run(values, name, config.parent / "learners" / name)

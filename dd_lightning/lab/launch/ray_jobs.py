@@ -1,4 +1,4 @@
-"""What a task of Ray does for a run: it runs one job's process, again and again until that is over.
+"""Runs one of a run's processes as a Ray task, and restarts it until it has ended for good.
 
 A crash is started again in place, and given up in a crash loop. A process that was evicted, or
 whose node is lost, is placed anew by Ray, and that is not counted.
@@ -40,7 +40,7 @@ TORCHRUN = ("-m", "torch.distributed.run")  # gives the processes of several nod
 
 
 class ProcessDied(RuntimeError):
-    """Ray runs the task again, on whichever node has room."""
+    """A process was evicted or lost a node. Ray then retries its task wherever there is room."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +48,9 @@ class Nodes:
     """The nodes of a learner that has several.
 
     Args:
-        ranks: processes on each.
-        options: of a Ray task, for each.
-        name: of the placement group that reserves them.
+        ranks: the number of processes on each node.
+        options: the options of each node's Ray task.
+        name: the name of the placement group that reserves the nodes.
     """
 
     count: int
@@ -59,7 +59,7 @@ class Nodes:
     name: str = field(default_factory=lambda: f"dd-lightning-{uuid.uuid4().hex}")
 
     def bundle(self) -> dict[str, float]:
-        """What these options take of a node, as a placement group names it."""
+        """Return the resources of one node as a bundle of a placement group."""
         options = self.options
         bundle = {
             "CPU": options.get("num_cpus", 1),
@@ -72,7 +72,7 @@ class Nodes:
         return {name: amount for name, amount in bundle.items() if amount}
 
     def release(self) -> None:
-        """Remove their placement group, if there is one.
+        """Remove the nodes' placement group, if there is one.
 
         Ray keeps a group until the launcher ends, even if the task that made it was killed.
         """
@@ -88,9 +88,9 @@ class Job:
     """A process for a worker of Ray. It ends with that worker, however the worker ends.
 
     Args:
-        pause_s, max_restarts: for `Restarts`.
+        pause_s, max_restarts: the arguments of `Restarts`.
         ended: the file that gets its last exit code.
-        nodes: where it has several.
+        nodes: the job's nodes, if it has several.
     """
 
     name: str
@@ -105,7 +105,10 @@ class Job:
     max_restarts: int | Literal["auto"] = "auto"
 
     def run(self) -> int:
-        """Its last exit code. Raises ProcessDied where it is to be placed anew."""
+        """Run the process, restart it after crashes, and return its last exit code.
+
+        Raises ProcessDied if Ray must place the process anew.
+        """
         if self.ended is not None:
             write_atomically(self.ended, "")
         restarts = Restarts(self.max_restarts, self.pause_s)
@@ -122,7 +125,7 @@ class Job:
         return code
 
     def start(self) -> tuple[int, float]:
-        """Run the process once, here; its exit code, and for how many seconds it ran."""
+        """Run the process once on this node, and return its exit code and its seconds."""
         # Ray starts its workers with SIGINT blocked, and children inherit that
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         shell = ("bash", "-c", f"{self.setup}\nexec {shlex.join(self.command)}")
@@ -135,7 +138,10 @@ class Job:
         return code, time.monotonic() - began_s
 
     def _start_on(self, nodes: Nodes) -> tuple[int, float]:
-        """As `start`, on so many nodes; the first part that fails is the end of all."""
+        """Run the process once on several nodes, and return the exit code and the seconds.
+
+        A failure on one node ends the processes on all nodes.
+        """
         labels = nodes.options.get("label_selector")
         selectors = {"bundle_label_selector": [labels] * nodes.count} if labels else {}
         bundles = [nodes.bundle()] * nodes.count

@@ -52,7 +52,7 @@ def check_headers(config: DictConfig, choices: dict[str, Any]) -> None:
 
 
 def one_line(error: BaseException) -> str:
-    """The setting's name, what was given, what is allowed, as far as the error knows them."""
+    """Describe the error in one line: the setting, its value and what is allowed, if known."""
     if isinstance(error, MissingConfigException) and error.options is not None:
         group, _, given = (error.missing_cfg_file or "").rpartition("/")
         hint = did_you_mean(given, map(str, error.options), f"{group}=")

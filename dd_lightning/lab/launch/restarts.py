@@ -46,7 +46,8 @@ class Restarts:
     """Counts the crashes of one process, and decides whether and when it is started again.
 
     Args:
-        max_restarts: after crashes; an eviction is none. With "auto" only a crash loop ends them.
+        max_restarts: the most restarts after crashes; evictions do not count. With "auto" only a
+            crash loop ends the restarts.
         restart_after_s: the pause after a crash. Each failed start in a row doubles it.
     """
 
@@ -85,7 +86,7 @@ class Restarts:
         return Decision(RESTART, how, min(pause_s, max(MOST_BACK_OFF_S, self.restart_after_s)))
 
     def after_seconds(self, code: int, seconds: float) -> Decision:
-        """Decide where no tape tells who has joined: a start that ends quickly has failed."""
+        """Decide on an ended process without the tape: a start that ended quickly has failed."""
         return self.after(code, had_started=seconds >= QUICK_CRASH_S)
 
 

@@ -66,18 +66,24 @@ class Site(Struct, frozen=True, kw_only=True):
 
     @property
     def overrides(self) -> dict[str, Any]:
-        """Its settings that replace the experiment's."""
+        """The site's settings that replace the experiment's."""
         return {group: getattr(self, group) for group in OVERRIDABLE}
 
     def applied_to(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """A configuration with its overrides. Its mixture of files replaces the experiment's."""
+        """Return the configuration with the site's overrides.
+
+        The site's data files replace the experiment's; the two mixtures are not merged.
+        """
         result = merged(values, self.overrides)
         for key in self.task.get("data", {}).keys() & {*DATA_FILES, "validation"}:
             result["task"]["data"][key] = self.task["data"][key]
         return result
 
     def dataset_of(self, name: str, default: str = RUN_DATASET) -> str:
-        """The label of its files. Equal paths at two sites are other files; equal URLs are not."""
+        """Return the label of the site's data set.
+
+        Equal URLs at two sites count as the same data, but equal local paths do not.
+        """
         data = self.task.get("data", {})
         files = [data[key] for key in DATA_FILES if data.get(key)]
         if self.dataset is not None or not files:
@@ -114,14 +120,17 @@ def read_site(name: object, entry: object) -> Site:
 
 
 def sites_of(values: Mapping[str, Any]) -> dict[str, Site]:
-    """The sites of a run's configuration: the planned ones, then those that were added."""
+    """Return the sites of a run's configuration: the planned ones, then those that were added."""
     entries = values["launcher"].get("sites") or {}
     return {name: read_site(name, entry) for name, entry in entries.items()}
 
 
 def shares_of(values: Mapping[str, Any]) -> dict[str, Share]:
-    """Each site's share. An added site changes no other's: it gets a part of the run's files that
-    `algorithm.max_learners` has kept, or else reads its files whole."""
+    """Return each site's share of its data set.
+
+    Adding a site changes no other share. The new site gets a part of the run's files that
+    `algorithm.max_learners` has reserved, or else reads all of its files.
+    """
     planned = values["learners"]
     slots = values["algorithm"].get("max_learners") or planned
     datasets = {name: site.dataset_of(name) for name, site in sites_of(values).items()}
@@ -136,7 +145,10 @@ def shares_of(values: Mapping[str, Any]) -> dict[str, Share]:
 
 
 def with_sites(values: dict[str, Any]) -> dict[str, Any]:
-    """A composed configuration with `launcher.sites` as a mapping, and what follows from it."""
+    """Return the configuration with `launcher.sites` as a mapping.
+
+    The number of learners and the default address to listen on are derived from the sites.
+    """
     launcher = values["launcher"]
     if launcher.get("name") != SITES or (launcher.get("resume") and not launcher.get("sites")):
         return values
@@ -172,7 +184,7 @@ def _entries(given: object) -> dict[str, dict[str, Any]]:
 
 
 def parse_entry(words: Iterable[str]) -> dict[str, Any]:
-    """A site's settings from a command line's `KEY=VALUE`."""
+    """Parse a site's settings from the `KEY=VALUE` words of a command line."""
     pairs = []
     for word in words:
         key, equals, value = word.lstrip("+").partition("=")
@@ -184,7 +196,7 @@ def parse_entry(words: Iterable[str]) -> dict[str, Any]:
 
 
 def _nested(pairs: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
-    """Dotted keys as nested mappings."""
+    """Turn pairs of a dotted key and a value into nested mappings."""
     nested: dict[str, Any] = {}
     for key, value in pairs:
         if key in ("slurm", "ray") and value is None:  # `slurm:` alone: with its defaults
@@ -196,7 +208,7 @@ def _nested(pairs: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
 
 
 def merged(base: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """`base` with `own` over it, at any depth."""
+    """Merge two nested mappings into a new one. The values of `own` win."""
     result = dict(base)
     for key, value in own.items():
         nested = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)

@@ -1,4 +1,4 @@
-"""The text of a run's batch scripts. Whatever a user has typed is quoted in them, but `setup`."""
+"""Builds a run's Slurm batch scripts. All of the user's values are quoted, except `setup`."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ exit $code
 
 
 class BatchScripts:
-    """The two scripts of a run.
+    """The batch scripts of a run: one for the syncer, and one for the learners.
 
     Args:
-        folder: where they and their logs are.
-        names: of the two jobs, unless the user gives others.
+        folder: the folder of the scripts and their logs.
+        names: the names of the two jobs, unless the user gives others.
 
     Raises:
         ValueError: Slurm cannot be told the folder's name.
@@ -91,7 +91,7 @@ class BatchScripts:
         self._folder, self._names = folder, names
 
     def options(self, part: str) -> dict[str, Any]:
-        """Those of `sbatch`, for `HEAD` or `LEARNER`: ours, and over them the user's."""
+        """Return the `sbatch` options for `HEAD` or `LEARNER`. The user's options override ours."""
         launcher, experiment = self._settings.launcher, self._settings.experiment
         given = (syncer_options(self._settings) if part == HEAD else launcher.learner) or {}
         given = {str(name).replace("-", "_"): value for name, value in given.items()}
@@ -114,7 +114,7 @@ class BatchScripts:
         return own | given
 
     def head(self) -> str:
-        """The script of the syncer's job."""
+        """Return the script of the syncer's job."""
         ids = shlex.quote(str(self._folder / IDS))
         return self._script(
             HEAD,
@@ -127,7 +127,7 @@ class BatchScripts:
         )
 
     def learner(self) -> str:
-        """The script of the learners' job array."""
+        """Return the script of the learners' job array."""
         ended = learner_job(self._processes.folder, TASK)
         environment = self._processes.learner_environment(TASK)
         lines = [
@@ -160,10 +160,10 @@ class BatchScripts:
 
 
 def sbatch_arguments(options: Mapping[str, Any]) -> list[str]:
-    """As `sbatch` takes them: `cpus_per_task: 8` is `--cpus-per-task=8`.
+    """Turn options into `sbatch` arguments: `cpus_per_task: 8` gives `--cpus-per-task=8`.
 
     Raises:
-        ValueError: one has a line break.
+        ValueError: an option has a line break.
     """
     arguments = []
     for name, value in options.items():
@@ -177,7 +177,7 @@ def sbatch_arguments(options: Mapping[str, Any]) -> list[str]:
 
 
 def sbatch_options(options: Mapping[str, Any]) -> str:
-    """The same as lines `#SBATCH`, which sbatch splits at spaces and cuts at `#`."""
+    """Return the options as `#SBATCH` lines, quoting values that sbatch would split or cut."""
     lines = []
     for argument in sbatch_arguments(options):
         flag, equals, value = argument.partition("=")
@@ -188,7 +188,7 @@ def sbatch_options(options: Mapping[str, Any]) -> str:
 
 
 def gpus_per_node(options: Mapping[str, Any]) -> int:
-    """How many GPUs these options of `sbatch` book on each node; 0 where they do not say."""
+    """Return how many GPUs these `sbatch` options book on each node, or 0 if they do not say."""
 
     def count(entries: Sequence[str]) -> int:  # each is [TYPE:]COUNT, or TYPE for one
         numbers = (entry.rpartition(":")[2] for entry in entries if entry)
@@ -208,6 +208,6 @@ def _joined(value: Any) -> str:
 
 
 def _quoted(text: str | Path) -> str:
-    """One word of the shell, in which only the number of the array's task is filled in."""
+    """Quote text as one shell word, in which only the array task's number is expanded."""
     parts = (shlex.quote(part) if part else "" for part in str(text).split(TASK))
     return '"$SLURM_ARRAY_TASK_ID"'.join(parts)

@@ -1,4 +1,4 @@
-"""One `join` at a time for a site's folder, which may run on without the terminal that began it."""
+"""Runs a site's `join` in the background, and allows only one `join` for each site folder."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LOCK_S = 1.0  # `is_running` holds the lock for a moment
 
 @contextlib.contextmanager
 def only_join(folder: Path) -> Iterator[None]:
-    """Hold the folder's lock. Raises OutageError where another `join` does."""
+    """Hold the folder's lock. Raises OutageError if another `join` holds it."""
     deadline = time.monotonic() + LOCK_S
     with open(folder / LOCK, "a") as lock:
         while not _takes(lock.fileno(), fcntl.LOCK_EX):
@@ -43,7 +43,7 @@ def only_join(folder: Path) -> Iterator[None]:
 
 
 def is_running(folder: Path) -> bool:
-    """Whether a `join` holds the folder."""
+    """Return whether a `join` holds the folder."""
     if not (folder / LOCK).exists():
         return False
     with open(folder / LOCK) as lock:

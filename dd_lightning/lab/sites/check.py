@@ -17,7 +17,10 @@ from dd_lightning.yaml_files import read_yaml
 
 
 def check(config: Path) -> str:
-    """What the learner will train on, in words. Raises SettingError where it could not start."""
+    """Check the device and the task, and return a description of the device.
+
+    Raises SettingError if the learner could not start.
+    """
     values = read_yaml(config)
     mask_output(values)
     experiment = read_struct(Experiment, values)

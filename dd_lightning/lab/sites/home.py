@@ -31,7 +31,7 @@ IN_ORDER = (ExitCode.FINISHED, ExitCode.INTERRUPTED)
 
 
 def run_at_sites(settings: Settings, folder: Path, view: View) -> Outcome:
-    """Play one run whose learners are sites."""
+    """Carry out a run whose learners are sites."""
     command = settings.launcher.ssh_command
     uses_ssh = any(site.ssh for site in sites_of(settings.values).values())
     if uses_ssh and not shutil.which("".join(shlex.split(command)[:1])):
@@ -73,7 +73,10 @@ class HomeHost(HeadHost):
             raise OSError("\n".join(said))
 
     def expects_learners(self) -> bool:
-        """Whether some site may still train. Raises OSError if all ended without training."""
+        """Return whether some site may still train.
+
+        Raises OSError if all ended without training.
+        """
         ends = self._ends()
         if len(ends) < len(self._names):
             return True
@@ -111,7 +114,7 @@ class HomeHost(HeadHost):
         return problems
 
     def _attend(self, seconds: float) -> None:
-        """Look after the connections, and after sites that were added; then sleep."""
+        """Poll the SSH connections, invite sites that were added, and then sleep."""
         self._invite(CHECK)
         for site in self._remote.values():
             if site.exit_code is None:
@@ -141,7 +144,7 @@ class HomeHost(HeadHost):
                 self._remote[name].begin(action)
 
     def _ends(self) -> dict[str, tuple[int, str]]:
-        """Exit code and reason of each site that has ended for good."""
+        """Return the exit code and the reason of each site that has ended for good."""
         ends = {}
         for name in self._names:
             report, site = final_report(self._folder, name), self._remote.get(name)

@@ -79,7 +79,7 @@ class SiteRunner:
         self._is_run_stopped = False  # at home, as the learner has logged
 
     def unpack(self) -> None:
-        """Write what the site's processes read, and take its proxy."""
+        """Write the files that the site's processes read, and apply the site's proxy setting."""
         self.file.write(self._copy)
         write_private(self.folder / CONFIG, self.file.settings)
         if self.file.proxy is not None:
@@ -112,7 +112,10 @@ class SiteRunner:
         return ExitCode.FINISHED
 
     def run(self, once: bool) -> int:
-        """Train to the end and return the exit code. `once`: a scheduler does the restarts."""
+        """Train to the end and return the exit code.
+
+        With `once`, restarts are left to a scheduler.
+        """
         if self._rank == 0:
             reads = "" if self._experiment.is_script else f"; it reads {self.file.share}"
             self.say(f"joins {self.file.address} from {self.folder}{reads}")
@@ -149,7 +152,7 @@ class SiteRunner:
         return Uplink(self.file.address, load_dial_keys(self._copy), self._own, about)
 
     def is_told_to_end(self) -> bool:
-        """Whether a signal or `join --stop` has come."""
+        """Return whether a signal or `join --stop` has come."""
         return self._interrupt.requested or (self.folder / STOP).exists()
 
     def code_of_leaving(self) -> int:
@@ -158,7 +161,7 @@ class SiteRunner:
         return ExitCode.MOVED if is_evicted else ExitCode.INTERRUPTED
 
     def _start_until_over(self) -> tuple[int, str]:
-        """Start the learner, and again for as long as `Restarts` says."""
+        """Start the learner, and restart it for as long as `Restarts` allows."""
         launcher = self._experiment.launcher
         restarts = Restarts(launcher.max_restarts, launcher.restart_after_s)
         while True:
@@ -243,7 +246,7 @@ class SiteRunner:
         }
 
     def _submit(self) -> tuple[int, str]:
-        """Hand the learner to the site's scheduler, unless that has it, and watch it.
+        """Submit the learner to the site's scheduler, unless that is done, and watch the job.
 
         The job runs `join --once`, so it reports home itself, and on Slurm outlives this process.
         """
@@ -278,7 +281,10 @@ class SiteRunner:
         return code, f"its job has failed: {failure_reason(engine.log(role))}"
 
     def _engine_settings(self) -> Settings:
-        """A run of one learner; an engine reads nothing of syncer, network and faults."""
+        """Return the settings of a run of one learner, for the site's Slurm or Ray engine.
+
+        The engine does not read the settings of the syncer, the network and the faults.
+        """
         values, experiment = self.file.settings, self._experiment
         return Settings(
             values,

@@ -56,7 +56,11 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def read(cls, path: Path) -> SiteFile:
-        """Raises SettingError for another file, a newer version, or a key that others can read."""
+        """Read and check a site's file.
+
+        Raises SettingError for another kind of file, a newer version, or a key that others can
+        read.
+        """
         values = read_yaml(path)
         if not isinstance(values, dict) or not {"format", "name", "settings"} <= values.keys():
             raise SettingError(
@@ -83,17 +87,17 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def stem(self) -> str:
-        """A name for its folder at the site that no other run has."""
+        """The name of the site's folder, which differs from run to run."""
         return f"{self.name}-{fingerprint(self.syncer.encode())[:8]}"
 
     @property
     def experiment(self) -> Experiment:
-        """Its settings, checked on this machine."""
+        """The site's settings, checked on this machine."""
         return read_struct(Experiment, self.settings)
 
     @property
     def share(self) -> Share:
-        """The part of its files that it reads."""
+        """The part of its data files that the site reads."""
         return read_struct(Share, self.settings["learner"].get("share"), "learner.share.")
 
     def changed(self, site: Site) -> SiteFile:
@@ -133,7 +137,7 @@ def _release(version: object) -> list[int]:
 
 
 def site_path(run: Path, name: str) -> Path:
-    """Where the run's folder has a site's file."""
+    """Return the path of a site's file in the run's folder."""
     return run / FOLDER / f"{name}{SUFFIX}"
 
 

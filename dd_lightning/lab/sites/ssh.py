@@ -60,17 +60,17 @@ class SshSite:
 
     @property
     def is_given_up(self) -> bool:
-        """Whether it has been away for longer than the run waits. It is still dialled."""
+        """Whether the site has been unreachable for more than `queue_s`. It is still dialled."""
         return self._lost_s is not None and time.monotonic() > self._lost_s + self._launcher.queue_s
 
     def begin(self, action: str) -> None:
-        """Run `join` there with `CHECK`, `ATTACH` or `STOP`."""
+        """Run `join` at the site with `CHECK`, `ATTACH` or `STOP`."""
         self.close()
         self.action, self.exit_code, self._failures = action, None, 0
         self._connect()
 
     def poll(self, connects: bool = True) -> None:
-        """Read its output, and connect again where that is due.
+        """Read the command's output, and reconnect if that is due.
 
         Args:
             connects: False for a site that has ended, which a new connection would start again.
@@ -100,7 +100,7 @@ class SshSite:
             self._failures = 0
 
     def close(self) -> None:
-        """End the connection; what runs in the background there goes on."""
+        """End the connection. The site's background processes keep running."""
         if self._child is not None:
             self._child.kill()
             self._child = None

@@ -67,7 +67,7 @@ class SshClient:
         return child
 
     def has_master(self) -> bool:
-        """Whether the user has a shared connection open, which needs no login."""
+        """Return whether the user has a shared connection open, which needs no login."""
         return self._control("check")
 
     def close_tunnel(self, tunnel: str) -> None:

@@ -102,7 +102,10 @@ class Uplink:
                     self.status = channel.ask("status", ATTEMPT_S)
 
     def _own_accounts(self) -> dict[str, dict[str, Any]]:
-        """Where every rank reports, each sends its own files: nodes may share no disk."""
+        """Return the data accounts that this rank reports, by file name.
+
+        If all ranks report, each sends only its own files, since the nodes may share no disk.
+        """
         accounts, about = {}, self._about
         for file in sorted(self._accounts.glob(f"{ACCOUNT}*.json")):
             rank = re.search(r"-rank(\d+)", file.name)

@@ -35,7 +35,7 @@ class Training:
     say: Callable[[Message], None]  # sends to the syncer
 
     def warn(self, text: str) -> None:
-        """Put a warning into this learner's log, and among the run's."""
+        """Log a warning, and add it to the run's warnings."""
         warn(text, self.say)
 
 
@@ -50,17 +50,17 @@ class Check:
     events that it needs. The events of a step must not wait for the device."""
 
     def before_step(self, closure: Closure | None) -> Closure | None:
-        """An optimizer begins a step. Returns the closure that the step is to use."""
+        """Run before an optimizer step, and return the closure that the step is to use."""
         return closure
 
     def after_step(self) -> None:
-        """The optimizer has changed the weights."""
+        """Run after the optimizer has changed the weights."""
 
     def after_merges(self) -> None:
-        """The step boundary is over, and may have written merges into the weights."""
+        """Run after the step boundary, which may have written merges into the weights."""
 
     def after_finish(self) -> None:
-        """The last upload is made, or the global weights were loaded after it."""
+        """Run after the last upload, and again if the global weights are then loaded."""
 
     def before_leave(self) -> None:
-        """The learner has finished, and leaves the run without an error."""
+        """Run before a learner that has finished leaves the run without an error."""

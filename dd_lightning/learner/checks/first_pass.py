@@ -55,7 +55,7 @@ class FirstPass(Check):
         self._has_jumped: dict[str, Late] = {}
 
     def before_step(self, closure: Closure | None) -> Closure | None:
-        """Compare at the first step; after its closure, if that makes the first gradients."""
+        """Compare the samples at the first step, after its closure if that makes the gradients."""
         if not self._before:
             return closure
         parameters = self._entries.module.parameters()

@@ -54,8 +54,11 @@ def require_same_tensors(tensors: Sequence[TensorInfo], group: Group) -> None:
 
 
 class RanksAgree(Check):
-    """Made on all ranks before the global weights are loaded. Raises RanksDiffer for parameters
-    that DDP is told to ignore, and for those that differ by rank both now and after a first step.
+    """Checks that all ranks of a learner train the same values.
+
+    Make it on all ranks before the global weights are loaded. It raises RanksDiffer for parameters
+    that DDP is told to ignore, and for those that differ by rank both at the start and after a
+    first step.
 
     Outside DDP it warns of those that begin equal and then part. They are not refused, since
     rounding can part the replicas of tensor parallelism. Only a comparison waits for the device.

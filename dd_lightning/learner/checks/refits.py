@@ -41,7 +41,7 @@ class Finished:
         self.samples.append({canonical_name(name): rounded_sample(one) for name, one in chosen})
 
     def has_left(self, module: nn.Module) -> bool:
-        """Whether the module has weights that this training left."""
+        """Return whether the module holds weights with which this training ended."""
         own = {canonical_name(name): one for name, one in module.named_parameters()}
         return any(
             all(
@@ -52,8 +52,11 @@ class Finished:
         )
 
     def is_before(self, welcome: Welcome) -> bool:
-        """Whether the finished training was part of the run that sent this welcome. The answer is
-        False if the syncer was resumed since, because a resumed run may get new modules."""
+        """Return whether the finished training was part of the run that sent this welcome.
+
+        The answer is False if the syncer was resumed since, because a resumed run may get new
+        modules.
+        """
         own = self.welcome
         is_same = (own.run_id, own.epoch) == (welcome.run_id, welcome.epoch)
         return is_same and own.generation < welcome.generation

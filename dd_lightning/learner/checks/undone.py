@@ -48,8 +48,8 @@ class UndoCheck(Check):
     on two parameters if there are two. `DD_CHECK_MERGES=false` switches it off.
 
     Args:
-        find: the parameter that has a name.
-        count: of the trained parameters.
+        find: returns the parameter of a given name.
+        count: the number of trained parameters.
     """
 
     SAMPLE, TRIALS = 256, 96

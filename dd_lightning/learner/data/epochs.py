@@ -12,7 +12,9 @@ NOT_DIVIDED = (
 
 
 def epoch_remark(mode: str, is_divided: bool | None, config: SyncerConfig) -> Remark | None:
-    """A note, or a warning where data is repeated or left out against the user's wish.
+    """Return a note that says what an epoch is in this run, or None if none is needed.
+
+    The note becomes a warning if data is repeated or left out against the user's wish.
 
     Args:
         is_divided: whether the training loader is a learner's part; None if none was seen.

@@ -128,7 +128,7 @@ class RandomStreams:
 
 
 def parts_of(loader: Any) -> Iterator[Any]:
-    """A loader, its samplers and batch samplers, and those that they wrap."""
+    """Yield a loader, its samplers and batch samplers, and the objects that they wrap."""
     found, seen = [loader], {id(None), id(loader)}
     for part in found:
         yield part

@@ -21,12 +21,12 @@ from dd_lightning.learner.lightning import DistributedSamplerWrapper, _update_da
 def sampler_kwargs(
     inner: dict[str, Any], mode: str, *, training: bool, slot: int, slots: int, seed: int
 ) -> dict[str, Any]:
-    """Arguments of `DistributedSampler` for this learner; validation is the same for all.
+    """Return this learner's arguments for `DistributedSampler`. All learners validate alike.
 
     Args:
-        inner: those of the inner strategy (num_replicas and rank inside the learner).
+        inner: the inner strategy's arguments (num_replicas and rank inside the learner).
         slot: data slot of the learner, of `slots` in the run.
-        seed: of the run.
+        seed: the run's seed.
     """
     if mode == "none" or not training:
         return inner
@@ -54,7 +54,7 @@ def with_own_order(loader: Any, kwargs: dict[str, Any]) -> Any:
     """Make a single-process learner's loader shuffle with a `DistributedSampler`, as DDP would.
 
     Args:
-        kwargs: of its `DistributedSampler`.
+        kwargs: the arguments of the `DistributedSampler`.
     """
     if not isinstance(loader, DataLoader) or not shuffles(loader.sampler):
         return loader

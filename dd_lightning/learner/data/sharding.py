@@ -59,14 +59,14 @@ class DataSlot:
 
 
 def is_shard(data: Any) -> bool:
-    """Whether a loader or data set is a learner's part already."""
+    """Return whether a loader or data set is a learner's part already."""
     if isinstance(data, DataLoader):
         return is_shard(data.dataset) or any(isinstance(p, ShardSampler) for p in parts_of(data))
     return _MARK in getattr(data, "__dict__", ())
 
 
 def shuffles(sampler: Any) -> bool:
-    """Whether the sampler is the kind that `shuffle=True` makes, which draws every sample once."""
+    """Return whether the sampler is that of `shuffle=True`, which draws every sample once."""
     is_random = type(sampler) is RandomSampler and not sampler.replacement
     return is_random and sampler.num_samples == len(sampler.data_source)
 
@@ -135,11 +135,11 @@ class SizedStreamShard(StreamShard):
 
 
 def shard_loader(loader: Any, slot: DataSlot, ranks: int) -> Any:
-    """A copy of a loader that draws a learner's part.
+    """Return a copy of a loader that draws a learner's part.
 
     Args:
-        ranks: of this learner. A `DistributedSampler` over more replicas divides among learners
-            already, and keeps its numbers.
+        ranks: the number of this learner's ranks. A `DistributedSampler` over more replicas
+            divides among learners already, and keeps its numbers.
     """
     if slot.count == 1 or is_shard(loader):
         return loader
@@ -169,7 +169,7 @@ def _shard_batches(batches: Any, slot: DataSlot, ranks: int) -> Any:
 
 
 def _with(original: Any, **attributes: Any) -> Any:
-    """A shallow copy with other attributes; constructors of subclasses cannot be called again."""
+    """Return a shallow copy with other attributes, without calling a subclass's constructor."""
     other = object.__new__(type(original))
     vars(other).update(vars(original) | attributes)
     return other

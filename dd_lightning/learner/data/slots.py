@@ -35,7 +35,7 @@ def data_slot(
 
 
 def ask_slot(options: Options, runtime: Runtime | None = None) -> DataSlot:
-    """`data_slot` for a learner with these options."""
+    """Ask the syncer for the data slot of the learner with these options, and remember it."""
     given = of_rank_zero(
         lambda: _ask(options, runtime or SocketRuntime(options.identity.key)), SlotGiven
     )
@@ -67,13 +67,16 @@ def _ask(options: Options, runtime: Runtime) -> SlotGiven:
 
 
 def wanted_slot(options: Options) -> int | None:
-    """The slot to ask for. A syncer that has restarted has forgotten what it promised."""
+    """Return the slot to ask for in the join: the promised one, or else the user's choice.
+
+    The learner must ask again, because a syncer that has restarted has forgotten its promise.
+    """
     promised = _PROMISED.get(options.identity)
     return options.data_slot if promised is None else promised.index
 
 
 def check_promise(options: Options, welcome: Welcome) -> None:
-    """Raises CannotTakePart if the data was divided by another slot than the join has given."""
+    """Raise CannotTakePart if the join has given another data slot than the syncer promised."""
     given = _PROMISED.pop(options.identity, None)
     if given is not None and given.run_id == welcome.run_id and given.index != welcome.data_slot:
         raise CannotTakePart(

@@ -57,7 +57,7 @@ class Entries:
         self._scan()
 
     def find(self, name: str) -> Tensor | None:
-        """The tensor that has this name now."""
+        """Return the tensor that has this name now."""
         entry = self.by_name.get(name)
         if entry is not None and not entry.is_pinned and entry.key not in entry.table:
             self._scan()
@@ -114,7 +114,7 @@ class Entries:
 
 
 def stepping(given: Any) -> Optimizer:
-    """The optimizer whose steps can be followed, inside wrappers such as accelerate's or Opacus'.
+    """Return the optimizer that takes step hooks, inside wrappers like accelerate's or Opacus'.
 
     Raises:
         SettingError: there is none, or several.
@@ -159,7 +159,7 @@ def _held_by(optimizers: Iterable[Any]) -> dict[int, Tensor]:
 
 
 def is_plain(tensor: Tensor) -> bool:
-    """Whether it is one dense array, whole or in shards: not sparse, quantized or wrapped."""
+    """Return whether a tensor is dense, whole or in shards: not sparse, quantized or wrapped."""
     if is_sharded(tensor):
         return True
     is_special = tensor.is_quantized or hasattr(tensor, "__tensor_flatten__")

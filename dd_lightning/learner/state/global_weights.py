@@ -62,7 +62,7 @@ def _require(weights: Sized) -> None:
 
 
 def _records(weights: Mapping[str, Tensor], group: Group) -> list[Extra]:
-    """Names, shapes and dtypes of rank 0's weights, on every rank."""
+    """Return the names, shapes and dtypes of rank 0's weights, on every rank."""
     own = [record_of(name, "", "", one, one.shape) for name, one in weights.items()]
     data = torch.frombuffer(bytearray(msgspec.msgpack.encode(own)), dtype=torch.uint8)
     length = group.all_gather([len(data)])[0][0]

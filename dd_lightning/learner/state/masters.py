@@ -119,7 +119,7 @@ def _tensors_in(value: Any, depth: int = 3) -> Iterator[Tensor]:
 
 
 def _by_shape(copies: Sequence[Tensor], parameters: Sequence[Tensor]) -> Family:
-    """The n-th copy of a shape belongs to the n-th trained parameter of that shape."""
+    """Pair the n-th copy of each shape with the n-th trained parameter of that shape."""
     left: dict[torch.Size, list[Tensor]] = {}
     for copy in reversed(copies):
         left.setdefault(copy.shape, []).append(copy)

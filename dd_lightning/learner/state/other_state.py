@@ -139,7 +139,7 @@ class OtherState:
         self._watch = Watch(self._entries.find, self._digests)
 
     def _frozen_bases(self) -> set[str]:
-        """The parameters below adapters, which a learner's checkpoint need not hold."""
+        """Return the names of the parameters below adapters, which a checkpoint need not hold."""
         return {
             name
             for prefix, model in find_pretrained(self._entries.module).items()
@@ -347,14 +347,14 @@ class OtherState:
         return zlib.crc32(_owner(one.name).encode()) % len(self._reported)
 
     def _fits(self, one: Extra) -> bool:
-        """Whether the record has values that can be written into the module as it is now."""
+        """Return whether the record has values that can be written into the module as it is now."""
         tensor = self._entries.find(one.name)
         if one.data is None or tensor is None or full_shape(tensor) != one.shape:
             return False
         return is_plain(tensor) or tensor.layout == torch.sparse_coo
 
     def _has_left(self, name: str) -> str:
-        """Why a tensor of the layout is no longer merged there, or ""."""
+        """Return why a tensor is no longer merged as part of the layout, or "" if it still is."""
         return next((part.left[name] for part in self._parts() if name in part.left), "")
 
     def _is_local(self, name: str) -> bool:

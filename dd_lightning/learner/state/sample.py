@@ -26,12 +26,12 @@ def sample_of(tensor: Tensor, count: int = SAMPLE) -> Tensor:
 
 
 def copied_sample(tensor: Tensor, count: int = SAMPLE) -> Tensor:
-    """A copy of the sample in float32, on the tensor's device. Does not wait for the device."""
+    """Return a float32 copy of the sample on the tensor's device, without waiting for it."""
     return sample_of(tensor.detach(), count).to(torch.float32, copy=True)
 
 
 def rounded_sample(tensor: Tensor) -> Tensor:
-    """A copy of the sample in host memory, which stays equal when the model is cast to bfloat16."""
+    """Return a host copy of the sample, which stays equal if the model is cast to bfloat16."""
     return sample_of(tensor.detach()).to("cpu", torch.bfloat16, copy=True).nan_to_num()
 
 

@@ -73,8 +73,8 @@ class Watch:
     """Watches tensors until they change.
 
     Args:
-        find: the tensor that has a name now.
-        digests: of the tensors to watch, as they are now, by name.
+        find: returns the tensor that now has a given name.
+        digests: the present digests of the tensors to watch, by name.
     """
 
     def __init__(self, find: Callable[[str], Tensor | None], digests: Mapping[str, Tensor]) -> None:
@@ -119,7 +119,7 @@ class Watch:
         return changed
 
     def forget(self, names: Iterable[str]) -> None:
-        """Watch these no longer."""
+        """Stop watching the tensors of these names."""
         watched = [name for name in names if name in self._digests]
         for name in watched:
             del self._digests[name]

@@ -71,7 +71,7 @@ def open_arrow(file: File, reading: Reading) -> Iterator[Chunks]:
 
 
 def _next_batch_bytes(stream: IO[bytes]) -> int:
-    """`bodyLength` of a stream's next message, which pyarrow tells only after reading the body."""
+    """Return the `bodyLength` of a stream's next message; pyarrow would read the body first."""
     head = read_at(stream, start := stream.tell(), 256)[8:]
     stream.seek(start)
     try:  # the fourth field of a flatbuffer's root table
@@ -100,7 +100,7 @@ def own_rows(batch: Any, first: int, owns: Callable[[int], bool]) -> Iterator[tu
 
 
 def batch_rows(row_bytes: float) -> int:
-    """How many rows of this mean size are converted at once."""
+    """Return how many rows of this mean size are converted at once."""
     return max(1, min(BATCH_ROWS, int(BATCH_BYTES / max(1, row_bytes))))
 
 
@@ -130,7 +130,7 @@ def _cells(column: Any, own: list[int]) -> list[Any]:
 
 
 def _without_nulls(cell: Any) -> Any:
-    """Arrow pads each tool and each call with the arguments of all others in the file."""
+    """Remove null fields, with which Arrow pads each tool and call to match the file's others."""
     if isinstance(cell, dict):
         return {key: _without_nulls(one) for key, one in cell.items() if one is not None}
     return [_without_nulls(one) for one in cell] if isinstance(cell, list) else cell

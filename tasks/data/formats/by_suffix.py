@@ -81,7 +81,7 @@ def images_by_suffix(
 
 
 def _is_metadata(file: File, field: str) -> bool:
-    """Whether the file is JSON with settings or statistics, which often lies beside data."""
+    """Return whether the file is JSON with settings or statistics, which often lies beside data."""
     if file.named or not file.has_suffix(".json"):
         return False
     if not (is_url(file.url) or os.path.isfile(file.url)):

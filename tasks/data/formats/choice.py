@@ -52,7 +52,7 @@ _NUMBER = re.compile(r"-[0-9a-f]{16}|\d+")
 def choose(
     files: Sequence[File], kind: str, opener: Opener, setting: str, account: Account
 ) -> list[File]:
-    """The files that hold the data; the others are noted as left out.
+    """Return the files that hold the data, and record the others as left out.
 
     Args:
         kind: TEXT, CAPTIONS or CLASSES.
@@ -145,7 +145,7 @@ def check_left_out(
 def _inspect(
     files: list[File], one: Format, has_rival: bool, opener: Opener, notes: Account
 ) -> tuple[list[File], bool]:
-    """The files whose rows have what the task reads, and whether these name image files.
+    """Return the files whose rows have what the task reads, and whether these name image files.
 
     Files whose names differ only in numbers are a family, of which the largest is looked into.
     """
@@ -186,7 +186,7 @@ def first_rows(file: File, opener: Opener) -> tuple[str, bool]:
 
 
 def _winner(rivals: Mapping[Format, Rival], notes: Account) -> Rival:
-    """The files of the largest format that has training data, and those that it accounts for."""
+    """Return the files of the largest format with training data, and those it accounts for."""
     if len(rivals) == 1:
         return next(iter(rivals.values()))
     roles = by_role([file for files, _ in rivals.values() for file in files], Account())

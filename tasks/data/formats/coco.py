@@ -31,19 +31,19 @@ _KEPT = {
 
 
 def is_coco(file: File, head: bytes) -> bool:
-    """Whether a file that begins with `head` is one object that lists images."""
+    """Return whether a file that begins with `head` is one object that lists images."""
     text = head.removeprefix(codecs.BOM_UTF8).lstrip()
     is_object = text.startswith(b"{") and b"}\n{" not in text.replace(b"\r", b"")
     return is_object and ".jsonl" not in file.name.lower() and bool(_TOP.search(text))
 
 
 def is_of_other_task(file: File) -> bool:
-    """Whether the file's name is one that COCO uses for boxes, masks or key points."""
+    """Return whether the file's name is one that COCO uses for boxes, masks or key points."""
     return bool(_OTHER_TASKS.search(file.name))
 
 
 def coco_rows(blocks: Iterable[bytes]) -> Iterator[tuple[Row, int]]:
-    """A row for each image with all its captions, and its share of the bytes. Raises BadFile."""
+    """Yield a row for each image with all its captions, and its share of bytes. Raises BadFile."""
     content = bytearray()
     for block in blocks:
         content += block

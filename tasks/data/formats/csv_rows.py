@@ -102,7 +102,7 @@ def _header_line(head: list[str], delimiters: list[str], reading: Reading) -> in
 
 
 def _csv_rows(first: list[str], text: IO[str], delimiter: str) -> Iterator[list[str]]:
-    """A quote that nothing closes spoils its own row only, and does not swallow the next ones."""
+    """Yield a table's rows. An unclosed quote spoils its own row only, not the following ones."""
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL))
     waiting, taken = deque(first), list[str]()
 

@@ -67,7 +67,7 @@ def open_json(file: File, reading: Reading) -> Iterator[Chunks]:
 
 
 def parse_row(line: bytes) -> tuple[Row, tuple[str, ...]]:
-    """A JSON object, and what was repaired in it. Raises BadSample."""
+    """Parse a JSON object, and return it with what was repaired in it. Raises BadSample."""
     text, repaired = decode_text(line)
     try:
         row = json.loads(text, strict=False)
@@ -101,7 +101,7 @@ def _is_indented(head: bytes) -> bool:
 
 
 def _elements(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """The elements of a file that is one JSON array, each as a line of JSON."""
+    """Yield the elements of a file that is one JSON array, each as its JSON text."""
     texts = codecs.iterdecode(blocks, "utf-8-sig", "surrogateescape")
     text, at, parse = next(texts).lstrip(), 1, json.JSONDecoder(strict=False).raw_decode
     while True:

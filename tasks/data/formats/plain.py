@@ -46,7 +46,7 @@ def open_plain(file: File, reading: Reading) -> Iterator[Chunks]:
 
 
 def _passages(blocks: Iterable[bytes], limit: int) -> Iterator[bytes]:
-    """Pieces of at most `limit` bytes that end with a paragraph, else a line, else a word."""
+    """Yield pieces of at most `limit` bytes that end with a paragraph, else a line, else a word."""
     waiting = bytearray()
     for block in blocks:
         waiting += block
@@ -64,12 +64,12 @@ def _passages(blocks: Iterable[bytes], limit: int) -> Iterator[bytes]:
 
 
 def _to_character(content: bytes | bytearray) -> int:
-    """How many bytes at the beginning continue a character of UTF-8."""
+    """Return how many bytes at the beginning continue a character of UTF-8."""
     return len(list(itertools.takewhile(lambda byte: byte & 0xC0 == 0x80, content[:3])))
 
 
 def _passage_start(stream: IO[bytes], offset: int, size: int) -> int:
-    """Where the first passage begins at or after `offset`, in text whose lines may be endless.
+    """Return where the first passage begins at or after `offset`, even if lines are endless.
 
     Only a line's end and the next multiple of `PASSAGE_BYTES` are borders, so a later offset never
     gives an earlier one.

@@ -80,7 +80,7 @@ class Numbers:
 
 
 def require(module: str, file: File) -> ModuleType:
-    """The imported module. Raises ValueError where it is not installed."""
+    """Import and return a module. Raises SettingError if it is not installed."""
     try:
         return importlib.import_module(module)
     except ImportError as error:
@@ -103,7 +103,7 @@ def read_at(stream: IO[bytes], start: int, count: int) -> bytes:
 
 
 def peek(stream: IO[bytes]) -> bytes:
-    """The first bytes of a file that is not compressed."""
+    """Return the first bytes of a file that is not compressed."""
     head = read_at(stream, 0, 256)
     stream.seek(0)
     return head
@@ -123,10 +123,10 @@ def ranged(
     decode: Callable[[bytes], Any],
     keeps_blank: bool,
 ) -> Chunks:
-    """A text file as ranges of bytes; a row belongs to the range in which it begins.
+    """Present a text file as ranges of bytes. A row belongs to the range in which it begins.
 
     Args:
-        border: of the stream, an offset and the size, where the next row begins.
+        border: takes the stream, an offset and the size, and returns where the next row begins.
         cut: makes rows of blocks.
     """
     size = stream.seek(0, os.SEEK_END)
@@ -156,7 +156,7 @@ def _blocks(stream: IO[bytes], start: int, end: int, count: int = 2**14) -> Iter
 
 
 def line_start(stream: IO[bytes], offset: int, limit: int) -> int | None:
-    """Where the first line begins from `offset` to `limit`; None if none does."""
+    """Return where the first line begins from `offset` to `limit`; None if none does."""
     for block in _blocks(stream, offset - 1, limit, 512):
         if (found := block.find(b"\n")) >= 0:
             return offset + found
@@ -198,12 +198,12 @@ def streamed(
 
 
 def unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
-    """The text of a file in blocks of UTF-8. Raises BadFile where it is damaged or ends early."""
+    """Yield a file's text in blocks of UTF-8. Raises BadFile if it is damaged or ends early."""
     return _utf8(_unpacked(file, stream))
 
 
 def _unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
-    """The content in blocks, decompressed. Raises BadFile where it is damaged or ends early."""
+    """Yield a file's decompressed blocks. Raises BadFile if it is damaged or ends early."""
     if file.has_suffix(".zst", ".zstd"):
         yield from _zstd(require("zstandard", file), stream)
         return

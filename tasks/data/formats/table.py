@@ -73,7 +73,7 @@ _TABLES_AS_TEXT = ("captions.txt", ".token.txt", ".token")  # Flickr8k and 30k
 
 
 def format_of(file: File, kind: str) -> Format | None:
-    """The format that a file's name says, if that kind of data is read from it.
+    """Return the format that a file's name says, if that kind of data is read from it.
 
     A file of no known suffix that the user has named is plain text, or a tar of images.
     """

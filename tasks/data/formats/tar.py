@@ -63,7 +63,7 @@ def open_tar(file: File, reading: Reading) -> Iterator[Chunks]:
 
 
 def images_of(fields: Fields) -> list[bytes]:
-    """A sample's image, or else those that it numbers, as `0.jpg` and `1.jpg`."""
+    """Return a sample's one image, or else its numbered images, such as `0.jpg` and `1.jpg`."""
     plain = [fields[name] for name in IMAGE_FIELDS if name in fields]
     if plain:
         return plain[:1]

@@ -85,7 +85,7 @@ def _layout(file: File, stream: IO[bytes], reading: Reading) -> tuple[np.dtype[A
 
 
 def _told_dtype(file: File) -> str | None:
-    """The type that Megatron's .idx or datatrove's .metadata gives."""
+    """Return the type that Megatron's .idx or datatrove's .metadata gives."""
     if file.url.endswith(".bin"):
         head = _head(file.url.removesuffix(".bin") + ".idx", 18)
         return _MEGATRON.get(head[-1]) if head.startswith(b"MMIDIDX") else None
@@ -96,7 +96,7 @@ def _told_dtype(file: File) -> str | None:
 
 
 def _head(url: str, count: int) -> bytes:
-    """The first bytes of a file that may be missing."""
+    """Return the first bytes of a file, or b"" if it is missing."""
     try:
         with open_file(url) as stream:
             return read_at(stream, 0, count)
@@ -109,7 +109,7 @@ def _head(url: str, count: int) -> bytes:
 
 
 def _without_padding(head: bytes, stream: IO[bytes]) -> bytes:
-    """The first groups of 8 bytes that are not all 0, from 8 MB at most."""
+    """Return the first groups of 8 bytes that are not all 0, from 8 MB at most."""
     for _ in range(2048):
         if len(head) >= 1024 or not (block := stream.read(4096)):
             break
@@ -119,8 +119,8 @@ def _without_padding(head: bytes, stream: IO[bytes]) -> bytes:
 
 
 def _raw_dtype(head: bytes, vocabulary: int) -> str:
-    """The narrowest type for the vocabulary, unless every second id would then be 0: numpy and
-    torch write 32 or 64 bits where nobody tells them otherwise."""
+    """Return the narrowest type for the vocabulary, unless every second id would then be 0: numpy
+    and torch write 32 or 64 bits where nobody tells them otherwise."""
     for name in ("uint16", "uint32") if vocabulary <= 2**16 else ("uint32",):
         ids = np.frombuffer(head[: len(head) // 8 * 8], name)
         if ids[1::2].any() or np.count_nonzero(ids) < 16:  # so few tell nothing
