@@ -484,6 +484,8 @@ class Learner:
             return
         self.join()
         session, adapter, module = self._joined, self.adapter, self._module
+        if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
+            reshard(adapter.root or module)
         self._refuse_new_model()
         optimizers = [stepping(one) for one in self.optimizers]
         adapter.stop.listen()
@@ -516,8 +518,6 @@ class Learner:
     def _refuse_new_model(self) -> None:
         if self._earlier is None:
             return
-        if self.group is not None:
-            reshard(self.adapter.root or self._module)
         is_same = self._earlier.has_left(self._module)
         if self.group is not None:
             is_same = all(row[0] for row in self.group.all_gather([is_same]))
