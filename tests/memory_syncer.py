@@ -28,6 +28,7 @@ from dd_lightning.transport import (
     Disconnected,
     PayloadCodec,
     PayloadError,
+    encode_values,
     require_finite,
 )
 
@@ -188,7 +189,8 @@ class MemorySyncer:
             self.optimizer = build_outer_optimizer(
                 self.theta.root.parameters(), self.config.algorithm.outer
             )
-        self.core.initialized(action.fragment, self.now())
+        digest = encode_values(action.values).payload.digest
+        self.core.initialized(action.fragment, self.now(), digest)
 
     def _forget(self, action):
         self.merger.published[action.fragment].forget(action.version)

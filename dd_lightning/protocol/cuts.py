@@ -266,7 +266,7 @@ class Cuts(SyncerPlugin):
         step_s = 2 * (median_step(run.training) or 0.0) + run.config.timeouts.round  # it may wait
         patience_s = self._hold_s + steps_to_go * step_s
         # one that still downloads its first weights has nothing to record, and may take minutes
-        loaded = [m for m in run.live if m.state != JOINING or m.join.continues] or run.live
+        loaded = [m for m in run.live if not self._is_downloading(m)] or run.live
         parts = {m.learner: CutPart(m, now) for m in loaded}
         self.in_progress = CutInProgress(cut, now, now + patience_s, at_clock, parts)
         for member in loaded:
@@ -399,6 +399,12 @@ class Cuts(SyncerPlugin):
         for member in self.run.live:
             if member.learner not in cut.parts and cut.phase == WAITS_FOR_RECORDS:
                 cut.without.setdefault(member.learner, "joined meanwhile")
+
+    def _is_downloading(self, member: Member) -> bool:
+        """Whether a new process still lacks some of the weights, or a peer's optimizer state."""
+        if member.state != JOINING or member.join.continues:
+            return False
+        return len(member.outbox.arrived) < len(self.run.versions) or member.join_row is not None
 
     def _bound_the_hold(self, cut: CutInProgress, now: float) -> None:
         """From the first record on, `timeouts.cut` runs. The message of that record may be lost;

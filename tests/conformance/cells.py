@@ -56,7 +56,14 @@ IN_MAKE_TEST = {
     "ddp": ("accumulate", "fp16_mixed", "batch_norm", "several_optimizers", "resume", "nan_loss"),
     "ddp_spawn": ("schedule_by_step", "early_stopping"),
     "fsdp": ("bf16_true", "clip_value", "limits"),
-    "fsdp2": ("clip_norm", "bf16_mixed", "tied_weights", "adapters", "validate_global"),
+    "fsdp2": (
+        "clip_norm",
+        "bf16_mixed",
+        "tied_weights",
+        "adapters",
+        "validate_global",
+        "validation",
+    ),
 }
 """Rows whose one cell of `make test` is not that of the first column."""
 

@@ -240,7 +240,7 @@ def monitor_logs(place):
         return  # rank 0 alone logs
     seen = {name: float(value) for name, value in one.callback_metrics.items()}
     num_bytes = 4 * (3 * 5 + 5 + 5 + 1)
-    assert seen["diloco/bytes_received"] == 4 * num_bytes  # the first Θ, and after each merge
+    assert seen["diloco/bytes_received"] == 3 * num_bytes  # after each merge; it holds the first Θ
     assert seen["diloco/bytes_sent"] == (1 + seen["diloco/contributions"]) * num_bytes
     assert seen["diloco/contributions"] >= 3 == seen["diloco/merged"]  # one may be asked for again
     assert (seen["diloco/staleness"], seen["diloco/version_gap"]) == (0, 0)
