@@ -15,11 +15,13 @@ from dataclasses import dataclass, field
 
 from dd_lightning.protocol.actions import MAIN, CoarseCopy, CopyId, DownloadPlan, SendFragment
 from dd_lightning.protocol.link_plan import FULL, FULL_BITS, WHOLE_BITS, Allowance
+from dd_lightning.protocol.links import CLEAR_S
 from dd_lightning.protocol.members import JOINING, Member
 from dd_lightning.protocol.messages import Version
 from dd_lightning.protocol.run_state import RunState
 
 KEPT_CHANGES = 7  # for a learner that catches up: of 4 bits each, they are smaller than the whole
+MOST_OVERDUE = 3  # downloads under way, while the oldest takes far longer than it should
 
 
 def group_of(allowance: Allowance) -> str:
@@ -206,6 +208,19 @@ class Downloads:
             member.outbox.offer(fragment, is_needed=not can_follow)
 
     # ------------------------------------------------------------------ sending
+
+    def is_clogged(self, member: Member, now: float) -> bool:
+        """Whether the downlink may have collapsed, so that more downloads would only queue. Its
+        measured speed tells that only after several transfers."""
+        outbox = member.outbox
+        if not self.links.adapts or len(outbox.under_way) < MOST_OVERDUE:
+            return False
+        down = self.links.of(member).down
+        last_s = down.samples[-1] if down.samples else 0.0
+        if down.allowance == FULL and last_s > max(CLEAR_S, self.links.interval_s):
+            return True
+        size = sum(outbox.sizes[one] for one in outbox.under_way)
+        return self._waited_s(member, now) > down.seconds(size) + member.rtt_s + CLEAR_S
 
     def send(self, member: Member, fragment: int, now: float, is_held: bool = False) -> None:
         """Send the newest version. A downlink that has become thin meanwhile waits for its turn."""

@@ -98,6 +98,6 @@ def merged_share(delay_steps: float, sync_every: int, up: Allowance, down: Allow
 
     It loses only the steps between an upload and that round's result, and only if they are few.
     """
-    if delay_steps > PROMPT_SHARE * sync_every:
+    if round(delay_steps) > PROMPT_SHARE * sync_every:
         return 1.0
     return 1 - up.share * down.share * delay_steps / sync_every

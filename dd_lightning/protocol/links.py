@@ -33,6 +33,7 @@ from dd_lightning.protocol.messages import ContributionHeader
 
 SAMPLES = 5  # transfers whose median is the link's speed
 CLEAR_S = 2.0  # one transfer that takes so long is believed without a second one
+LEAST_SIZE = cost(1) / 2  # the time of a smaller transfer is mostly overhead
 SLOW = 1.5  # a machine is slow if its step takes so many times as long as the others'
 ALIKE = 2.0  # links whose speeds differ by less than this factor wait for each other
 RETRY_CYCLES = 16  # merges of each fragment, after which a doubtful measurement is made anew
@@ -60,8 +61,8 @@ class Direction:
         """Record a payload that an infinitely fast link would have brought at `earliest_s`."""
         seconds = max(0.0, now - max(earliest_s, self.arrived_s))
         self.arrived_s = now
-        if size < cost(1) / 2:
-            return  # the time of a small fragment is mostly overhead
+        if size < LEAST_SIZE:
+            return
         self.samples.append(seconds / size)
         if len(self.samples) > 1 or seconds > CLEAR_S:
             self.full_s = median_low(self.samples)
@@ -213,7 +214,7 @@ class Links:
         needed_s = round_interval_s(planned_s, links_s, self.run.config.quorum)
         return needed_s if needed_s > planned_s else 0.0
 
-    def plan(self) -> None:
+    def plan(self, now: float) -> None:
         """Bring all allowances up to date with the measurements."""
         run = self.run
         if not self.adapts or not self.planned_s:
@@ -226,15 +227,16 @@ class Links:
         for member in run.live:
             link = self.of(member)
             before = link.fields()
-            for one in (link.up, link.down):
+            for one, least_s in ((link.up, 0.0), (link.down, self._least_down_s(member, now))):
                 # So short a transfer may be all overhead, which looks larger the fewer bits it has.
                 is_doubtful = one.allowance != FULL and one.turn_s <= 2 * LEAST_S
                 if is_doubtful and not run.book.next_round % (RETRY_CYCLES * len(run.versions)):
                     one.allowance, one.full_s = FULL, None
                     one.samples.clear()
-                one.allow(allowance_for(one.seconds(1), self.interval_s, one.allowance), patience)
+                full_s = max(least_s, one.seconds(1))
+                one.allow(allowance_for(full_s, self.interval_s, one.allowance), patience)
             if link.fields() != before:
-                self._announce(member, link, before)
+                self._announce(member, link, before, now)
         nearest_s = min(map(self.travel_s, active), default=0.0)
         grace_s = max(2 * LEAST_S, (run.config.algorithm.grace_cap_steps - 1) * self.step_s)
         for member in run.live:
@@ -243,6 +245,16 @@ class Links:
                 member.pace.step_s > SLOW * run.step_s > 0 and run.config.algorithm.shares_clock
             )
             self.of(member).needs_help = self.of(member).is_thin or is_far or is_slow
+
+    def _least_down_s(self, member: Member, now: float) -> float:
+        """Return the least `full_s` of an unmeasured downlink, judged by its oldest download. To
+        wait for that download's end would let every fragment fall behind, and need a keyframe."""
+        outbox = member.outbox
+        if self.of(member).down.full_s is not None or not outbox.under_way:
+            return 0.0
+        fragment, (_, sent_s) = next(iter(outbox.under_way.items()))
+        size, seconds = outbox.sizes[fragment], now - sent_s - member.rtt_s
+        return seconds / size if size >= LEAST_SIZE and seconds > CLEAR_S else 0.0
 
     def travel_s(self, member: Member) -> float:
         """Return the time that a pull and its answer spend on the link. Where turns are unevenly
@@ -254,14 +266,18 @@ class Links:
             + (self.interval_s / 2 if 1 / 3 < up.allowance.share < 1 else 0.0)
         )
 
-    def _announce(self, member: Member, link: Link, before: Mapping[str, float]) -> None:
+    def _announce(
+        self, member: Member, link: Link, before: Mapping[str, float], now: float
+    ) -> None:
         self.run.write_row("link", learner=member.learner, **link.fields())
         is_news = any(int(value) != int(before[name]) for name, value in link.fields().items())
         if is_news and link.notes < MOST_NOTES:  # other bits, or the beginning or end of turns
             link.notes += 1
+            least_s = self._least_down_s(member, now)
+            takes = f"over {least_s:.3g}" if least_s > link.full_s else f"{link.full_s:.3g}"
             self.run.note(
                 f"to fit its link, learner {member.learner} sends {link.up.allowance} and receives "
-                f"{link.down.allowance}. A fragment in 4 bits takes {link.full_s:.3g} s in the "
+                f"{link.down.allowance}. A fragment in 4 bits takes {takes} s in the "
                 f"slower direction, and one is due every {self.interval_s:.3g} s"
             )
 

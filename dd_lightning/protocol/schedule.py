@@ -39,7 +39,7 @@ class Schedule:
         self._keep_places(now)
         while self._next_is_due(now):
             self.opened_s = now
-            self.run.links.plan()
+            self.run.links.plan(now)
             self.rounds.open(now, self.run.training)
             self._keep_places(now)
             self._set_clocks()

@@ -541,6 +541,8 @@ class SyncerCore:
             for held in self.first_download.take_held(member):
                 self.rounds.downloads.send(member, held, now, is_held=True)
             while (fragment := member.outbox.next(most)) is not None:
+                if self.rounds.downloads.is_clogged(member, now):
+                    break
                 if fragment in member.withheld:
                     member.outbox.withdraw(fragment)
                 else:

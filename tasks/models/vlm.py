@@ -291,7 +291,8 @@ def _llava(name: str, tokenizer: str | None, fields: Mapping[str, Any] | None) -
             "an export of this task, without another tokenizer or config."
         )
     with hub.loading("vision", name, "an export of this task"):
-        return config, AutoProcessor.from_pretrained(hub.located(name), trust_remote_code=False)
+        load = AutoProcessor.from_pretrained
+        return config, hub.patiently(load, hub.located(name), trust_remote_code=False)
 
 
 def _image_encoder(name: str) -> tuple[Any, Any]:
@@ -311,9 +312,8 @@ def _image_encoder(name: str) -> tuple[Any, Any]:
         size = {"height": config.image_size, "width": config.image_size}
         return config, SiglipImageProcessor(size=size)
     with hub.loading("vision", name, "a model with a preprocessor_config.json"):
-        return config, AutoImageProcessor.from_pretrained(
-            hub.located(name), trust_remote_code=False
-        )
+        load = AutoImageProcessor.from_pretrained
+        return config, hub.patiently(load, hub.located(name), trust_remote_code=False)
 
 
 def _processor(vision: Any, images: Any, tokenizer: Any) -> Any:

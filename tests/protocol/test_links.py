@@ -150,6 +150,16 @@ def test_thin_downlinks_share_one_copy_and_never_get_a_fragment_whole_again():
     assert {codec for at_s, who, codec in fleet.downloads if at_s > 90 and who != "0"} == {"int1"}
 
 
+@pytest.mark.parametrize(("was_measured", "most"), [(True, 9), (False, 4)])
+def test_full_downloads_do_not_queue_before_a_thin_link_is_known(was_measured, most, monkeypatch):
+    of_a_large_model(monkeypatch)
+    fleet = fleet_of(GOOD, (16.0, 16.0), size=24).run(0.9)  # the first weights took no time
+    if not was_measured:  # as where the learner has held them
+        link_of(fleet, "1").down = Direction()
+    sent = [codec for at_s, who, codec in fleet.run(70).downloads if who == "1" and at_s > 1]
+    assert 0 < sent.count("int4") <= most and link_of(fleet, "1").down.allowance.share < 1
+
+
 def test_first_weights_that_take_minutes_are_sent_once():
     specs = [Spec(steps=1, down=10.0)]
     fleet = LinkFleet(specs, algorithm={"fragments": 4}, stands_for=10**8)
