@@ -54,11 +54,16 @@ class RunEnding:
         self.resumed_s: float | None = None  # since when a resumed run waits for learners
         self.ending_s: float | None = None  # since when the end waits for the last checkpoint
         self.alone_s: float | None = None  # since when all learners but one are done
+        self.short_s: float | None = None  # since when too few learners train for a budget
         self.decided: tuple[str, str] | None = None  # (status, reason) of the end
         self.over = False
 
     def advance(self, now: float) -> None:
         """After every event, while the end is not decided."""
+        if reason := self._budget_out_of_reach(now):
+            self.run.warn_once("no quorum", reason)
+            self.stop(reason)
+            return
         self._tell_stragglers(now)
         self.progress.tell_the_end(now)
         for member in self.run.in_state(FINISHING):
@@ -368,6 +373,26 @@ class RunEnding:
                 self.run.say(member.session, FinishNow(generation=member.generation, reason=reason))
 
     # ------------------------------------------------------------------ the end
+
+    def _budget_out_of_reach(self, now: float) -> str:
+        """Return why the run stops, or "". Without a quorum that is waited for nothing is merged,
+        so learners that follow a budget of merged tokens would train for ever."""
+        run, config = self.run, self.run.config
+        if config.budget_tokens is None or config.algorithm.on_lost_quorum != "wait":
+            return ""
+        count, follows = len(run.live), any(map(self.progress.follows, run.live))
+        if count >= config.quorum or not follows or run.has_met_budget:
+            self.short_s = None
+            return ""
+        self.short_s = now if self.short_s is None else self.short_s
+        patience_s = max(config.timeouts.queue_s, config.timeouts.rejoin, config.timeouts.start)
+        if now < self.short_s + patience_s:
+            return ""
+        return (
+            f"the run stops before its budget: for {patience_s:g} s it has had fewer learners than "
+            f"algorithm.quorum={config.quorum}, and algorithm.on_lost_quorum is wait. Resume it "
+            "with enough learners"
+        )
 
     def stop(self, reason: str) -> None:
         """End now: everyone is told and let go, open rounds are given up, then a checkpoint."""

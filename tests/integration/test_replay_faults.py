@@ -280,7 +280,7 @@ def test_a_finished_learner_tells_a_restarted_syncer_what_it_holds_now(capsys, s
     """Not what it held at its last step: the undone merges would count as work that it kept."""
     steps = ["trainer.max_steps=27", "simulate.speeds=[1, 0.8]", "algorithm.quorum=1", OWN]
     rounds = ["algorithm.apply=rebase", "algorithm.fragments=6", "algorithm.sync_every=12"]
-    kill = plan("kind: kill_syncer, target: syncer, at_s: 1.31")
+    kill = plan("kind: kill_syncer, target: syncer, at_s: 2.31")
     folder, _ = simulate(*steps, *rounds, *FAR, *SMALL, *kill)
     tape = list(read_tape(folder / "tape.jsonl"))
     assert 27 in [row["step"] for row in tape if row["event"] == "join"]
@@ -292,7 +292,7 @@ def test_a_finished_learner_tells_a_restarted_syncer_what_it_holds_now(capsys, s
 @pytest.fixture(scope="module")
 def restarted(simulate):
     """A run whose syncer was killed, under rebase."""
-    folder, _ = simulate(*LONG, *SYNCER, "algorithm.apply=rebase")
+    folder, _ = simulate(*LONG, *SYNCER, "chaos.at_step=30", "algorithm.apply=rebase")
     return folder
 
 

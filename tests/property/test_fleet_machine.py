@@ -44,6 +44,16 @@ def test_a_syncer_leaves_the_state_alone_from_which_it_has_started() -> None:
     assert machine.fleet.core.run.past["0"].lives == 1 and before["past"] and state == before
 
 
+def test_learners_do_not_train_for_ever_for_a_budget_while_the_quorum_is_lost() -> None:
+    machine, algorithm = FleetMachine(), {"sync_every": 4, "fragments": 2, "on_lost_quorum": "wait"}
+    usual = {"jobs_s": (0.0, 0.0), "seed": 0, "codec": "int4", "budget": 3000, "quorum": 2}
+    machine.begin(specs=[Spec(steps=200), Spec(steps=200)], settings=algorithm, **usual)
+    machine.time_passes(seconds=20.0)
+    machine.leaves(who=1)
+    machine.teardown()
+    assert machine.fleet.done.status == "interrupted" and "quorum=2" in machine.fleet.done.reason
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
 def test_many_orders_of_faults() -> None:

@@ -139,13 +139,14 @@ def _draw_measure(axes: Axes, study: Study, name: str) -> None:
     axes.set_xlim(-0.5, len(values) - 0.5)
 
 
-MOST_WORDS = 5  # that fit side by side below a chart
+MOST_WORDS, MOST_LETTERS = 5, 60  # that fit side by side below a chart
 
 
 def _is_ranking(study: Study) -> bool:
     """Whether `x` has more words than a horizontal axis has room for."""
     words = {x for group in study.groups if isinstance(x := _x_of(study, group), str)}
-    return len(words) > MOST_WORDS or bool(words and study.plan.stored)
+    is_wide = len(words) * max(map(len, words), default=0) > MOST_LETTERS
+    return len(words) > MOST_WORDS or is_wide or bool(words and study.plan.stored)
 
 
 def draw_ranking(study: Study) -> Figure:
