@@ -41,6 +41,8 @@ def value(random: random.Random, hint: Any) -> Any:
         return _within(random, arguments[0], arguments[1])
     if origin in (typing.Union, types.UnionType):
         return value(random, random.choice(arguments))
+    if origin is typing.Literal:
+        return random.choice(arguments)
     if origin is tuple:
         if len(arguments) == 2 and arguments[1] is Ellipsis:
             count = random.randrange(LONGEST + 1)
