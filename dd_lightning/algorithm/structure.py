@@ -119,10 +119,11 @@ def _declared(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def _body(module: nn.Module) -> Iterator[nn.Module]:
-    """Yield the parts that hold no head: members of containers that have several layers.
+    """Yield the model's blocks, which are not searched for an output head.
 
-    What ends an `nn.Sequential` counts only where it repeats its predecessor's class: in
-    `Sequential(backbone, classifier)` it does not.
+    A block has several layers and is a member of a container such as `nn.ModuleList`. The last
+    member of an `nn.Sequential` is a block only if it has the class of the member before it. So
+    the classifier in `Sequential(backbone, classifier)` can still hold the head.
     """
     for container in module.modules():
         if isinstance(container, (*_LISTS, nn.ModuleDict)):

@@ -56,8 +56,8 @@ def _fabric_classes(strategy: Any) -> list[type]:
 class FabricStrategy:
     """Makes a Fabric script one learner of a Decoupled DiLoCo run.
 
-    `Fabric(strategy="decoupled_diloco")` is this with its defaults. The object is of a class that
-    inherits from this and from `inner`'s, so Fabric sees the user's own strategy.
+    `Fabric(strategy="decoupled_diloco")` creates this strategy with its defaults. The object is
+    also an instance of `inner`'s class, so Fabric treats it as the user's own strategy.
 
     The modules that are set up and have parameters in an optimizer are the learner's model.
     `fabric.save` and `fabric.load` carry the learner's state.
@@ -66,7 +66,8 @@ class FabricStrategy:
         inner: "auto" (DDP, or a single device), a name of Fabric's registry, or a strategy object.
         max_steps: optimizer steps of the whole schedule. With it a slow or late learner ends
             with the others, and the syncer's defaults fit the length of the run.
-        package: the Fabric of which a name is meant; default: the one that is imported.
+        package: the Fabric package in whose registry the name `inner` is looked up. The default
+            is the one that has been imported.
         **options: the options of `Learner`.
 
     Raises:

@@ -56,7 +56,11 @@ class Schedule:
         raise NotImplementedError
 
     def resume(self, made: int, position: int, saved: dict[str, Any] | None) -> None:
-        """Continue from a learner's checkpoint. `saved` is `state()`, which 0.3.0 did not store."""
+        """Continue from a checkpoint written after `made` own steps, at `position` in the schedule.
+
+        `saved` is what `state()` returned then. It is None if the checkpoint lacks that state, as
+        those of version 0.3.0 do.
+        """
         raise NotImplementedError
 
     def state(self) -> dict[str, Any]:

@@ -41,12 +41,13 @@ class Order(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Where one syncer would go back to.
+    """Describes the checkpoint to which a rollback would return one syncer.
 
     Attributes:
         file: the checkpoint's name.
-        rollbacks: how many the run has had.
-        unfrozen: tensors that were first trained after it, so that it has no values of them.
+        rollbacks: the number of rollbacks that the run has had so far.
+        unfrozen: the names of tensors that the checkpoint lacks, because their training began
+            after it was written.
     """
 
     file: str

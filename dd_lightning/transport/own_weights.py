@@ -24,7 +24,11 @@ def without_bytes(message: Fragment) -> tuple[Fragment, Encoded]:
 def with_own_bytes(
     message: Fragment, data: memoryview | None, own: Mapping[str, Tensor] | None
 ) -> tuple[Fragment, memoryview | None]:
-    """Return the message and its bytes as they were before the syncer left any out."""
+    """Return the message and its bytes, encoding the learner's `own` weights if no bytes came.
+
+    The syncer sends only a header for first weights that the learner already holds. Any other
+    message is returned unchanged.
+    """
     if own is None or message.payload.num_bytes or message.since is not None:
         return message, data
     data = encode_values(own).data

@@ -52,8 +52,9 @@ class Text(NamedTuple):
     """A document: its text or its token ids.
 
     Args:
-        messages: where it is a conversation.
-        labels: where only some of its ids are predicted.
+        messages: the turns if the document is a conversation, or else None.
+        labels: the token ids, with `IGNORED` in place of those that have no loss. It is None
+            unless a pre-tokenized row excludes some tokens from the loss.
     """
 
     content: str | np.ndarray

@@ -65,10 +65,11 @@ def check_records(stream: RecordStream, count: int, account: Account, max_skippe
 
 
 class Feed:
-    """The samples of one source for one reader.
+    """Supplies one loader process with its samples of one data source.
 
     Args:
-        epochs: after which `take` gives None; None: it never does.
+        epochs: the number of passes over the data, after which `take` returns None. If this is
+            None, the data repeats without end.
     """
 
     exact_samples: int  # `skip` reads through at most so many, and estimates the rest of the way

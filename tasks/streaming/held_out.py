@@ -1,4 +1,4 @@
-"""The slices of many files that validate where there is no validation set."""
+"""Holds out slices of the training files for validation, if the data has no validation set."""
 
 from __future__ import annotations
 

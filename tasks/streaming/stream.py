@@ -158,7 +158,10 @@ class RecordStream:
         return group * len(self.files) // self._groups
 
     def _stored(self, start: Position, wanted: float = 0.0) -> Generator[Item, None, None]:
-        """Yield the rest of an epoch from the progress `wanted` on, not yet shuffled in windows."""
+        """Yield the records from `start` to the end of its epoch, before the shuffle buffer.
+
+        `wanted` is a place in the data, measured in epochs. If it lies ahead, reading jumps there.
+        """
         order = self._order(len(self.files), _FILES, start.epoch)
         progress = self.progress_before(start.epoch, start.file)
         for group in range(start.file, self._groups):
@@ -202,7 +205,10 @@ class RecordStream:
         heads: list[tuple[float, int, float, Record, Iterator[Any]]] = []
 
         def advance(index: int, records: Iterator[Any]) -> float:
-            """Queue a lane's next record, and return its progress in the lane."""
+            """Push the next record of lane `index` onto the heap `heads`, if there is one.
+
+            Return the share of that lane that has been read, which is 1 at its end.
+            """
             end = (0.0, 1.0, Cursor(len(lanes[index].pieces)), None)
             pace, done, cursors[index], record = next(records, end)
             if record is not None:

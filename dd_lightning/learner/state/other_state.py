@@ -139,7 +139,10 @@ class OtherState:
         self._watch = Watch(self._entries.find, self._digests)
 
     def _frozen_bases(self) -> set[str]:
-        """Return the names of the parameters below adapters, which a checkpoint need not hold."""
+        """Return the names of the base models' parameters in models that have PEFT adapters.
+
+        A learner's checkpoint may hold only the adapters, and lack these parameters.
+        """
         return {
             name
             for prefix, model in find_pretrained(self._entries.module).items()
@@ -315,7 +318,11 @@ class OtherState:
     # ------------------------------------------------------------------ pieces
 
     def _snapshot(self, found: Collection[Extra], room: int, most_constant: int) -> Snapshot:
-        """Start copying the values off the device, and return a function that waits for them."""
+        """Start copying the tensors that `found` describes off the device.
+
+        At most `room` bytes are copied, and no constant of more than `most_constant` bytes. The
+        returned function waits for the copies, and returns all records with the copied values.
+        """
         copies = self._values.read_named(self._within(found, room, most_constant))
         kept = tuple(found)
         return lambda: tuple(

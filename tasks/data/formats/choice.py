@@ -186,7 +186,12 @@ def first_rows(file: File, opener: Opener) -> tuple[str, bool]:
 
 
 def _winner(rivals: Mapping[Format, Rival], notes: Account) -> Rival:
-    """Return the files of the largest format with training data, and those it accounts for."""
+    """Choose the format with the most bytes, preferring formats that have training data.
+
+    Return two lists. The first has that format's files, and any named or validation files that are
+    kept from other formats. The second has further files that do not count as lost data: the
+    images or captions that belong to the chosen files, and test sets.
+    """
     if len(rivals) == 1:
         return next(iter(rivals.values()))
     roles = by_role([file for files, _ in rivals.values() for file in files], Account())
