@@ -54,7 +54,9 @@ class Numbers(pl.LightningDataModule):
         return DataLoader(torch.ones(2), 2)
 
 
-def settings_of(links: Links, overrides: str = "", own: int = 0, **network: Any) -> Settings:
+def settings_of(
+    links: Links, overrides: str = "", own: int = 0, rtt_ms: int = 10, **network: Any
+) -> Settings:
     """Return the default settings, with a learner behind each link."""
     words = f"{COMMON} learners={len(links)} trainer.gradient_clip_val=null {overrides}".split()
     with initialize_config_module("dd_lightning.conf", version_base="1.3"):
@@ -68,7 +70,7 @@ def settings_of(links: Links, overrides: str = "", own: int = 0, **network: Any)
         "syncer_region": "hub",
         "learner_regions": sites,
         "links": {
-            f"{site}-hub": {"rtt_ms": 10, "up_mbit_s": up, "down_mbit_s": down, "tcp": "none"}
+            f"{site}-hub": dict(rtt_ms=rtt_ms, up_mbit_s=up, down_mbit_s=down, tcp="none")
             for site, (up, down) in zip(sites, links, strict=True)
         },
     }

@@ -110,7 +110,7 @@ class LastMerge(SyncerPlugin):
             self._roster = None
 
     def deadlines(self) -> list[float]:
-        """When a wait ends."""
+        """Return the times at which the waits for learners' last steps and uploads end."""
         times = [self._answer_s(one) for one in self.run.in_state(FINISHING)]
         end = self.progress.end
         return times + self._waits_until() + ([] if end is None else [end.tell_s])

@@ -342,11 +342,11 @@ class Links:
     # ------------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, list[float | None]]:
-        """Return the speeds of the thin links, so that a restart does not wait for them."""
+        """Return each thin link's `full_s` up and down, so that a restarted syncer knows them."""
         thin = {name: one for name, one in self._links.items() if one.is_thin}
         return {name: [one.up.full_s, one.down.full_s] for name, one in thin.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue with the speeds of `state()`."""
+        """Continue with the times of `state()`."""
         for name, (up_s, down_s) in state.items():
             self._links[name] = Link(Direction(full_s=up_s), Direction(full_s=down_s))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -89,6 +90,7 @@ def main(argv: list[str] | None = None) -> None:
     if argv is not None:
         sys.argv = ["dd-lightning launch", *argv]
     mask_output(sys.argv[1:])
+    warnings.filterwarnings("ignore", ".*LeafSpec")  # torch says it of Lightning, in every job
     use_our_yaml_reader()
     SHOWS_DETAILS.set("--details" in sys.argv)
     sys.argv[1:] = allow_engine_options(word for word in sys.argv[1:] if word != "--details")
@@ -259,6 +261,8 @@ def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
     if outcome.status != RUNNING and not (folder / JOB).exists():  # a sweep says it for all jobs
         lines += next_lines(folder, outcome.status, values)
     planned = list(values.get("launcher", {}).get("sites") or ())[: values.get("learners")]
+    if outcome.status == "finished" and outcome.problems and not planned:
+        planned = [str(index) for index in range(values.get("learners") or 0)]
     print(*lines, last_line(folder, outcome.status, planned), sep="\n", flush=True)
     if outcome.status == RUNNING:
         return None

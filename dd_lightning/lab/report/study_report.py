@@ -109,9 +109,17 @@ def draw_measures(study: Study) -> Figure:
         _draw_measure(panel, study, name)
     lines = {study.line_of(group) for group in study.groups}
     if len(lines) > 1:
-        panels[0].legend(loc="best", ncols=min(3, len(lines)))
+        _legend_above(figure, panels[0])
     panels[-1].set_xlabel(study.plan.x_label or _axis_label(study.x or "run"))
     return figure
+
+
+def _legend_above(figure: Figure, axes: Axes) -> None:
+    """Put the legend above all panels, in as many columns as fit the figure's width."""
+    handles, labels = axes.get_legend_handles_labels()
+    column_inches = 0.9 + 0.1 * max(map(len, labels), default=0)
+    columns = min(3, max(1, int(figure.get_figwidth() / column_inches)))
+    figure.legend(handles, labels, loc="outside upper center", ncols=columns)
 
 
 def _draw_measure(axes: Axes, study: Study, name: str) -> None:
@@ -182,7 +190,7 @@ def draw_ranking(study: Study) -> Figure:
     panels[0].set_ylim(len(names) - 0.5, -0.5)
     panels[0].set_ylabel(study.plan.x_label)
     if len(lines) > 1:
-        figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=3)
+        _legend_above(figure, panels[0])
     return figure
 
 
@@ -248,8 +256,7 @@ def draw_pareto(study: Study) -> Figure | None:
     figure, panels = new_figure((1.0,) * len(costs), 0.6 + 3.4 * len(costs), same_x=False)
     for axes, cost in zip(panels, costs, strict=True):
         _draw_front(axes, study, cost)
-    handles, labels = panels[0].get_legend_handles_labels()
-    figure.legend(handles, labels, loc="outside upper center", ncols=3)
+    _legend_above(figure, panels[0])
     return figure
 
 
@@ -300,7 +307,7 @@ def _draw_front(axes: Axes, study: Study, cost: str) -> None:
     axes.set_ylabel("validation loss")
     axes.margins(x=0.12, y=0.15)
     if study.x:
-        axes.set_title(f"named by {short(study.x)}".replace("_", " "), loc="right", fontsize=12)
+        axes.set_title(f"labels: {short(study.x)}", loc="right", fontsize=12)
 
 
 # --- timeline.png: who computes, waits and sends --------------------------------------------------
@@ -320,8 +327,7 @@ def draw_timeline(study: Study) -> Figure | None:
         panel.set_title(str(group.settings.get(study.x, "")).replace("_", " "), loc="left", size=14)
     panels[0].set_xlim(*study.plan.timeline)
     time_axis(panels[-1])
-    handles, labels = panels[0].get_legend_handles_labels()
-    figure.legend(handles, labels, loc="outside upper center", ncols=3)
+    _legend_above(figure, panels[0])
     return figure
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from dd_lightning.lab.report.grouping import SEED, UNSET
-from dd_lightning.lab.report.measures import LOSS, measure_of
+from dd_lightning.lab.report.measures import LOSS, StudyRun, measure_of
 from dd_lightning.lab.report.series import STEPPING
 from dd_lightning.lab.report.stored_settings import titles
 from dd_lightning.lab.report.study import Group, Spread, Study, cell
@@ -29,6 +29,11 @@ def study_question(study: Study) -> str:
 
 def study_answer(study: Study) -> str:
     """Say which settings gave the lowest and highest value, and whether seeds explain the gap."""
+    is_unfair = any(_absent_learners(study))
+    return "Some runs lacked a learner: read the notes first. " * is_unfair + _answer(study)
+
+
+def _answer(study: Study) -> str:
     name, panels = study.plan.drawn[0], study.panels()
     ranked = _ranked(study.groups, name)
     if not ranked:
@@ -100,6 +105,7 @@ def _shortfall(ranked: Sequence[tuple[Group, Spread]]) -> float:
 def study_notes(study: Study) -> list[str]:
     """Return a sentence for each thing, beside the swept settings, in which the rows differ."""
     parts = (
+        _absent_learners,
         _moved,
         _unequal_tokens,
         _late_learners,
@@ -109,6 +115,21 @@ def study_notes(study: Study) -> list[str]:
         _stand_ins,
     )
     return [*study.notes, *(sentence for about in parts for sentence in about(study))]
+
+
+def _absent_learners(study: Study) -> Iterator[str]:
+    for group in study.groups:
+        if folders := [run.folder.name for run in group.runs if _lacks_learner(run)]:
+            yield (
+                f"With {study.name_of(group)}, a planned learner never trained, so that row is not "
+                f"comparable with the others. See the output of job {_listed(folders)}."
+            )
+
+
+def _lacks_learner(run: StudyRun) -> bool:
+    learners = run.summary.get("per_learner") or {}  # a stored row has none
+    trained = sum(one.get("steps") != 0 for one in learners.values())
+    return 0 < trained < (run.config.get("learners") or 0)
 
 
 def _moved(study: Study) -> Iterator[str]:

@@ -89,6 +89,15 @@ def test_what_a_swept_setting_has_moved_is_named(tmp_path):
     assert [row["gain"] for row in rows] == ["1.0", "1.0", "0.25", "0.25"]
 
 
+def test_a_run_that_lacked_a_planned_learner_is_named_before_the_answer(tmp_path):
+    add_run(tmp_path, "network=lan")
+    assert "never trained" not in read(tmp_path)[2]
+    add_run(tmp_path, "network=far", learners=3)
+    study, _, notes = read(tmp_path)
+    assert "With far, a planned learner never trained" in notes
+    assert study_answer(study).startswith("Some runs lacked a learner")
+
+
 def test_a_late_learner_and_its_missing_tokens_are_named(tmp_path):
     add_run(tmp_path, "network=lan")
     add_run(tmp_path, "network=far", loss=3.0, late_s=60)

@@ -46,6 +46,12 @@ def test_a_learner_downloads_only_the_fragments_in_which_its_first_weights_diffe
     assert len(found.events("join")) == 2  # no checksum has failed
 
 
+@pytest.mark.parametrize("rtt_ms", [600, 1200])
+def test_a_learner_joins_over_a_satellite(rtt_ms, tmp_path):
+    found = play(settings_of([FAST], "trainer.max_steps=4", rtt_ms=rtt_ms), tmp_path)
+    assert len(found.events("join")) == 1 and found.events("merge")
+
+
 def test_merges_and_waits_are_those_of_the_large_model(run):
     assert min(row["merge_s"] for row in run.events("merge")) > 0.02
     assert any("raised to 60 s" in row["text"] for row in run.events("note"))
