@@ -19,7 +19,7 @@ from dd_lightning.yaml_files import parse_yaml, read_text
 
 
 class FileConfigSource(file_config_source.FileConfigSource):
-    """Hydra's source of `file://`. It has the same name, or Hydra would refuse to keep it."""
+    """Replaces Hydra's reader of `file://` configurations. Hydra requires the same class name."""
 
     def load_config(self, config_path: str) -> ConfigResult:
         """Read a configuration file. Raises SettingError if Hydra could not compose it."""

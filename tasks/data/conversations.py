@@ -163,7 +163,7 @@ def _parsed(cell: Any) -> list[Any]:
 
 
 def _objects(row: Mapping[str, Any], names: tuple[str, ...]) -> list[dict[str, Any]]:
-    """Return the tools or the calls under the first of these names. Raises BadSample."""
+    """Return the JSON objects in the first non-empty column among `names`. Raises BadSample."""
     for name in names:
         if found := _parsed(row.get(name)):
             if not all(isinstance(one, dict) for one in found):

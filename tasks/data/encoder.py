@@ -20,14 +20,16 @@ _WORD_END = re.compile(r"(?<=\w)(?=\W)")
 
 
 class DocumentEncoder:
-    """Gives each document's ids with the tokenizer's own marks, and an end mark last; picklable.
+    """Tokenizes documents with special tokens, and ends each with the end token.
+
+    It is picklable.
 
     Args:
-        tokenizer: one of `transformers` or of `tokenizers`; or its name on the hub, its folder, or
-            a tokenizer.json.
+        tokenizer: a tokenizer of `transformers` or `tokenizers`, a hub name, a folder, or the path
+            of a tokenizer.json.
 
     Raises:
-        ValueError: it cannot be loaded, or has no token that ends a document.
+        ValueError: the tokenizer cannot be loaded, or has no token that ends a document.
     """
 
     def __init__(self, tokenizer: Any) -> None:

@@ -57,14 +57,16 @@ class File:
 
     Args:
         url: an absolute path, a URL or a `pipe:`.
-        name: below the folder that was named, with `/`: the same for every copy of the data.
+        name: the path below the folder that the user named, with `/` as separator. It is the same
+            in every copy of the data.
         size: bytes; None for a single image and for a `pipe:`.
         named: the user has named this very file; it was not found in a folder or by a glob.
-        real: where it is, if links lead to it.
-        splits: the role of each folder in its name; empty where none has one.
-        only_train: rows that a column `split` holds out are not to be used.
-        pieces: it is cut into at least so many chunks, where it can be cut anywhere. 0 in the
-            sequential order.
+        real: the resolved path, if the file was reached through symbolic links.
+        splits: the split that each folder in `name` stands for. It is empty if no folder names a
+            split.
+        only_train: whether to skip rows whose `split` column says validation or test.
+        pieces: the least number of chunks for a file that can be cut anywhere. It is 0 with
+            `order="sequential"`.
     """
 
     url: str
@@ -99,11 +101,11 @@ def list_files(paths: str | Sequence[str], setting: str, account: Account) -> li
     """List the files that `paths` name, each once, following links and skipping hidden files.
 
     Args:
-        paths: `::` joins several in one string, as in webdataset.
-        setting: for messages, as "task.data.train".
+        paths: files, folders, globs or URLs. `::` joins several in one string, as in webdataset.
+        setting: the setting's name for error messages, such as "task.data.train".
 
     Raises:
-        ValueError: one of them does not exist or holds no file.
+        ValueError: a path does not exist or holds no file.
     """
     found: dict[str, File] = {}
     progress = ProgressLog(f"listing {setting}", "files")
@@ -135,7 +137,7 @@ def with_sizes(files: Sequence[File]) -> list[File]:
     """Return the files with their sizes, asking the server where the listing gave none.
 
     Raises:
-        ValueError: one of them is missing, or its server does not answer.
+        ValueError: a file is missing, or its server does not answer.
     """
     unknown = [
         file.url
@@ -234,7 +236,7 @@ def keep(files: Sequence[File], kept: Sequence[File], reason: str, account: Acco
 
 
 def describe(role: str, path: str, files: Sequence[File], weight: float = 1.0) -> dict[str, object]:
-    """Return an entry of `Account.sources`."""
+    """Summarize a data source's file count, size and weight as an entry of `Account.sources`."""
     sizes = [file.size for file in files if file.size is not None]
     size = sum(sizes) if len(sizes) == len(files) else None
     return {"role": role, "path": path, "files": len(files), "bytes": size, "weight": weight}

@@ -33,7 +33,10 @@ _listings: dict[str, Listing] = {}  # of data sets on the hub, which limits the 
 
 
 def share_listings(broadcast: Callable[[bytes], bytes]) -> None:
-    """Give every rank what rank 0 has listed, so that only that one asks the hub. All call it."""
+    """Broadcast rank 0's file listings, so that no other rank queries the hub.
+
+    Every rank must call this.
+    """
     shared = broadcast(msgspec.msgpack.encode(_listings))
     _listings.update(msgspec.msgpack.decode(shared, type=dict[str, Listing]))
 
@@ -47,16 +50,16 @@ def is_hub_name(path: str) -> bool:
 def dataset_files(
     path: str, subsets: Sequence[str], split: str | None, revision: str | None, setting: str
 ) -> dict[str, list[File]]:
-    """Return the files of a data set on the hub or in a folder, by what they are for.
+    """Return the files of a data set on the hub or in a folder, under TRAIN, VALIDATION and TEST.
 
     Args:
-        subsets: none: the default one.
-        split: these files are under TRAIN; several are joined by `+`. None: `train`, or the only
-            split. The splits named for validation and testing are under VALIDATION and TEST.
+        subsets: the names of the subsets. If empty, the default subset is used.
+        split: the split to return under TRAIN, or several joined by `+`. None means `train`, or the
+            only split that is not named for validation or testing.
 
     Raises:
         SettingError: there is no such data set, subset or split, or `datasets` is missing.
-        OutageError: the hub stays away.
+        OutageError: the hub remains unreachable.
     """
     if os.path.exists(os.path.expanduser(path)):
         return _list(path, subsets, split, revision, setting)
@@ -116,7 +119,10 @@ def _library(where: str) -> Iterator[Any]:
 
 
 def _asked(call: Callable[..., Any], path: str, where: str, waits: bool, **more: Any) -> Any:
-    """Ask the library. A busy hub is waited for, but an unreachable one only if `waits`."""
+    """Call a function of `datasets`, retrying while the hub is busy.
+
+    An unreachable hub is retried only if `waits` is true.
+    """
     import datasets
     from datasets.exceptions import DataFilesNotFoundError, DatasetNotFoundError
 

@@ -1,4 +1,4 @@
-"""Image sources: what a row means as an image with captions, a class or a conversation."""
+"""Decodes rows of data into images with captions, a class or a conversation."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Example(NamedTuple):
     Args:
         messages: the conversation. `encoded` is then its first image, or empty, and `captions` are
             its answers.
-        more: its other images.
+        more: the conversation's images after the first.
     """
 
     encoded: bytes
@@ -160,10 +160,10 @@ class ImageFormats:
     Args:
         classes: the names of the classes, in the order of their numbers; empty where they are not
             known yet. None: images have captions or conversations, not classes.
-        image_column: None: the first of `IMAGE_COLUMNS` that a row has.
-        caption_column: of the captions, the conversation or the class; also a key of the `json` in
-            a tar, instead of its `txt`.
-        decodes: records load with their `image`.
+        image_column: the column of the images. None takes the first of `IMAGE_COLUMNS` in a row.
+        caption_column: the column of the captions, the conversation or the class. In a tar it is a
+            key of the sample's `json`, which is then read instead of its `txt`.
+        decodes: whether loading a record also decodes its image into `Example.image`.
         image_folder: see `ImageFinder`.
     """
 

@@ -1,5 +1,4 @@
-"""A user's own files as the source of prepared shards: listed, hashed once, read by the same
-readers as a stream, and accounted for."""
+"""Lists, hashes and reads a user's own files, for the tasks that prepare shards in advance."""
 
 from __future__ import annotations
 
@@ -34,8 +33,8 @@ class OwnFiles:
     """The files below `task.data.path` that `formats` reads.
 
     Attributes:
-        validation: those that their names set apart for it.
-        listed: what they are, and what is left out.
+        validation: the files whose names mark them as validation data.
+        listed: the `Account` of the files that are used and the files that are left out.
 
     Raises:
         ValueError: the path is wrong, there is nothing to train on, or more than `MAX_BYTES`.
@@ -81,7 +80,7 @@ class OwnFiles:
         """Hash the files: local ones by their content, remote ones by their URL and metadata, and a
         `pipe:` by its command.
 
-        It is remembered in `cache_dir` for as long as no file's size or time changes.
+        The hash of local files is cached in `cache_dir` until a file's size or time changes.
         """
         files = [*self.train, *self.validation]
         if with_names := with_names or bool(self.validation):

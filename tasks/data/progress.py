@@ -13,7 +13,7 @@ class ProgressLog:
     """Logs `data: DOING: 1,200 of 5,000 UNIT, 35 s`.
 
     Args:
-        unit: of what `advance` counts; without one only the time is given.
+        unit: the name of what `advance` counts. Without a unit only the time is logged.
     """
 
     def __init__(self, doing: str, unit: str = "", total: int | None = None) -> None:

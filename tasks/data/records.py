@@ -55,7 +55,7 @@ class UnfitFile(Unfit, BadFile):
 
 
 class Unused(BadSample):
-    """A row that is rightly not trained on. It is counted, but any number of them is allowed."""
+    """A row is skipped on purpose. It is counted, but not against `max_skipped`."""
 
 
 class Part(NamedTuple):
@@ -93,11 +93,12 @@ class Record(NamedTuple):
     """One sample as it is stored.
 
     Args:
-        size: bytes that it holds in memory.
-        done: how much of the part has been read with it, 0..1.
-        value: what `decode` makes the sample of; picklable.
-        number: by which `Part.owns` has dealt it. The captions of one image share theirs.
-        offset: uncompressed bytes before it, in a file that is read as a stream.
+        size: the bytes that the record takes in memory.
+        done: the fraction of the chunk's part that has been read, including this record.
+        value: the picklable raw data that `decode` turns into the sample.
+        number: the number by which `Part.owns` assigns the record to a reader. All captions of one
+            image have the same number.
+        offset: the uncompressed bytes before the record, in a file that is read as a stream.
     """
 
     name: str
@@ -109,7 +110,7 @@ class Record(NamedTuple):
     offset: int = 0
 
     def load(self) -> Any:
-        """Decode the sample, which has `repaired`, a tuple of reasons. Raises BadSample."""
+        """Decode and return the sample, whose `repaired` lists any repairs. Raises BadSample."""
         return self.decode(self.value)
 
 
@@ -121,14 +122,15 @@ class Read(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Chunks:
-    """An open file. Several of its chunks may be read in turns.
+    """An open file, divided into `count` chunks whose reads may be interleaved.
 
     Args:
-        access: "range": a part of a chunk is a range of it, and is read alone. "group": a chunk is
-            read whole, and its records are dealt by number. "stream": so is the whole file.
-        memory_bytes: that reading one chunk takes, roughly.
-        has_paths: its rows are small, and name image files.
-        is_checked: opening it has shown that its rows have what the task reads.
+        access: how a reader gets its part. With "range" it reads only that range of a chunk. With
+            "group" it reads the whole chunk, and with "stream" the whole file, and keeps its
+            records by their numbers.
+        memory_bytes: the approximate memory needed to read one chunk.
+        has_paths: whether the rows hold paths of images rather than the images.
+        is_checked: whether opening the file has shown that its rows have what the task reads.
         can_jump: `read` can begin at a record's `offset`; numbers then count from there.
         classes: the names that the file gives to the numbers in a column, by column.
     """
@@ -154,7 +156,7 @@ class Formats(Protocol):
         ...
 
     def select_by_suffix(self, files: Sequence[File], setting: str, account: Account) -> list[File]:
-        """Select files as 0.2.0 did. Its stored positions and the small tasks' shards need that."""
+        """Select files as version 0.2.0 did, which its checkpoints and prepared shards rely on."""
         ...
 
     def __call__(self, file: File) -> AbstractContextManager[Chunks]:
@@ -198,11 +200,11 @@ def damage_as(reason: str, *kinds: type[BaseException]) -> Iterator[None]:
 
 
 class Inspector:
-    """Loads records and keeps the account: a bad one is skipped, counted and named.
+    """Counts good and bad records in `account`, and raises an error if too many are bad.
 
     Args:
-        source: for messages.
-        files: how many the records come from.
+        source: the data source's name, for messages.
+        files: the number of files that the records come from.
         max_skipped: share of the samples seen, and of the files, that may be bad. 0 allows none.
     """
 
@@ -219,7 +221,7 @@ class Inspector:
         """Count the result of `attempt(record.load)`, and return whether it is a usable sample.
 
         Raises:
-            ValueError: too much is bad.
+            ValueError: too many samples or files are bad.
         """
         self._seen["samples"] += not isinstance(loaded, Unused)
         if isinstance(loaded, BadSample):
@@ -272,7 +274,7 @@ def read_all(
     """Yield the file, name and content of every good sample, in stored order.
 
     Raises:
-        ValueError: too much is bad, or nothing is good.
+        ValueError: too many samples or files are bad, or no sample is usable.
     """
     progress, is_empty = ProgressLog(f"reading {inspector.source}", "samples"), True
     for file in files:
@@ -318,7 +320,7 @@ codecs.register_error("dd_lightning.cp1252", _as_cp1252)
 
 
 def check_split(file: File, split: object) -> None:
-    """Raise Unused if a row's `split` holds it out of a file that is trained on."""
+    """Raise Unused if a row of a training file has a `split` that says validation or test."""
     if file.only_train and isinstance(split, str) and role_of_word(split) in (VALIDATION, TEST):
         raise Unused(f"its {SPLIT} is {split!r}")
 

@@ -1,4 +1,4 @@
-"""Tells a store's refusal from its outage, and names the remedy."""
+"""Tells denied access to remote storage from an outage, and suggests a remedy."""
 
 from __future__ import annotations
 

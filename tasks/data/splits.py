@@ -1,4 +1,4 @@
-"""What a name says that data is for: "train", "validation", "test", or None."""
+"""Infers a role from a file's or folder's name: "train", "validation", "test", or None."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def role_of_words(name: str, beside_train: bool) -> str | None:
     """Return the role of the first word that names a split, as in `c4-validation.00000.json`.
 
     Args:
-        beside_train: others are named for training. Then `dev.jsonl` and `myTestSet.csv` count too.
+        beside_train: whether other names mark training data. If so, names such as `dev.jsonl` and
+            `myTestSet.csv` count too.
     """
     roles = _ALL if beside_train else _PLAIN
     words = _words(name if beside_train else name.lower())

@@ -1,4 +1,4 @@
-"""Text sources: what a row means as a document, a conversation or token ids."""
+"""Decodes rows of data into documents, conversations or token ids."""
 
 from __future__ import annotations
 
@@ -70,9 +70,10 @@ class TextFormats:
     Args:
         field: the column or key that holds the text, a conversation or token ids. Rows without a
             `text` are also searched for the usual names of the latter two.
-        token_dtype: of token files that do not say theirs; None: by `vocabulary` and their ids.
+        token_dtype: the dtype of token files that declare none. If None, it is inferred from
+            `vocabulary` and the ids.
         passage_bytes: a file of plain text is one document, or several of at most this size.
-        vocabulary: its size; 0: unknown.
+        vocabulary: the vocabulary size, or 0 if it is unknown.
     """
 
     field: str = "text"

@@ -29,7 +29,7 @@ _URL_CHARACTERS = "%/:?=&;@+$,!~*'()[]"
 
 
 class Refused(Exception):
-    """An answer that another try would not change."""
+    """An HTTP request has failed in a way that a retry would not change."""
 
 
 class Unavailable(Exception):
@@ -41,7 +41,7 @@ class Unavailable(Exception):
 
 
 class _Redirects(urllib.request.HTTPRedirectHandler):
-    """Passes a login on within its server, and to no other."""
+    """Forwards authentication headers on a redirect only if it stays on the same server."""
 
     def redirect_request(self, req: urllib.request.Request, *args: Any, **kwargs: Any) -> Any:
         moved = super().redirect_request(req, *args, **kwargs)
@@ -69,7 +69,7 @@ def request(
 ) -> Any:
     """Return an open response, for the bytes from `start` to `end` if the server supports ranges.
 
-    Without `headers`, as for a token, they come from fsspec's configuration of the protocol.
+    `headers` may carry a token. They default to fsspec's configured headers for the protocol.
 
     Raises:
         FileNotFoundError, PermissionError, Refused: the failure is permanent.
@@ -135,7 +135,7 @@ def links(folder: str, timeout_s: float) -> list[str]:
 
 
 class Download:
-    """Bytes of one file from any position; reading on uses the same response."""
+    """Reads a file over HTTP from any position. Consecutive reads reuse one response."""
 
     def __init__(
         self, url: str, timeout_s: float, headers: Mapping[str, str] | None = None

@@ -40,7 +40,7 @@ class PretrainingModule(pl.LightningModule):
         optimizer: fields of `OptimizerConfig`.
         compile: `torch.compile` each block for training.
         activation_checkpointing: recompute each block's activations in the backward pass.
-        peak_tflops: of one device, for the MFU; None looks the device up by its name.
+        peak_tflops: one device's peak TFLOP/s, for the MFU. None looks it up by the device's name.
         tf32: on a GPU, train with TF32 for the products that are in float32.
     """
 
@@ -94,7 +94,7 @@ class PretrainingModule(pl.LightningModule):
         raise NotImplementedError
 
     def count_tokens(self, batch: Batch) -> int | Tensor:
-        """Return how much a batch counts in merges, budgets and rates."""
+        """Return the batch's number of tokens, for merge weights, token budgets and throughput."""
         raise NotImplementedError
 
     def summarize(self, means: dict[str, float]) -> dict[str, float]:

@@ -36,8 +36,8 @@ def checkpoint_activations(network: nn.Module) -> None:
 def compile_blocks(network: nn.Module) -> None:
     """Compile each block. Equal blocks share their code, so the depth adds no compile time.
 
-    Call it before `checkpoint_activations`. Around a checkpoint the compiler gives up, without a
-    word, on transformers' layers.
+    Call this before `checkpoint_activations`. In the other order, the compiler silently leaves
+    transformers' layers uncompiled.
     """
     for block in blocks_of(network) or [network]:
         block.forward = torch.compile(block.forward)

@@ -169,9 +169,9 @@ class CausalLMModule(PretrainingModule):
 
 @torch.no_grad()
 def _separates_documents(network: Any) -> bool:
-    """Return whether a document's logits are the same after two different ones.
+    """Return whether restarting `position_ids` hides a packed document from the next document.
 
-    Recurrent layers and some older models take the positions, and look across them all the same.
+    Recurrent layers and some older models accept the positions, but still see across documents.
     """
     ids = torch.tensor([[5, 6, 9, 10], [7, 8, 9, 10]], device=network.device)
     positions = ids.new_tensor([[0, 1, 0, 1]] * 2)

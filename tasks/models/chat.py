@@ -51,7 +51,10 @@ _STAND_IN = {"role": "assistant", "content": "\U0010fffd"}  # a character for pr
 
 
 class Encoded(NamedTuple):
-    """A conversation, not padded. Labels are not shifted. `images` counts those that were kept."""
+    """A conversation's token ids and unshifted labels, without padding.
+
+    `images` is the number of images that remain after truncation.
+    """
 
     ids: list[int]
     labels: list[int]
@@ -89,12 +92,12 @@ def chat_template_of(tokenizer: Any, file: str | None) -> str:
 class ConversationEncoder:
     """Turns messages into the ids that `apply_chat_template` gives, with labels; picklable.
 
-    An answer is found as the text that changes when another one stands in for it, so the template
-    needs no marks, and may print earlier turns differently from the last. The special token that
-    follows an answer belongs to it: the model learns to stop.
+    An answer is located by replacing it with a placeholder and seeing which text changes. So the
+    template needs no marks, and may print earlier turns differently from the last. The special
+    token after an answer gets a label too, so that the model learns to stop.
 
     Args:
-        image_tokens: tokens of one image; 0: the model takes no images.
+        image_tokens: the number of tokens for one image, or 0 if the model takes no images.
         limit: a longer conversation is cut after its last label within so many tokens.
     """
 
@@ -162,7 +165,7 @@ class ConversationEncoder:
 
     @cached_property
     def _reasoning_keys(self) -> Sequence[str]:
-        """The key under which this template prints a turn's reasoning; all if none is found."""
+        """The message key from which the template reads reasoning, or else all of `REASONING`."""
         for key in REASONING:
             answer = {"role": "assistant", "content": "!", key: _STAND_IN["content"]}
             if _STAND_IN["content"] in self._probe([_QUESTION, answer]):
@@ -266,9 +269,10 @@ class ConversationEncoder:
     def _beginning(
         self, head: Messages, text: str, prompts: bool = False
     ) -> tuple[Messages, str] | None:
-        """Return the first turns and their text, if the text of all turns begins with it.
+        """Return the turns `head` and their rendering if `text` starts with it, and otherwise None.
 
-        They are also tried without their reasoning, which many templates drop from earlier turns.
+        The turns are also tried without their reasoning, which many templates drop from earlier
+        turns.
         """
         for turns in (head, [_without(one, *REASONING) for one in head]):
             if (beginning := self._probe(turns, prompts)) and text.startswith(beginning):
@@ -276,7 +280,7 @@ class ConversationEncoder:
         return None
 
     def _with_images(self, ids: list[int], labels: list[int], images: int) -> Encoded:
-        """Repeat each image's token, and cut to the limit."""
+        """Expand each image token to `image_tokens` copies, and truncate to the length limit."""
         image = self._tokenizer.convert_tokens_to_ids(IMAGE_TOKEN) if self._image_tokens else -1
         places = [place for place, token in enumerate(ids) if token == image]
         if len(places) != images:

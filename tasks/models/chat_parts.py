@@ -40,7 +40,10 @@ def dropped_parts(messages: Messages, render: Callable[[Messages], str]) -> list
 
 
 class _Marks:
-    """Marks messages. `parts` has the turn and the kind of each mark; tools belong to no turn."""
+    """Inserts numbered marks into messages, to find out which parts a template prints.
+
+    `parts` has each mark's turn and kind. The turn is None for the list of tools.
+    """
 
     def __init__(self) -> None:
         self.parts: list[tuple[int | None, str]] = []

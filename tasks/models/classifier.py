@@ -44,11 +44,11 @@ class ClassifierModule(PretrainingModule):
         model: a name of `torchvision.models.list_models(torchvision.models)`.
         pretrained: True for torchvision's default weights, or the file of a state dict. A head for
             another number of classes starts anew.
-        classes, train: as the datamodule has them, from which the number of classes follows.
-        image_size: pixels of a side.
+        classes, train: the DataModule's arguments of these names. They give the number of classes.
+        image_size: the side length of the input images, in pixels.
         min_crop: share of an image's area that a random training crop has at least.
         flip: mirror half of the training images.
-        label_smoothing: of the training loss.
+        label_smoothing: the label smoothing of the training loss.
         columns: the `image_column` and `label_column` of `train`.
         training: arguments of `PretrainingModule`.
     """

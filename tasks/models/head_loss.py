@@ -49,13 +49,13 @@ class HeadLoss:
         sparse: bool = False,
         **inputs: Any,
     ) -> Prediction:
-        """Run the network on `inputs`.
+        """Run the network on `inputs`, and return its summed next-token loss.
 
         Args:
-            labels_BL: of the last L positions; not shifted, as in transformers.
+            labels_BL: the labels of the last L positions. As in transformers, they are not shifted.
             z_loss: weight of the mean squared log of the softmax's normalizer.
-            sparse: leave out the positions that predict no label. Finding them waits for the
-                device, and pays where they are many.
+            sparse: whether to skip positions that predict no label. Finding them synchronizes with
+                the device, so this helps only if there are many.
         """
         targets_N = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
         counts_N = targets_N != IGNORED
@@ -99,8 +99,10 @@ class HeadLoss:
         return Prediction(total, count, output.get("aux_loss"))
 
     def _check(self, network: Any, logits: Tensor | None) -> None:
-        """Use chunks only if our scaling of `_ramp` gives the `logits` that the network made of
-        it."""
+        """Enable the chunked loss only if it post-processes logits exactly as the network does.
+
+        `logits` is the network's output when its head returns the test values of `_ramp`.
+        """
         self._is_chunked = False
         if logits is not None:
             ours = _finish(_ramp(network.get_output_embeddings()), *_factor_and_cap(network))
@@ -114,7 +116,7 @@ class HeadLoss:
 
 
 def _ramp(head: nn.Linear) -> Tensor:
-    """Return known logits of one token, which the model gets in place of its head's."""
+    """Return fixed test logits for one token, which replace the output of the model's head."""
     options: dict[str, Any] = {"device": head.weight.device, "dtype": torch.float32}
     return torch.linspace(-50, 50, head.out_features, **options)[None, None]
 
@@ -140,7 +142,7 @@ def _finish(logits: Tensor, factor: float, cap: float | None) -> Tensor:
 
 
 class _ChunkedLoss(torch.autograd.Function):
-    """The summed loss. Each chunk's gradients are computed with it, so no product is repeated."""
+    """Computes the summed loss and its gradients chunk by chunk, without recomputing logits."""
 
     @staticmethod
     def forward(

@@ -47,8 +47,8 @@ class _Autocast:
 def gathering_policy(unit: nn.Module, precision: str) -> Any:
     """Return FSDP2's policy for a unit: under bf16-mixed it gathers bfloat16 and reduces float32.
 
-    A unit stays in float32 if it has BatchNorm, whose statistics are, or a scalar such as CLIP's
-    temperature, which 16 bits would move in steps of 3 %.
+    A unit stays in float32 if it has BatchNorm, whose statistics are float32, or a scalar such as
+    CLIP's temperature, which 16 bits would move in steps of 3 %.
     """
     from torch.distributed.fsdp import MixedPrecisionPolicy
 

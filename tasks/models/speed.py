@@ -121,9 +121,9 @@ class Speedometer:
     activations do not count.
 
     Args:
-        peak: FLOP/s of the device; None: no MFU.
-        trained_share: of the weights, those that get a gradient, to estimate the backward pass by;
-            None: it is counted.
+        peak: the device's peak FLOP/s. If None, no MFU is reported.
+        trained_share: the fraction of the weights that get a gradient, from which the backward
+            FLOPs are estimated. If None, they are counted for each operator.
     """
 
     def __init__(
@@ -168,7 +168,7 @@ class Speedometer:
         self._peak = None
 
     def end_batch(self) -> None:
-        """Call after each backward pass. Only the batch that is counted runs uncompiled."""
+        """Allow compiled code again after counting FLOPs. Call this after each backward pass."""
         self._eager.close()
 
     def report(self, ranks: int) -> dict[str, float]:

@@ -69,9 +69,9 @@ class VLMModule(PretrainingModule):
         vision: a SigLIP, CLIP, DINOv2 or ViT by hub name or folder, or one of `VISION_PRESETS`.
         language: a causal language model, as `CausalLMModule` takes it. The folder of an export is
             named as both.
-        pretrained: start from the weights of those two that are no presets.
-        tokenizer, config, chat_template: of the language model, as in `CausalLMModule`.
-        caption_length: tokens of a caption with its end; longer ones are cut.
+        pretrained: whether to load the weights of `vision` and `language`. Presets have none.
+        tokenizer, config, chat_template: the language model's settings, as in `CausalLMModule`.
+        caption_length: the most tokens of a caption, including its end token. The rest is cut.
         freeze: pretrained parts that are not trained: "vision", "language".
         conversation_length: tokens of a conversation with its images; longer ones are cut. None:
             2,048, or the model's positions if they are fewer.

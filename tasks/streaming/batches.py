@@ -29,7 +29,7 @@ MakeFeed = Callable[[RecordStream, Inspector, int | None], Feed]
 
 @dataclass(frozen=True, slots=True)
 class Ingredient:
-    """Samples of one kind, of which each batch has `count`; picklable."""
+    """Describes one kind of sample in a batch: its sources, and its `count`. It is picklable."""
 
     sources: Sequence[Source]
     formats: Formats
@@ -42,8 +42,8 @@ class Recipe:
     """How a training batch is made; picklable.
 
     Args:
-        collate: takes each ingredient's samples, a key for whatever it draws at random (no other
-            batch of the run has it), and the account.
+        collate: builds a batch from each ingredient's samples, a random seed that is unique to the
+            batch, and the `Account` in which it records truncations.
     """
 
     ingredients: Sequence[Ingredient]
@@ -51,8 +51,10 @@ class Recipe:
 
 
 class Receipt:
-    """The bookkeeping that travels with one batch. It is neither a dataclass nor a tuple, so that
-    the DataLoader passes it on untouched."""
+    """Travels with a batch, and holds its loader process's state and an account of what was read.
+
+    It is neither a dataclass nor a tuple, so that the DataLoader passes it on untouched.
+    """
 
     def __init__(self, reader: int, state: dict[str, Any], account: Account) -> None:
         self.reader, self.state, self.account = reader, state, account

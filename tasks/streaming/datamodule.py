@@ -43,7 +43,7 @@ MAX_CHECKED = 2000  # documents or images for validation that the account looks 
 
 
 class _Loader(DataLoader[Any]):
-    """Begins where training is, and hands the receipts to its DataModule."""
+    """A DataLoader that starts at its DataModule's position, and hands it each `Receipt`."""
 
     def __init__(self, batches: Batches, data: StreamDataModule) -> None:
         super().__init__(
@@ -73,19 +73,21 @@ class StreamDataModule(pl.LightningDataModule):
         train: a file, folder, glob, brace list or URL, a list of these, or a mixture:
             `{PATH: WEIGHT}` or `[{"path": ..., "weight": ...}]`. A data set on the hub is
             `{"path": "OWNER/NAME", "subset": ..., "split": ...}`. False: it only validates.
-        validation: the same. None: the `val` files below `train`, else a held-out part of it.
-            False: nothing validates, and nothing is held out.
-        batch_size: samples a step and rank.
+        validation: the validation data, in the same forms as `train`. None takes the `val` files
+            below `train`, or else a held-out part. False turns validation off, and holds nothing
+            out.
+        batch_size: the number of samples in each rank's batch.
         num_workers: loader processes of a rank. "auto": none on a CPU; on a GPU `auto_workers`, or
             as many as the rank has CPUs to spare.
-        seed: of the order only.
+        seed: the seed of the data order. It does not affect which data is held out.
         data_slot, num_data_slots: this learner's fixed, disjoint share of `train`.
-        validation_samples: the same ones for everyone, at most so many; None: all.
+        validation_samples: the most samples to validate on, or None for all. Every learner gets the
+            same samples.
         shuffle_buffer: documents or images that are shuffled together.
         max_skipped: share of bad samples, and of damaged files, above which reading fails.
         shuffle_bytes: the most memory that `shuffle_buffer` takes in a reader.
         order: "mixed", or "sequential": the files, order and held-out part of 0.2.0.
-        pin_memory: None: on a GPU.
+        pin_memory: whether batches use pinned memory. None pins them when training on a GPU.
     """
 
     auto_workers = 8
@@ -227,7 +229,7 @@ class StreamDataModule(pl.LightningDataModule):
         """Draw at most `validation_samples` samples from the ingredient's sources.
 
         Raises:
-            ValueError: there is none, or too much is bad.
+            ValueError: there is no validation sample, or too many samples are bad.
         """
         account, sources = Account(), ingredient.sources
         inspectors = {
@@ -267,8 +269,10 @@ class StreamDataModule(pl.LightningDataModule):
 
     @property
     def num_workers(self) -> int:
-        """The loader processes of this rank. For "auto" a checkpoint's number holds, since the
-        position depends on it."""
+        """The number of this rank's loader processes.
+
+        With "auto" a resumed run keeps the checkpoint's number, on which the data position depends.
+        """
         if self._workers != AUTO:
             return int(self._workers)
         if self._stored_readers is not None:
@@ -293,7 +297,7 @@ class StreamDataModule(pl.LightningDataModule):
     def receive(self, delivery: tuple[Any, Receipt]) -> Any:
         """Keep a delivery's receipt and return its batch.
 
-        Without a Trainer it counts as trained at once.
+        Without a Trainer, the batch counts as trained on immediately.
         """
         batch, receipt = delivery
         self._receipts.append(receipt)
@@ -315,8 +319,11 @@ class StreamDataModule(pl.LightningDataModule):
         self._write_account()
 
     def skip_to(self, batches: int) -> None:
-        """Go on after the first `batches` batches; never backward. Called before the training
-        dataloader is made. A short way is exact, a long one estimated: see `Feed.skip`."""
+        """Skip forward to the position after the first `batches` batches, but never backward.
+
+        Call this before the training dataloader is made. A short skip is exact, and a long skip is
+        estimated: see `Feed.skip`.
+        """
         self._floor = max(self._floor, batches)
         self.batches_consumed = max(self.batches_consumed, batches)
 
@@ -338,7 +345,7 @@ class StreamDataModule(pl.LightningDataModule):
         }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Continue where `state_dict` stopped; a position in other data is not used."""
+        """Restore the data position, unless it was saved for other files or another data slot."""
         readers = {"shuffle_bytes": SHUFFLE_BYTES, **state_dict.get("readers", {})}
         if len(workers := state_dict.get("workers", ())) == self._plan().num_ranks:
             readers["num_workers"] = workers[self._plan().rank]
@@ -350,7 +357,7 @@ class StreamDataModule(pl.LightningDataModule):
             self._stored_readers = readers.get("num_workers")
 
     def _keep_sequential(self, files: list[str]) -> None:
-        """Take the order and the held-out part of 0.2.0, if a position of it is in these files."""
+        """Switch to the order and held-out part of 0.2.0, if they match a checkpoint's `files`."""
         try:
             found = find_sources(self.train, self.validation, self.formats, Account(), SEQUENTIAL)
         except SettingError:  # so it is of other files, which `_adopt` says

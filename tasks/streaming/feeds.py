@@ -29,7 +29,11 @@ EncodeConversation = Callable[[Messages], tuple[Sequence[int], Sequence[int], in
 def encode_conversation(
     encode: EncodeConversation, messages: Messages, what: str = "conversation"
 ) -> tuple[np.ndarray, int, list[str]]:
-    """Return ids and labels as `[2, n]`, the images kept, and what was cut. Raises BadSample."""
+    """Tokenize a conversation with `encode`.
+
+    Raises BadSample if the chat template refuses it. Return the ids and labels as `[2, n]`, the
+    number of images kept, and descriptions of what was cut.
+    """
     try:
         ids, labels, images, was_cut = encoded = encode(messages)
     except SettingError:
@@ -42,7 +46,7 @@ def encode_conversation(
 
 
 def check_answer(labels: np.ndarray) -> None:
-    """Raise BadSample where cutting has left nothing to learn."""
+    """Raise BadSample if truncation has left no labelled token."""
     if (labels[1:] == IGNORED).all():
         raise BadSample("no answer within the length of a sequence", "allow more tokens")
 
@@ -100,8 +104,11 @@ class Feed:
         self._move(Position(*state["position"]))
 
     def skip(self, count: int) -> None:
-        """Pass `count` samples: up to `exact_samples` one by one, the others by a jump whose length
-        is estimated from the bytes that all samples so far have taken."""
+        """Skip `count` samples.
+
+        Up to `exact_samples` are skipped one by one. The rest are skipped by a jump, whose length
+        is estimated from the mean size of the samples so far.
+        """
         exact = min(count, self.exact_samples)
         progress = ProgressLog("finding its place in the data", "samples", exact)
         for _ in range(exact):

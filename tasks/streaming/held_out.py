@@ -27,12 +27,13 @@ _STEP = math.sqrt(2) - 1  # spreads rows as `Part.owns` does, and independently 
 
 
 class Slice(NamedTuple):
-    """What is held out of one open file.
+    """Describes which rows of one open file are held out for validation.
 
     Args:
-        density: the share of the rows, within `reach`.
-        reach: bytes from the start of a stream; else chunks from the start of the file's line.
-        is_kept: the slice is read, rather than all else.
+        density: the fraction of the rows within `reach` that is held out.
+        reach: how far the slice extends: in bytes for a stream, and otherwise in chunks, in the
+            order of `pieces_of`.
+        is_kept: True reads only the held-out rows, and False reads all other rows.
     """
 
     density: Fraction
@@ -40,7 +41,7 @@ class Slice(NamedTuple):
     is_kept: bool
 
     def of_range(self, part: Part) -> Part:
-        """Map a part onto the side of a chunk that is read: its held-out end, or the rest."""
+        """Rescale `part` into a chunk's held-out end if `is_kept`, and otherwise into the rest."""
         border = 1 - self.density
         start, width = (border, self.density) if self.is_kept else (Fraction(0), border)
         return Part(start + part.start * width, start + part.end * width)
@@ -65,8 +66,9 @@ class HeldOut:
     """Which rows of a source are held out. That depends on no seed and on no reader.
 
     Args:
-        urls: of the files that give a slice.
-        density: the share of each, unless that is more than its part of `MAX_BYTES`.
+        urls: the URLs of the files from which rows are held out.
+        density: the fraction of each such file that is held out, up to the file's share of
+            `MAX_BYTES`.
     """
 
     urls: frozenset[str]

@@ -30,13 +30,13 @@ Transform = Callable[[Any], Tensor]  # of a PIL image in RGB
 
 
 class Sample(NamedTuple):
-    """What a batch needs of an `Example`.
+    """An `Example` that is ready to be collated into a batch.
 
     Args:
-        pixels: its transformed images. A validation set, which stays in memory, keeps those as they
-            are stored that are smaller so.
+        pixels: the transformed images. A validation set stays in memory, so it keeps an image as
+            encoded bytes if those are smaller.
         tokens: ids and labels of a conversation, `[2, length]`.
-        cuts: what is lost of it, for the account.
+        cuts: descriptions of what was cut from the sample, for the `Account`.
     """
 
     name: str
@@ -49,10 +49,11 @@ class Sample(NamedTuple):
 
 
 class ImageFeed(Feed):
-    """Gives `Sample`s. At most one image is in memory at its full size.
+    """Turns image records into `Sample`s, with at most one image in memory at its full size.
 
     Args:
-        chat: None: the answers of a conversation about one image are its captions.
+        chat: the function that tokenizes a conversation. If None, the answers of a conversation
+            about one image serve as its captions.
     """
 
     exact_samples = 5000
@@ -132,8 +133,8 @@ class ImageCollate:
 
     Args:
         encode_caption: gives ids of a fixed length, and whether the caption was cut to it.
-        class_names: also go into each batch, if given.
-        chat: for the captions in a batch that has conversations.
+        class_names: the names of the classes, which are added to each batch if given.
+        chat: tokenizes captions as conversations, in a batch that has both.
     """
 
     transform: Transform

@@ -61,7 +61,7 @@ class ClassStreamDataModule(_ImageDataModule):
 
     Args:
         classes, image_column, label_column: see `class_names`.
-        **common: those of `StreamDataModule`.
+        **common: the arguments of `StreamDataModule`.
     """
 
     def __init__(
@@ -118,14 +118,14 @@ class CaptionStreamDataModule(_ImageDataModule):
     and `attention_mask`, all `[B, L]`, and the `pixel_values` of all its images, if it has any.
 
     Args:
-        image_column, caption_column: a table's column; None: found by its usual names.
+        image_column, caption_column: a table's columns. If None, the usual names are tried.
         image_folder: where the images that a table names are.
         zero_shot: images in classes. They are a second validation loader, of `pixel_values`,
             `labels` and `class_names`.
-        classes: of `zero_shot`; see `class_names`.
-        text: plain text, given as `train` is. Each training batch then also has `text_ids`,
-            `[text_batch_size, text_length]`, packed by the module's `tokenizer`.
-        **common: those of `StreamDataModule`.
+        classes: the classes of the `zero_shot` images; see `class_names`.
+        text: plain text data, in the same forms as `train`. Each training batch then also has
+            `text_ids`, `[text_batch_size, text_length]`, packed by the module's `tokenizer`.
+        **common: the arguments of `StreamDataModule`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A lane is one place at which a reader reads: some chunks of an open file, one after the other."""
+"""Defines lanes: sequences of chunks of an open file, several of which a reader interleaves."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ COMPRESSION_RATIO = 4  # about that of text; only paces a compressed file beside
 
 
 class Cursor(NamedTuple):
-    """A lane's next record: the number of its piece, its number in that, and `Record.offset`."""
+    """Locates a lane's next record by its `Piece`, its index in that piece, and its byte offset."""
 
     piece: int = 0
     record: int = 0
@@ -89,8 +89,9 @@ class Lane:
         """Yield (pace, progress in the lane, cursor, record), beginning at the cursor `start` and
         skipping ahead to the progress `wanted`.
 
-        Lanes take turns by their pace, which grows as the progress does. Of a stream it is counted
-        in rows, since its progress depends on buffers.
+        The lane with the lowest pace is read next. The pace equals the progress, except in a
+        streamed file: there it comes from the record's offset, since the progress depends on
+        buffering.
         """
         is_packed = self.file.has_suffix(*COMPRESSIONS)
         length = (self.file.size or 2**30) * (COMPRESSION_RATIO if is_packed else 1)

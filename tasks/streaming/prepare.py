@@ -26,7 +26,7 @@ class Component:
     """Paths that are read as one source, and its share of a mixture's samples.
 
     Args:
-        subsets, split, revision: of a data set of `datasets`; see `dataset_files`.
+        subsets, split, revision: select files of a Hugging Face data set; see `dataset_files`.
     """
 
     paths: tuple[str, ...]
@@ -87,7 +87,7 @@ def whole_number(name: str, value: Any) -> int:
 
 
 def check_settings(**settings: Any) -> None:
-    """Check those of a streaming DataModule's arguments that are given. Raises ValueError."""
+    """Check the given arguments of a streaming DataModule. Raises ValueError."""
     for name, value in settings.items():
         if (name, value) in (("validation_samples", None), ("num_workers", AUTO)):
             continue

@@ -37,19 +37,20 @@ SMALL_BYTES = 2**28  # a source up to this size may be read whole in order to sh
 
 @dataclass(frozen=True)
 class Source:
-    """Files laid end to end on the line from 0 to 1, each as long as its size, and a part of that
-    line. Slots, ranks and loader processes divide the part among them; there may be fewer files
-    than readers.
+    """The files of one data source, mapped onto the interval [0, 1) in proportion to their sizes.
+
+    Data slots, ranks and loader processes divide `part` of that interval among them, so there may
+    be fewer files than readers.
 
     Args:
-        name: for messages.
-        files: in an order that depends on their names alone, so that each part is a fair sample.
-        weight: its share of a mixture.
-        layers: the line runs through the files so many times, with the next piece of each. That
-            gives a reader some of every file, where these are few.
-        has_shards: its files have many samples each.
-        is_streamed: its files can only be read from their beginning.
-        is_small: it has at most `SMALL_BYTES`.
+        name: the source's name, for messages.
+        files: the files, shuffled by their names alone, so that each part is a fair sample.
+        weight: the source's weight in a mixture.
+        layers: how many times the interval passes through the files, taking the next piece of each.
+            With few files, this gives each reader some of every file.
+        has_shards: whether each file holds many samples.
+        is_streamed: whether the files can only be read from their beginning.
+        is_small: whether the files total at most `SMALL_BYTES`.
     """
 
     name: str
@@ -98,7 +99,10 @@ class Source:
 
     @cached_property
     def borders(self) -> np.ndarray:
-        """`[files + 1]`: where each file begins, and the last ends. Without sizes, each has 1."""
+        """The cumulative file sizes, starting at 0.
+
+        If any size is unknown, each file counts as 1.
+        """
         sizes = (max(1, file.size or 0) if self.has_sizes else 1 for file in self.files)
         return np.cumsum([0, *sizes])
 
@@ -130,8 +134,11 @@ class Source:
         return train, held, self._in_words(1 - border)
 
     def share(self, part: Part, index: int, count: int) -> Part:
-        """Return one of `count` shares of a part. A border moves by up to a sixteenth of a share to
-        the end of a streamed file, which two readers would otherwise both fetch."""
+        """Split `part` into `count` shares, and return the share at `index`.
+
+        For streamed files, a border moves by up to a sixteenth of a share to the nearest end of a
+        file, so that two readers do not both fetch that file.
+        """
         own, length = part.share(index, count), int(self.borders[-1])
 
         def moved(place: Fraction) -> Fraction:
@@ -142,7 +149,7 @@ class Source:
         return Part(*map(moved, own)) if self.is_streamed else own
 
     def files_in(self, part: Part) -> tuple[np.ndarray, np.ndarray]:
-        """Return the numbers of the files that a part touches, and their shares of it."""
+        """Return the indices of the files that overlap `part`, and each file's share of `part`."""
         borders = self.borders
         if self.layers > 1:
             parts = (self.part_of(number, part) for number in range(len(self.files)))

@@ -124,12 +124,12 @@ def class_names(
     """Return the classes of `task.data.ROLE`, in the order of their numbers.
 
     Args:
-        classes: None: the names of its folders, of a `ClassLabel`, or in its classnames.txt. Else
-            their number, a list of names, or a text file with one name a line.
-        image_column, label_column: of Parquet or Arrow, where they have no usual name.
+        classes: the number of classes, a list of names, or a text file with one name on each line.
+            None takes the names from the data's folders, `ClassLabel` or classnames.txt.
+        image_column, label_column: the Parquet or Arrow columns, if their names are unusual.
 
     Raises:
-        ValueError: there are fewer than two, or `classes` does not fit the folders.
+        ValueError: there are fewer than two classes, or `classes` does not fit the folders.
     """
     listed = Account()
     if isinstance(classes, str | os.PathLike):

@@ -49,8 +49,8 @@ class Mixing(NamedTuple):
     """The limits on how thoroughly a stream shuffles its records.
 
     Args:
-        lanes: places that are read in turns.
-        memory_bytes: a window ends at this size, however few records it has.
+        lanes: the number of places in the files whose records are interleaved.
+        memory_bytes: the size at which the shuffle buffer is full, however few records it has.
         is_thorough: tables of paths and small sources are shuffled whole, through a temporary
             file, and the sequences of long documents are spread.
     """
@@ -61,11 +61,11 @@ class Mixing(NamedTuple):
 
 
 class Position(NamedTuple):
-    """Where a window begins, and how many of its records have been taken.
+    """Where a shuffled window of records begins in the data, and how many have been taken from it.
 
     Args:
         file: the number of the group of files, in the epoch's order.
-        chunk, record: of the window's first record, in its lane.
+        chunk, record: the place of the window's first record in its lane.
         lanes: the `Cursor` of each lane; empty at a group's start, and in states of 0.2.0.
     """
 
@@ -82,10 +82,10 @@ class Position(NamedTuple):
 
 
 class Item(NamedTuple):
-    """A record; a stream that starts at `position` gives it first.
+    """A record, with the `position` from which a stream would yield it first.
 
     Args:
-        progress: epochs read with it, by the bytes of the files.
+        progress: the epochs read up to and including this record, measured in bytes of the files.
     """
 
     record: Record
@@ -97,9 +97,9 @@ class RecordStream:
     """The records of one part of a source.
 
     Args:
-        part: of the source's line; within `source.part`.
-        window: records that are shuffled together.
-        held_out: the source's; None reads the rows on both its sides.
+        part: the interval of the source to read, which lies within `source.part`.
+        window: the number of records that are shuffled together.
+        held_out: selects either the training or the held-out rows. None reads all rows.
     """
 
     def __init__(
@@ -120,8 +120,10 @@ class RecordStream:
         self._warned: set[str] = set()
 
     def items(self, start: Position, epochs: int | None = None) -> Generator[Item, None, None]:
-        """Yield records from `start` on, until `epochs` are read (None: forever) or one is
-        empty."""
+        """Yield records from `start` until `epochs` epochs are read, or forever if it is None.
+
+        An epoch without records also ends the stream.
+        """
         while epochs is None or start.epoch < epochs:
             is_whole, is_empty, before = not any(start[1:]), True, None
             with closing(self._stored(start)) as stored:

@@ -58,13 +58,13 @@ class TextStreamDataModule(StreamDataModule):
     The LightningModule then gives `encode_conversation(messages)`; see `EncodeConversation`.
 
     Args:
-        sequence_length: L.
+        sequence_length: the number of tokens in a sequence, L.
         tokenizer: see `DocumentEncoder`; None: the LightningModule's `tokenizer`. Ids are checked
             against the module's `vocab_size`.
-        text_field: the column of parquet, or the key of JSON.
-        token_dtype: of token files that do not say theirs. None: uint16, or wider where the
-            vocabulary needs it or every second id would be 0.
-        **common: those of `StreamDataModule`.
+        text_field: the Parquet column or JSON key that holds the text.
+        token_dtype: the dtype of token files that declare none. None means uint16, or a wider type
+            if the vocabulary needs it or every second id would be 0.
+        **common: the arguments of `StreamDataModule`.
     """
 
     auto_workers = 2

@@ -42,10 +42,10 @@ class _Document(NamedTuple):
 
 @dataclass(slots=True)
 class _Middle:
-    """The whole sequences `ids[start:end]` of a long document, which wait for their turns.
+    """The middle `ids[start:end]` of a long document, which is spread among later sequences.
 
     Args:
-        serial: how many records the feed had passed before it.
+        serial: the number of records that the feed had passed before this document.
     """
 
     position: Position
@@ -56,16 +56,18 @@ class _Middle:
 
 
 class TextFeed(Feed):
-    """Gives `[length]` int64: documents back to back, of which no token is dropped. Only the last
-    sequence of a finite feed is shorter. The sequences in the middle of a long document are spread
-    among the following ones.
+    """Packs documents back to back into int64 sequences of `length` tokens, dropping no token.
 
-    A conversation is never divided: one that does not fit begins the next sequence. A sequence that
-    has one, or padding, is `[3, length]`: ids, labels and positions within each document.
+    Only the last sequence of a finite feed is shorter. The sequences from the middle of a long
+    document are spread among later sequences.
+
+    A conversation that does not fit begins the next sequence, and is never divided. A sequence with
+    a conversation or padding is `[3, length]`: ids, labels and positions within each document.
 
     Args:
-        encoder, chat: None where the module has no tokenizer, or no `encode_conversation`.
-        vocabulary: ids are below it; None: unknown.
+        encoder, chat: tokenize documents and conversations. They are None if the module has no
+            tokenizer or no `encode_conversation`, respectively.
+        vocabulary: the vocabulary size, or None if it is unknown.
     """
 
     def __init__(
@@ -200,7 +202,7 @@ class TextFeed(Feed):
             )
 
     def _nears_end(self) -> bool:
-        """Return whether the next sequence would end the epoch, whose middles must come first."""
+        """Return whether the next sequence may end the epoch, so `_middles` must go first."""
         tokens, index = -self._offset, 0
         while tokens < self._length:
             if index == len(self._ahead) and not self._read_ahead():
@@ -273,7 +275,9 @@ class TextFeed(Feed):
 
 
 def with_labels(ids: np.ndarray, end: int | None = None) -> np.ndarray:
-    """Return ids, labels and positions as `[3, n]`, given `[n]` ids or the first of these rows.
+    """Return ids, labels and positions as `[3, n]`, adding the rows that `ids` lacks.
+
+    `ids` is `[n]`, `[2, n]` with labels, or already `[3, n]`. Labels default to the ids.
 
     Args:
         end: positions begin anew after this id.

@@ -54,11 +54,13 @@ def own_documents(
 def split_own(
     own: OwnFiles, max_bytes: int, percent: int, least_bytes: int, account: Account
 ) -> tuple[list[Document], list[Document]]:
-    """Return training and validation documents. Without validation files, `percent` of the
-    documents are held out; if there are few, or one is most of the text, the end of each is.
+    """Return the training documents and the validation documents.
+
+    Without validation files, `percent` of the documents are held out. If that gives less than
+    `least_bytes` or more than half of the text, the end of each document is held out instead.
 
     Args:
-        least_bytes: that validation needs.
+        least_bytes: the least amount of text that validation needs.
     """
     documents = by_digest(own_documents(own, own.train, max_bytes, account))
     if own.validation:

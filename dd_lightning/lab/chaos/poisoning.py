@@ -17,7 +17,11 @@ INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes of an el
 
 @torch.no_grad()
 def poison(module: nn.Module, values: str, factor: float | None = None) -> None:
-    """Make all trained parameters `nan` or `huge`, or flip the top exponent `bit` of one weight."""
+    """Corrupt the module's trained parameters in the way that `values` names.
+
+    "nan" makes them NaN, and "huge" multiplies them by `factor`. "bit" sets the top exponent bit of
+    one weight.
+    """
     trained = [local_part(one.detach()) for one in module.parameters() if one.requires_grad]
     if values == "bit":
         largest = max(trained, key=torch.numel)

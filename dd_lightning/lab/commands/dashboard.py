@@ -28,7 +28,10 @@ NO_RUNS = (
 
 
 def main(argv: list[str]) -> int:
-    """Serve until SIGINT or SIGTERM. Return 1 if Aim ends by itself, and 2 without `.aim`."""
+    """Serve Aim's dashboard until SIGINT or SIGTERM.
+
+    Return 1 if Aim ends by itself, and 2 if there is no `.aim` folder.
+    """
     parser = OneLineParser(prog="dd-lightning dashboard", description=__doc__)
     parser.add_argument("--repo", type=Path, default=Path("."), help="folder that holds .aim")
     parser.add_argument(

@@ -45,7 +45,7 @@ def prepare_data(task: DictConfig) -> dict[str, object]:
 
 
 def main(argv: list[str]) -> None:
-    """Prepare the data for the settings of `dd-lightning launch`. A wrong one gives exit code 2."""
+    """Prepare the data for the given `launch` settings. A wrong setting gives exit code 2."""
     if {"-h", "--help"} & set(argv):  # Hydra's would be that of `launch`
         print(f"usage: dd-lightning prepare [KEY=VALUE ...]\n\n{__doc__}")
         raise SystemExit(ExitCode.FINISHED)

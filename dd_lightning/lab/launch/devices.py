@@ -24,7 +24,8 @@ def visible_gpus(count: int | None = None) -> list[str]:
     """Return the GPUs that this process may use, as `CUDA_VISIBLE_DEVICES` names them.
 
     Args:
-        count: how many torch finds; None: as many as have a device file.
+        count: the number of GPUs that torch finds. If None, that variable or else the device files
+            give the number.
     """
     if (given := os.environ.get(GPUS)) is not None:
         return [one for one in given.split(",") if one][:count]

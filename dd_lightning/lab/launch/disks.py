@@ -13,7 +13,7 @@ NETWORK = re.compile(  # types of file system
 
 
 def is_on_network_disk(folder: Path, mounts: Path = MOUNTS) -> bool:
-    """Judge by the type of the folder's file system; return False if the type is unknown."""
+    """Return whether the folder is on a network file system, or False if that is unknown."""
     if not mounts.exists():
         return False
     types = {}

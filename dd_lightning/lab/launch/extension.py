@@ -1,8 +1,8 @@
-"""What a resumed run takes from the command line.
+"""Decides which command-line settings apply to a resumed run.
 
-It takes a later end, the syncer's settings but for those that learners keep to, and how its
-processes are placed and restarted. All else is the run's own `config.yaml`, whatever today's
-defaults are.
+A resume can extend the run, change how processes are placed and restarted, and change syncer
+settings on which no learner or checkpoint depends. Settings that cannot change come from the run's
+own `config.yaml`, whatever today's defaults are.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ WHOLE_GROUPS = ("algorithm", "algorithm.outer", "timeouts", "syncer", "evaluate"
 
 
 def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that the command line names and a resume takes, by their stored keys.
+    """Return the overridden settings that a resumed run accepts, keyed as in `config.yaml`.
 
     Args:
         given: the configuration that Hydra has composed of these overrides.
@@ -89,7 +89,10 @@ def without_effect(
 
 
 def is_extended(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
-    """Return whether the changes give a finished run more to do. For a script they always may."""
+    """Return whether the changes give a finished run more training to do.
+
+    This is always True for a user's script, which decides itself how long it trains.
+    """
     is_script = "script" in stored.get("task", ())
     return is_script or any(changes[key] != value_at(stored, key) for key in changes.keys() & ENDS)
 

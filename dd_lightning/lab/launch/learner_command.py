@@ -16,7 +16,7 @@ def learner_command(
 
     Args:
         config: the run's `config.yaml` on the learner's machine.
-        flags: for the learner of a task; a user's script gets only its own arguments.
+        flags: extra arguments for a task's learner. A user's script gets only its own arguments.
     """
     if not experiment.is_script:
         return [*PYTHON, "-m", "dd_lightning.lab.launch.learner", str(config), *flags], {}

@@ -42,7 +42,7 @@ def check_flags(words: Sequence[str]) -> None:
 
 
 def check_headers(config: DictConfig, choices: dict[str, Any]) -> None:
-    """Raise SettingError where Hydra has put a whole file below the name of its group."""
+    """Raise SettingError if a chosen configuration file lacks its `# @package _global_` header."""
     for group in WHOLE_FILES:
         if group in config and choices.get(group):
             raise SettingError(

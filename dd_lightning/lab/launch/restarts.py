@@ -86,12 +86,18 @@ class Restarts:
         return Decision(RESTART, how, min(pause_s, max(MOST_BACK_OFF_S, self.restart_after_s)))
 
     def after_seconds(self, code: int, seconds: float) -> Decision:
-        """Decide on an ended process without the tape: a start that ended quickly has failed."""
+        """Decide whether to restart a process that exited with `code` after running for `seconds`.
+
+        A process that ran for less than `QUICK_CRASH_S` counts as having failed to start.
+        """
         return self.after(code, had_started=seconds >= QUICK_CRASH_S)
 
 
 def main(argv: list[str]) -> int:
-    """Answer a batch script; the module's docstring has the arguments."""
+    """Print the seconds to wait before a restart, or return 1 if no restart follows.
+
+    The module's docstring describes the arguments.
+    """
     most, pause_s, *starts = argv
     restarts = Restarts("auto" if most == "auto" else int(most), float(pause_s))
     *_, decision = (restarts.after_seconds(*map(int, start.split(":"))) for start in starts)

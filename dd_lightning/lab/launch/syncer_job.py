@@ -41,7 +41,7 @@ def syncer_options(settings: Settings) -> dict[str, Any]:
 
 
 def about_syncer_job(settings: Settings) -> str:
-    """Return the line that tells the user what is asked for, in the words that change it."""
+    """Return a line that shows the CPUs and memory requested for the syncer's job, as settings."""
     options, launcher = syncer_options(settings), settings.launcher
     names = [name for name in ("cpus_per_task", "num_cpus", "mem", "memory") if options.get(name)]
     asked = " ".join(f"launcher.syncer.{name}={options[name]}" for name in names) or "the defaults"

@@ -73,7 +73,7 @@ def syncer_key(key: str) -> str | None:
 
 
 def with_stored_keys(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Check the keys of the group `syncer`, and move the values that have an alias to it."""
+    """Check the `syncer.*` keys, and return a copy with aliased values moved to their aliases."""
     found = copy.deepcopy(dict(values))
     group = found.get(GROUP)
     if not isinstance(group, dict):

@@ -12,8 +12,10 @@ TIMEOUT_S = 60.0
 
 
 def aim_overview(server: str) -> str:
-    """Bookmark a chart for each of `OVERVIEW`, pin them on every run's page, and return the
-    bookmark's address. A bookmark of that name, and pins that a user has chosen, stay as they are.
+    """Set up Aim's overview of the metrics in `OVERVIEW`, and return its URL.
+
+    The charts are bookmarked, and pinned on every run's page. An existing bookmark of the same name
+    and the user's own pins are kept.
 
     Args:
         server: the address of `aim up`, as `http://127.0.0.1:43800`.
@@ -39,7 +41,10 @@ def aim_overview(server: str) -> str:
 
 
 def _explorer() -> dict[str, Any]:
-    """The state of Aim's metrics explorer: a chart a metric, a colour a run, dashes a learner."""
+    """Return the state of Aim's metrics explorer, with one chart for each metric.
+
+    Colours distinguish runs, and dash patterns distinguish learners.
+    """
     options = [
         {
             "label": name,

@@ -21,11 +21,11 @@ class Grouping:
     """Divides runs into the rows of a table.
 
     Args:
-        by_seed: each seed gets a row too.
+        by_seed: whether runs with different seeds get separate rows.
 
     Attributes:
         swept: the settings that tell the rows apart, by their dotted names.
-        edited: those of them that differ between runs of the same command line.
+        edited: the settings in `swept` that differ between runs of the same command line.
         rows: the runs of each row.
     """
 
@@ -55,7 +55,7 @@ class Grouping:
     def moved(self) -> dict[str, list[str]]:
         """Map each unswept setting that differs between rows to the swept ones it changes with.
 
-        What lies inside a swept group, as the links of `network`, is meant to differ.
+        Settings inside a swept group, such as the links of `network`, are left out.
         """
         found: dict[str, list[str]] = {}
         for cause in self.swept:
@@ -76,7 +76,10 @@ class Grouping:
         return list(found.values())
 
     def _differing(self, runs: Sequence[StudyRun], shared_only: bool = False) -> list[str]:
-        """Return the settings that differ. `shared_only`: among the runs that have them."""
+        """Return the names of the settings that differ between the runs and affect their results.
+
+        With `shared_only`, a missing setting does not count as a difference.
+        """
         stored = [self._stored[id(run)] for run in runs if run.measured is None]
         names = dict.fromkeys(name for one in stored for name in one)
         return [

@@ -27,15 +27,15 @@ def benchmark_file() -> Path:
 
 
 def fixed_settings(run: StudyRun, plan: StudyPlan) -> dict[str, Any]:
-    """Return the settings in which a run must equal stored ones to be compared with them."""
+    """Return the run's settings under `plan.fixed`, which stored runs must match for comparison."""
     found = flatten(mask(run.config))
     return {name: value for name, value in found.items() if is_below(name, plan.fixed)}
 
 
 def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyRun], list[str]]:
-    """Return the stored runs that the plan names, and what a reader should know of them.
+    """Return the earlier runs that `plan.stored` names, and notes on them for the report.
 
-    None are returned if one of the sweep's own runs has solved another task.
+    No runs are returned if a run in `own` matches none of them in its `fixed_settings`.
     """
     if plan.stored is None:
         return [], []

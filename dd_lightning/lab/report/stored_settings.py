@@ -1,4 +1,4 @@
-"""Which settings make a run what it is, and which only say how it is shown or looked after."""
+"""Tells the settings that affect a run's result from those for reporting and operation."""
 
 from __future__ import annotations
 
@@ -57,7 +57,10 @@ def flatten(values: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def short(setting: str) -> str:
-    """Return `merge` for `algorithm.merge`. There are two learning rates, so each keeps a word."""
+    """Return the last part of a dotted name, such as `merge` for `algorithm.merge`.
+
+    The ambiguous names `lr`, `momentum` and `kind` keep their parent too.
+    """
     *parents, name = setting.split(".")
     return ".".join([*parents[-1:], name]) if name in ("lr", "momentum", "kind") else name
 
@@ -70,6 +73,6 @@ def titles(settings: Iterable[str]) -> list[str]:
 
 
 def labelled(title: str, value: Any) -> str:
-    """Return `sync_every=8`, but only `lan` for a word that speaks for itself."""
+    """Return a label such as `sync_every=8`, or only the value if it is a name such as `lan`."""
     is_clear = isinstance(value, str) and value not in ("", "none", "auto", "all", "default")
     return value if is_clear else f"{title}={value}"

@@ -27,7 +27,7 @@ WIDE_RANGE = 20  # curves whose lengths differ by this factor get a logarithmic 
 
 
 class Curve(NamedTuple):
-    """The validation loss of a group's runs; `std` is the sample's, and 0 for one run."""
+    """The mean validation loss of runs, and its sample standard deviation (0 for one run)."""
 
     x: np.ndarray
     mean: np.ndarray
@@ -35,9 +35,10 @@ class Curve(NamedTuple):
 
 
 def curve_of(group: Group, axis: str) -> Curve | None:
-    """Average the runs at equal shares of their length; None if one was evaluated too seldom.
+    """Return the mean loss curve of a group's runs, or None if a run has too few evaluations.
 
-    So a curve ends at the table's mean loss, also where seeds take different times.
+    Runs are averaged at equal fractions of their length. So the curve ends at the table's mean
+    loss, even if the seeds take different times.
     """
     runs = [_points(run, axis) for run in group.runs]
     if not runs or any(len(points) < LEAST_POINTS for points in runs):

@@ -21,7 +21,8 @@ class CurvePoints:
     def due(self, step: int, tokens: float, now_s: float) -> dict[str, Any] | None:
         """Return the name and position of an evaluation that is due now, or None.
 
-        One is due only just after a merge, since the global weights lag behind `step` between two.
+        An evaluation is due only just after a merge, since the global weights lag behind `step`
+        between merges.
         """
         has_merged, self._tokens = tokens > self._tokens, tokens
         done, whole = (tokens, self._budget) if self._budget else (step, self._max_steps)

@@ -1,7 +1,7 @@
-"""Predicts what a network does to a run: the pace of its rounds, and each site's bits and share.
+"""Predicts how a network affects a run's round interval, compression and merged tokens.
 
-The rules for bits, turns and merged shares are the protocol's own (`protocol/link_plan.py`). Here
-they get the times of the network's model, where a run gives them the times that it has measured.
+The protocol's own rules (`protocol/link_plan.py`) choose each link's bit width and the rounds in
+which it takes part. Here they get modelled transfer times in place of measured times.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ LATENCY_STEPS = 0.9  # from snapshot to apply, beside round trip, transfers and 
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """A learner's way to the syncer, and the seconds that one fragment needs on it."""
+    """A learner's network path to the syncer, with the transfer times of one fragment."""
 
     region: str
     rtt_s: float
@@ -69,7 +69,7 @@ class Way:
 
 
 def ways_of(learners: int, network: WanProfile, up: float, down: float, step_s: float) -> list[Way]:
-    """Return every learner's way for fragments of `up` and `down` bytes."""
+    """Return each learner's transfer times for uploads of `up` and downloads of `down` bytes."""
     if not network.needs_proxy:
         return [Way("local", 0.0, 0.0, 0.0, 0.0)] * learners
     regions = [network.region_of(index) for index in range(learners)]
@@ -103,8 +103,11 @@ def syncer_line_s(network: WanProfile, num_bytes: float) -> float:
 
 
 def _sharing_line(seconds: Sequence[float], line_s: float) -> list[float]:
-    """Return the times of simultaneous transfers that each need `line_s` on a common line. Those
-    that their own link holds back leave the rest of the line to the others (max-min fairness)."""
+    """Return the durations of simultaneous transfers that share one link with max-min fairness.
+
+    `seconds` has each transfer's time on its own link. `line_s` is the time that one transfer alone
+    needs on the shared link.
+    """
     free, fair_s = 1.0, 0.0
     for done, own_s in enumerate(sorted(seconds, reverse=True)):
         fair_s = line_s * (len(seconds) - done) / free
@@ -139,16 +142,16 @@ class RoundTimes:
     """The rounds of a run in its steady state.
 
     Args:
-        ways: for fragments in the run's codec, which is 4 bits under `codec=auto`.
+        ways: each learner's transfer times in the run's codec (4 bits under `codec=auto`).
         room: how many contributions of each learner the syncer holds at once.
         least_s: the time that the syncer's merges need between two rounds.
         work_s: what encoding, merging and decoding add to a round.
 
     Attributes:
-        ways: with the bits and turns that they get.
-        interval_s: from one round to the next.
+        ways: the transfer times after each link has got its bit width and its share of the rounds.
+        interval_s: the time from one round to the next.
         steady_h: steps between two merges of a fragment.
-        stall_s: for which learners wait, on average, in each step.
+        stall_s: the mean time that a learner waits in each step.
     """
 
     def __init__(
@@ -191,7 +194,8 @@ class RoundTimes:
     def lost_share(self, way: Way, steps: int | None = None) -> float:
         """Return the share of a learner's tokens that no merge gets, in a run of so many steps.
 
-        A thin site also loses about half a turn of work, since the last merge does not wait for it.
+        A learner on a slow link also loses about half the work between two of its uploads of a
+        fragment, since the last merge does not wait for it.
         """
         lost = self._steady_loss(way)
         if steps and way.needs_help and way.arrival_s > self._quorum_s:
@@ -214,7 +218,7 @@ class RoundTimes:
         return lost
 
     def _fit_links(self) -> float:
-        """Give each way its bits and turns; return the time that the links have for a round."""
+        """Choose each link's bit width and share of the rounds, and return the round interval."""
         algorithm = self._algorithm
         planned_s = self._step_s * algorithm.sync_every / max(2, algorithm.fragments)
         interval_s = round_interval_s(planned_s, [one.busy_s for one in self.ways], self._quorum)
@@ -253,7 +257,10 @@ class RoundTimes:
         return max(self._of_quorum("up_s"), open_s / in_flight), in_flight
 
     def _lockstep(self, room: int) -> tuple[float, int]:
-        """Return the same for learners that wait for a merge `overlap` steps after their upload."""
+        """Return the shortest round interval and the number of rounds in flight, if learners wait.
+
+        They wait for a merge `overlap` steps after their upload.
+        """
         algorithm = self._algorithm
         in_flight = min(int(algorithm.overlap / self._steps) + 1, algorithm.fragments, room)
         trip_s = self._work_s + sorted(
@@ -264,7 +271,7 @@ class RoundTimes:
         return max(needed_s, self._of_quorum("busy_s")), in_flight
 
     def _of_quorum(self, name: str) -> float:
-        """Return one of the times of a `Way` for the learner that completes the quorum."""
+        """Return the k-th smallest value of the `Way` attribute `name`, where k is the quorum."""
         return float(sorted(getattr(way, name) for way in self.ways)[self._quorum - 1])
 
     @property
@@ -278,7 +285,7 @@ class RoundTimes:
 
     @property
     def _grace_s(self) -> float:
-        """The time that a round waits, after its quorum, for those who come within the cap."""
+        """The time that a round waits after its quorum, for uploads that arrive within the cap."""
         quorum_s = self._quorum_s
         late = [way.arrival_s - quorum_s for way in self.ways if not way.needs_help]
         return max([0.0, *(seconds for seconds in late if seconds <= self._cap_s)])

@@ -27,7 +27,7 @@ def element_bytes(codec: Codec, dtype: torch.dtype = torch.float32) -> float:
 
 
 class StandIn:
-    """Charges payloads as those of a model with `parameters` trained elements.
+    """Scales simulated payload sizes to those of a model with `parameters` trained elements.
 
     Args:
         step_s: the duration of an inner step, which sets how finely transfers are simulated.

@@ -22,7 +22,7 @@ class StartBarrier:
         self._waiting: dict[int, Actor] = {}
 
     def wait(self, learner: int, actor: Actor, is_leaving: Callable[[], bool]) -> None:
-        """Park the actor of a learner that is ready until all others are, or it has to leave."""
+        """Block this learner until all learners are ready, or until `is_leaving()` is true."""
         self.stop_expecting(learner)
         self._waiting[learner] = actor
         try:

@@ -61,7 +61,8 @@ def _takes(descriptor: int, kind: int) -> bool:
 def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
     """Start the site in the background unless it runs, and wait for its exit code.
 
-    Returns `ExitCode.MOVED` where it was killed, or this process ends first: attach again then.
+    Return `ExitCode.MOVED` if the background process was killed, or if this process has to end
+    first. The caller should then attach again.
     """
     folder, started = runner.folder, None
     if not is_running(folder):

@@ -1,4 +1,4 @@
-"""The syncer's machine in a run at several sites: it writes their files and waits for their end."""
+"""Runs the syncer's side of a multi-site run: writes the site files and waits for the sites."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class HomeHost(HeadHost):
         self._config_ns = 0
 
     def start(self) -> None:
-        """Start the syncer, then the sites; in a new run, once all of them are found ready."""
+        """Start the syncer, then the SSH sites. In a new run all must first pass their check."""
         for state in self._folder.glob(f"learners/*/{STATES}"):
             state.unlink()  # of an earlier launch
         super().start()
@@ -75,7 +75,7 @@ class HomeHost(HeadHost):
     def expects_learners(self) -> bool:
         """Return whether some site may still train.
 
-        Raises OSError if all ended without training.
+        Raises OSError if every site has failed, or has ended without joining the run.
         """
         ends = self._ends()
         if len(ends) < len(self._names):

@@ -53,7 +53,10 @@ dd_end $?
 
 
 def remote_script(workdir: str | None, setup: str, contents: str, flags: list[str]) -> str:
-    """Return what the site's bash runs. It begins in the home directory, so `~/` is left out."""
+    """Return the bash script that stores the site's file, and runs `setup` and then `join`.
+
+    The script starts in the home directory, so a leading `~/` is removed from `workdir`.
+    """
     folder = f"{workdir or '.'}/".removeprefix("~/") or "."
     start = START.format(workdir=shlex.quote(folder), flags=shlex.join(flags))
     files = {"contents": contents, "setup": setup, "start": start}
@@ -65,7 +68,8 @@ class Transcript:
     """Reads the output of one `remote_script`.
 
     Attributes:
-        exit_code: that of `join`, or WRONG_SETTING where it was not reached; None before the end.
+        exit_code: the exit code of `join`, or WRONG_SETTING if the script failed before `join`. It
+            is None while the script runs.
         last_line: the last message before the end, without secrets.
     """
 
@@ -77,7 +81,7 @@ class Transcript:
         self.has_begun = False
 
     def read(self, output: str) -> list[str]:
-        """Take more whole lines, and return those that belong in a log, masked."""
+        """Parse further whole lines of output, and return the lines to log, with secrets masked."""
         lines = []
         for line in filter(None, map(str.strip, output.splitlines())):
             if self.exit_code is not None:

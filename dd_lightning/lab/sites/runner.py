@@ -65,8 +65,8 @@ class SiteRunner:
     """One site on this machine. Its methods raise SettingError and OutageError.
 
     Args:
-        parent: the site's folder is made in it.
-        wait_s: how long a syncer that does not answer is dialled before the first start.
+        parent: the folder in which the site's folder is made.
+        wait_s: how long to keep trying to reach the syncer before the first start.
     """
 
     def __init__(self, file: SiteFile, parent: Path, wait_s: float, interrupt: Interrupt) -> None:
@@ -95,7 +95,7 @@ class SiteRunner:
         print(f"site {self.file.name}: {text}", flush=True)
 
     def check(self) -> int:
-        """Try link, device and data, and print what was found."""
+        """Check the connection to the syncer, the device and the data, and print the result."""
         self._uplink.report(self._wait_s, gives_up=self.is_told_to_end)
         command = [sys.executable, "-m", "dd_lightning.lab.sites.check", str(self.folder / CONFIG)]
         child = Child("the check", command, self.folder / "check.log", self._environment())
@@ -214,7 +214,7 @@ class SiteRunner:
 
     @contextlib.contextmanager
     def _reporting(self) -> Iterator[None]:
-        """Report from a thread, so that a dead link delays no signal."""
+        """Report to the syncer from a thread, so that an outage cannot delay signal handling."""
         done, time_left = threading.Event(), TimeLeft()
 
         def report() -> None:

@@ -142,9 +142,10 @@ def site_path(run: Path, name: str) -> Path:
 
 
 def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile:
-    """Write the file of one site of a run whose syncer has listened.
+    """Write one site's file.
 
-    It tells nothing of the other sites, nor of the mirror and the loggers at home.
+    The syncer must have started, so that its address is known. The file omits the other sites, the
+    mirror, and all loggers except CSV.
     """
     launcher, loggers = values["launcher"], values["logger"] or {}
     at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics")

@@ -36,7 +36,7 @@ class SshSite:
     """The connection to one site, which runs one `dd-lightning join` at a time.
 
     Attributes:
-        exit_code: that of the command; None while it runs or the site is being dialled again.
+        exit_code: the exit code of `join`, or None while it runs or SSH is reconnecting.
         last_line: the command's last message, or why the connection has ended.
     """
 

@@ -1,4 +1,4 @@
-"""A site's own line to the syncer, beside its learner's: it checks the link and sends reports."""
+"""A site's connection to the syncer for checks and reports, separate from its learner's."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ ATTEMPT_S, PAUSE_S = 5.0, 1.0
 
 
 class Uplink:
-    """Sends one rank's data accounts, warnings and end to the syncer.
+    """Sends one rank's data accounts, warnings and exit code to the syncer.
 
     Args:
-        syncer: as DD_SYNCER.
+        syncer: the syncer's address, in the form of `DD_SYNCER`.
         accounts: the folder into which the learner writes its data accounts.
-        about: what all its reports have in common.
+        about: a report with the fields that are the same in every report.
     """
 
     def __init__(self, syncer: str, keys: DialKeys, accounts: Path, about: SiteReport) -> None:
@@ -57,11 +57,11 @@ class Uplink:
         reason: str = "",
         gives_up: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Send a report; try at least once, and for `within_s` unless `gives_up`.
+        """Send a report, retrying for `within_s` seconds or until `gives_up()` is true.
 
         Raises:
             SettingError: the syncer has another key or version, or it or the proxy refuses us.
-            OutageError: it was not reached.
+            OutageError: the syncer could not be reached.
         """
         warnings = dict(self._unsent)
         report = msgspec.structs.replace(

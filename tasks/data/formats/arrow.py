@@ -105,7 +105,7 @@ def batch_rows(row_bytes: float) -> int:
 
 
 def with_schema(chunks: Chunks, schema: Any, columns: list[str], reading: Reading) -> Chunks:
-    """Add what the schema tells: whether images are paths, and the names of a `ClassLabel`."""
+    """Return `chunks` with the schema's `ClassLabel` names, and with whether images are paths."""
     classes = {}
     with suppress(ValueError, KeyError, TypeError):  # not written by `datasets`
         features = json.loads(schema.metadata[b"huggingface"])["info"]["features"]

@@ -36,7 +36,7 @@ def text_by_suffix(files: Sequence[File], field: str, setting: str, notes: Accou
     """Choose token files that are named for training, or else all text, or else all token files.
 
     Raises:
-        SettingError: that would be a README or the like, beside more that is left out.
+        SettingError: only files such as a README would be chosen, and larger files left out.
     """
     formats = {file: format_of(file, TEXT) for file in files if not file.has_suffix(".ds")}
     usable = [file for file, one in formats.items() if one in (PLAIN, JSON, PARQUET, TOKENS)]

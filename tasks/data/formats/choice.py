@@ -1,5 +1,8 @@
-"""Which files of a folder are the data: the format with most bytes wins, and leaving out more than
-is kept is refused. Files that the user has named are always kept."""
+"""Chooses which files of a folder are the data.
+
+The format with the most bytes is chosen, and leaving out more bytes than are kept is an error.
+Files that the user has named are always kept.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ def choose(
         kind: TEXT, CAPTIONS or CLASSES.
 
     Raises:
-        SettingError: none holds such data, or more would be left out than kept.
+        SettingError: no file holds such data, or more bytes would be left out than kept.
     """
     notes = Account()
     data = without_side_files(files, kind, notes)
@@ -88,7 +91,7 @@ def choose(
 
 
 def without_side_files(files: Sequence[File], kind: str, account: Account) -> list[File]:
-    """Leave out what is known to lie beside data, whatever its size: cards, indexes and copies."""
+    """Return the files without data set cards, indexes and copies, however large those are."""
     urls = {file.url for file in files}
     tars = {_stem(file) for file in files if file.has_suffix(".tar")} if kind != TEXT else set()
     loose = [file for file in files if not (file.named or file.has_suffix(*IMAGE_SUFFIXES))]
@@ -147,7 +150,8 @@ def _inspect(
 ) -> tuple[list[File], bool]:
     """Return the files whose rows have what the task reads, and whether these name image files.
 
-    Files whose names differ only in numbers are a family, of which the largest is looked into.
+    Among files whose names differ only in numbers, the largest is inspected first. If it fits, all
+    of them are kept.
     """
     if one is PLAIN or (one is TAR and not has_rival):
         return files, False

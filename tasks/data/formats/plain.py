@@ -71,8 +71,8 @@ def _to_character(content: bytes | bytearray) -> int:
 def _passage_start(stream: IO[bytes], offset: int, size: int) -> int:
     """Return where the first passage begins at or after `offset`, even if lines are endless.
 
-    Only a line's end and the next multiple of `PASSAGE_BYTES` are borders, so a later offset never
-    gives an earlier one.
+    Passages begin only after a newline or at a multiple of `PASSAGE_BYTES`, so a later offset never
+    gives an earlier start.
     """
     if offset in (0, size):
         return offset

@@ -1,4 +1,4 @@
-"""What the formats share: reading a file by ranges or as a stream, and dealing its rows."""
+"""Helpers for all formats: read a file by ranges or as a stream, and divide rows among readers."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ Row = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What a task wants of a file. A format finds the rows; this says what they mean.
+    """Tells a file format's reader which columns a task needs, and how to decode a row.
 
     Args:
         decode: makes a sample of a row; raises BadSample.
-        columns: picks the needed ones of a file's columns; raises UnfitFile.
-        image_path: the path that a row names, if any. None: the task reads no images.
-        chunk_bytes: the most that a chunk has, where a file can be cut anywhere.
+        columns: selects the needed columns from a file's column names, or raises UnfitFile.
+        image_path: returns the image path in a row, if any. It is None if the task reads no images.
+        chunk_bytes: the largest size of a chunk, in a file that can be cut anywhere.
         passage_bytes, token_dtype, vocabulary: see `TextFormats`.
     """
 
@@ -127,7 +127,7 @@ def ranged(
 
     Args:
         border: takes the stream, an offset and the size, and returns where the next row begins.
-        cut: makes rows of blocks.
+        cut: splits blocks of bytes into rows.
     """
     size = stream.seek(0, os.SEEK_END)
     count = chunk_count(file, size, reading)
@@ -175,8 +175,8 @@ def streamed(
     """Present a file that can only be read from its start. Readers divide its rows by number.
 
     Args:
-        rows: each with its size in bytes; a blank one is None.
-        label: what stands before a row's number in its name, and the first number.
+        rows: pairs of a row and its size in bytes. A blank row is None.
+        label: the prefix of the row number in a record's name, and the first row's number.
     """
 
     def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:

@@ -1,4 +1,4 @@
-"""The tars of webdataset. A row is a sample's files, by what follows their first dot."""
+"""Reads webdataset tars. A row holds one sample's files, keyed by their extensions."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def _samples(stream: IO[bytes]) -> Iterator[tuple[str, Fields, int]]:
     names agree up to the first dot.
 
     Raises:
-        BadFile: it is no tar, or it is cut off; after the samples before the damage.
+        BadFile: the stream is not a tar, or is truncated. Earlier samples are yielded first.
     """
     key, fields = "", dict[str, bytes]()
     damage, start = None, 0

@@ -119,8 +119,11 @@ def _without_padding(head: bytes, stream: IO[bytes]) -> bytes:
 
 
 def _raw_dtype(head: bytes, vocabulary: int) -> str:
-    """Return the narrowest type for the vocabulary, unless every second id would then be 0: numpy
-    and torch write 32 or 64 bits where nobody tells them otherwise."""
+    """Guess the dtype of a raw token file from its first bytes.
+
+    The narrowest type that fits the vocabulary is taken, unless every second id would then be 0:
+    numpy and torch write 32 or 64 bits by default.
+    """
     for name in ("uint16", "uint32") if vocabulary <= 2**16 else ("uint32",):
         ids = np.frombuffer(head[: len(head) // 8 * 8], name)
         if ids[1::2].any() or np.count_nonzero(ids) < 16:  # so few tell nothing
