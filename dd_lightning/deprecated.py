@@ -99,7 +99,10 @@ def also_with_kind_first(config: type) -> Any:
 
 
 def also_with_split_seventh(splits: Collection[str]) -> Callable[[F], F]:
-    """Let `ShardDataModule.__init__` take one of `splits` in the place of `validation_half`."""
+    """Let `ShardDataModule.__init__` still take `split` as its seventh positional argument.
+
+    That place now belongs to `validation_half`. A value in `splits` is taken to mean `split`.
+    """
 
     def decorate(init: F) -> F:
         @functools.wraps(init)
@@ -220,7 +223,7 @@ class OldStrategyMembers:
     @property
     @old_member("use `strategy.runtime`")
     def surroundings(self) -> Any:
-        """A `runtime` whose `make_comm` is called `comm`."""
+        """The former name of `runtime`. In the former interface, `make_comm` is called `comm`."""
         return getattr(self.runtime, "given", self.runtime)
 
     @surroundings.setter

@@ -161,7 +161,7 @@ class ModelFiles:
     """The files in an archive made by `pack`, which may be empty.
 
     Attributes:
-        folders: of a model of several parts, the folder of each part's weights, by their prefix.
+        folders: if the model has several parts, each part's weights folder, by tensor prefix.
         left_out: names of the files that did not travel.
         rows: the last rows of resized embeddings, by name.
 

@@ -75,7 +75,7 @@ PLAIN = Rounding(round_rows, add_rows)
 
 
 def for_full_rows(is_large: bool) -> Rounding:
-    """Return the compiled functions, from the first large tensor of this process on."""
+    """Return the compiled quantizer if this or an earlier tensor was large, or else NumPy's."""
     return _compiled() if is_large or _compiled.cache_info().currsize else PLAIN
 
 

@@ -91,8 +91,11 @@ def head_names(module: nn.Module, *, by_order: bool = False) -> set[str]:
 
 
 def _last(layers: Sequence[nn.Module], candidates: Sequence[nn.Linear]) -> nn.Module:
-    """Return the layer that was assigned last, unless the first one narrows its output to a size
-    that no layer takes: `self.head` may be assigned before `self.body`."""
+    """Return the layer that probably runs last, which is usually the last in `layers`.
+
+    But `self.head` may be assigned before `self.body`. So the first layer is returned if it is a
+    candidate, and narrows the last layer's output to a size that no layer takes as input.
+    """
     first, last = layers[0], layers[-1]
     if not candidates or candidates[0] is not first:
         return last

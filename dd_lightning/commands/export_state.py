@@ -107,10 +107,10 @@ class TrainedState:
         """Write the state into a learner's `state_dict` in place, so that tied tensors stay tied.
 
         Returns:
-            The tensors for which that has no place.
+            The tensors for which `state_dict` has no entry.
 
         Raises:
-            ValueError: it is another model's.
+            ValueError: `state_dict` belongs to another model.
         """
         names = {canonical_name(name): name for name in state_dict}
         tensors = self._for(names)

@@ -60,7 +60,7 @@ class StepRates:
 
     @property
     def rate(self) -> float | None:
-        """The highest scheduled rate of the last step; None where they are on an accelerator."""
+        """The last step's highest scheduled learning rate; None for rates on an accelerator."""
         return max(self._rates.values(), default=None)
 
     @property

@@ -124,7 +124,7 @@ class Schedule:
         return groups is None or (index < len(groups) and groups[index] is group)
 
     def has_set(self, index: int, group: dict[str, Any]) -> bool:
-        """Return whether the group's rate can be the one that its last step has set."""
+        """Return whether this scheduler's last step may have set the parameter group's rate."""
         rates = getattr(self.scheduler, "_last_lr", ())
         return self.drives(index, group) and (index >= len(rates) or rates[index] == group["lr"])
 

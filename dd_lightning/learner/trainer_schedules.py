@@ -31,7 +31,10 @@ class Epoch(NamedTuple):
         return -(-self.batches // self.accumulated)
 
     def calls(self, steps: int, frequency: int) -> int:
-        """Count how many of the first steps end at a batch whose number `frequency` divides."""
+        """Count the calls to a scheduler with this `frequency` in the epoch's first `steps` steps.
+
+        The Trainer calls it after steps that end at a batch whose number `frequency` divides.
+        """
         batches = min(steps * self.accumulated, self.batches)
         is_last_one_too = batches % self.accumulated and not batches % frequency
         return batches // math.lcm(self.accumulated, frequency) + bool(is_last_one_too)
@@ -78,7 +81,10 @@ class EpochPlan:
                 self.surprise = number
 
     def calls_before(self, number: int, frequency: int = 1) -> int:
-        """Return the sum of `Epoch.calls` before an epoch. At frequency 1 these are its steps."""
+        """Count the calls to a scheduler with this `frequency` in all epochs before epoch `number`.
+
+        At frequency 1 that is the number of optimizer steps.
+        """
         totals = self._totals.setdefault(frequency, [0])
         while len(totals) <= number:
             epoch = self[len(totals) - 1]

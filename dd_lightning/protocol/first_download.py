@@ -46,7 +46,10 @@ class FirstDownload(SyncerPlugin):
         return member.owes_digests and self._has_unmerged
 
     def take_held(self, member: Member) -> list[int]:
-        """Return, once, the offered fragments that the learner holds. A repeat has the bytes."""
+        """Return the queued fragments of the first weights that the learner already holds.
+
+        Its checksums are then forgotten, so a fragment that has to be sent again is sent in full.
+        """
         own, member.own_digests = member.own_digests, {}
         return [
             fragment

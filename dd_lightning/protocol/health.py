@@ -62,12 +62,12 @@ class Health:
         self._records: dict[str, _Record] = {}
 
     def quarantine(self, member: Member, header: ContributionHeader) -> str | None:
-        """Return the reason of the learner's fault, if it sent this before it had reloaded."""
+        """Return the reason of the learner's fault if this contribution predates its reload."""
         record = self._of_process(member.join)
         return record.reason if record and header.reloads <= record.reloads else None
 
     def fault(self, member: Member, header: ContributionHeader, finding: Finding) -> None:
-        """Count a fault and name the learner, unless this one is known already."""
+        """Count a fault and warn of the learner, unless this fault is already known."""
         if self.quarantine(member, header):
             return
         run, learner = self.run, member.learner

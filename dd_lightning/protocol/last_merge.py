@@ -29,11 +29,11 @@ class LastMerge(SyncerPlugin):
         return all(map(self.progress.ends_soon, self.run.in_state(JOINING, TRAINING, PAUSED)))
 
     def waits(self, now: float) -> bool:
-        """Whether it is due, and somebody's last step is still waited for."""
+        """Return whether the last merge is due, but still waits for some learner's last step."""
         return self.is_due and self._roster is None and now < max(self._waits_until(), default=now)
 
     def _waits_until(self) -> list[float]:
-        """For each learner that may still bring work. One that is lost may only be reconnecting."""
+        """Return a deadline for each learner that may still contribute, connected or not."""
         run, timeouts, end = self.run, self.run.config.timeouts, self.progress.end
         if end is None:
             return []
@@ -48,12 +48,12 @@ class LastMerge(SyncerPlugin):
         ]
 
     def begin(self) -> None:
-        """A last round opens: who has not finished by now has missed the merge."""
+        """Make the finished learners the last merge's roster, when its first round opens."""
         if self._roster is None and self.is_due:
             self._roster = {one.join.incarnation for one in self.run.in_state(FINISHING)}
 
     def was_missed_by(self, member: Member) -> bool:
-        """Whether the learner has finished too late for it."""
+        """Return whether the last merge began without this learner."""
         return self._roster is not None and member.join.incarnation not in self._roster
 
     def goes_without(self, member: Member) -> bool:
@@ -77,8 +77,10 @@ class LastMerge(SyncerPlugin):
         return all(one.has_handed_in or one.released for one in run.in_state(FINISHING))
 
     def holds_back(self, round_: Round) -> bool:
-        """A regular round that was open when the run came to its end waits for the answers that
-        are on their way. Else some learners' last steps would be merged apart from the others'."""
+        """Return whether a regular round must stay open for pending answers at the run's end.
+
+        Otherwise some learners' last steps would be merged apart from the other learners'.
+        """
         finishing = self.run.in_state(FINISHING)
         if round_.last or not finishing or (self.run.training and not self.is_due):
             return False
@@ -104,7 +106,7 @@ class LastMerge(SyncerPlugin):
         return member.handed_in_s + max(least_s, PATIENCE * (member.rho_s or 0.0))
 
     def after_event(self, now: float) -> None:
-        """Where training goes on after all, its end gets a last merge of its own."""
+        """Note the time. If training goes on after all, reset the roster for a later last merge."""
         self._now = now
         if not self.is_due:
             self._roster = None

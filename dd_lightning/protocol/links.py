@@ -51,8 +51,11 @@ class Direction:
     better: list[Allowance] = field(default_factory=list)  # what would have fitted in recent rounds
 
     def allow(self, fitting: Allowance, patience: int) -> None:
-        """Go down at once, but up only as far as has fitted in `patience` rounds in a row. Too
-        much traffic fills buffers that take long to drain."""
+        """Move the allowance toward `fitting`, the most traffic that the link can carry now.
+
+        It falls at once, because excess traffic fills buffers that drain slowly. It rises only as
+        far as has fitted in `patience` rounds in a row.
+        """
         self.better = [*self.better, fitting] if fitting > self.allowance else []
         if not self.better or len(self.better) >= patience:
             self.allowance, self.better = min(self.better, default=fitting), []
@@ -101,7 +104,7 @@ class Link:
 
     @property
     def is_thin(self) -> bool:
-        """Whether it carries less than 4 bits in every round, in either direction."""
+        """Whether either direction is limited to fewer than 4 bits, or to only some rounds."""
         return (self.up.allowance, self.down.allowance) != (FULL, FULL)
 
     @property
@@ -147,7 +150,7 @@ class Links:
 
     @property
     def adapts(self) -> bool:
-        """Whether traffic is fitted to the links. Learners that wait for each other need none."""
+        """Whether traffic is fitted to the links, which needs `codec=auto` and `wait=never`."""
         algorithm = self.run.config.algorithm
         return algorithm.codec == AUTO and algorithm.wait == "never"
 
@@ -247,8 +250,11 @@ class Links:
             self.of(member).needs_help = self.of(member).is_thin or is_far or is_slow
 
     def _least_down_s(self, member: Member, now: float) -> float:
-        """Return the least `full_s` of an unmeasured downlink, judged by its oldest download. To
-        wait for that download's end would let every fragment fall behind, and need a keyframe."""
+        """Return a lower bound on an unmeasured downlink's seconds for a 4-bit fragment.
+
+        The bound comes from the age of the oldest unfinished download, and is 0 without evidence.
+        Waiting for that download would let every fragment fall behind, and need a keyframe.
+        """
         outbox = member.outbox
         if self.of(member).down.full_s is not None or not outbox.under_way:
             return 0.0
@@ -332,7 +338,7 @@ class Links:
         )
 
     def bits(self, member: Member, fragment: int) -> int:
-        """Return `Pull.bits` for the learner's next upload of that fragment."""
+        """Return the bits per element for the learner's next upload; 0 means an ordinary upload."""
         link = self.of(member)
         is_helped = link.needs_help or fragment in link.helped
         if not is_helped or fragment in self.run.reanchor or fragment in member.held_pull:

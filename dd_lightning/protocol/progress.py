@@ -234,7 +234,11 @@ class RunProgress:
                 pace.lead = run.progress
 
     def _budget_terms(self, member: Member, now: float) -> tuple[float, int]:
-        """Return the positions that one step of the run is worth, and the `Clock`'s overtime."""
+        """Return how a token budget maps to the learner's schedule; (1, 0) without a budget.
+
+        The first number is the schedule positions per step of the run. The second is how far beyond
+        `max_steps` the learner trains if the syncer does not tell it to end.
+        """
         config, length = self.run.config, member.join.max_steps
         if not config.budget_tokens or not length:
             return 1.0, 0

@@ -42,7 +42,8 @@ class SiteReports:
     """Stores the reports that reach a syncer, and passes their warnings on to `warn`.
 
     Args:
-        known: the run's warnings so far. A learner sends some of its log's itself.
+        known: returns the run's warnings so far, so that a warning which a learner has already sent
+            itself is not repeated.
     """
 
     def __init__(

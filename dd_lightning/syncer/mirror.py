@@ -115,8 +115,8 @@ class Mirror:
     """The mirror of one syncer. Endpoint and credentials come from the store's usual environment.
 
     Args:
-        url: as fsspec takes it, or a folder.
-        below: the folder in it of one of several syncers.
+        url: an fsspec URL, or the path of a folder.
+        below: this syncer's subfolder, if the run has several syncers.
 
     Raises:
         ValueError: fsspec does not know the URL's scheme, or lacks the package for it.

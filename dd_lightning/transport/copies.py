@@ -74,8 +74,10 @@ def _advance(
     main: Encoded,
     threads: int,
 ) -> tuple[Encoded, Encoded] | None:
-    """Return what to send to a group, and the values that it makes. Returns None where a source was
-    dropped because the global weights were replaced."""
+    """Return the download that updates a coarse copy, and the values that the copy then has.
+
+    Return None if one of `order.sources` was dropped because the global weights were replaced.
+    """
     if not all(one in (values if order.bits else distances) for one in order.sources):
         return None
     if order.bits:

@@ -65,7 +65,7 @@ class Trail(Check):
 
     @property
     def is_replaced(self) -> bool:
-        """Whether the weights have moved since the last step, much further than it took them."""
+        """Whether the weights have moved far more since the last step than during that step."""
         if self._step is None or self._shapes != self._present_shapes():
             return False
         samples = [*self._step, self._now, self._sample()]
