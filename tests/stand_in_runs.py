@@ -55,7 +55,12 @@ class Numbers(pl.LightningDataModule):
 
 
 def settings_of(
-    links: Links, overrides: str = "", own: int = 0, rtt_ms: int = 10, **network: Any
+    links: Links,
+    overrides: str = "",
+    own: int = 0,
+    tcp: str = "none",
+    rtts_ms: Sequence[float] = (),
+    **network: Any,
 ) -> Settings:
     """Return the default settings, with a learner behind each link."""
     words = f"{COMMON} learners={len(links)} trainer.gradient_clip_val=null {overrides}".split()
@@ -70,8 +75,10 @@ def settings_of(
         "syncer_region": "hub",
         "learner_regions": sites,
         "links": {
-            f"{site}-hub": dict(rtt_ms=rtt_ms, up_mbit_s=up, down_mbit_s=down, tcp="none")
-            for site, (up, down) in zip(sites, links, strict=True)
+            f"{site}-hub": {"up_mbit_s": up, "down_mbit_s": down, "rtt_ms": rtt, "tcp": tcp}
+            for site, (up, down), rtt in zip(
+                sites, links, rtts_ms or [10] * len(links), strict=True
+            )
         },
     }
     return check_settings(values)

@@ -44,19 +44,19 @@ def answers_at(run: RunState, members: Sequence[Member], now: float) -> float:
         ends_s = one.stepped_s + _step_s(one)  # its present step, as the syncer will hear of it
         ends_s += _step_s(one) * (now < ends_s < now + one.rtt_s)
         if run.links.of(one).needs_help:
-            ends_s = max(ends_s, now + one.rtt_s) + run.links.travel_s(one) - one.rtt_s
+            ends_s = max(ends_s, now + one.rtt_s) + run.links.lead_s(one) - one.rtt_s
         times.append(ends_s)
     return max(times)
 
 
 def asked_at(run: RunState, member: Member, answers_s: float) -> float:
     """Return when a pull has to leave, to be answered within the step before `answers_s`."""
-    travel_s = run.links.travel_s(member) if run.links.adapts else member.rtt_s
+    travel_s = run.links.lead_s(member) if run.links.adapts else member.rtt_s
     return answers_s - _step_s(member) - travel_s
 
 
 def _lead_s(run: RunState, member: Member) -> float:
-    return _step_s(member) + (run.links.travel_s(member) if run.links.of(member).needs_help else 0)
+    return _step_s(member) + (run.links.lead_s(member) if run.links.of(member).needs_help else 0)
 
 
 def _step_s(member: Member) -> float:

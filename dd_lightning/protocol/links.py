@@ -22,6 +22,8 @@ from dd_lightning.protocol.link_plan import (
     FULL,
     FULL_BITS,
     LEAST_S,
+    MOST_LEAD,
+    RETURN_USE,
     WHOLE_BITS,
     Allowance,
     allowance_for,
@@ -34,6 +36,9 @@ from dd_lightning.protocol.messages import ContributionHeader
 SAMPLES = 5  # transfers whose median is the link's speed
 CLEAR_S = 2.0  # one transfer that takes so long is believed without a second one
 LEAST_SIZE = cost(1) / 2  # the time of a smaller transfer is mostly overhead
+RAMP_TRIPS = 16  # round trips that TCP's slow start may take, on a new or idle connection
+IDLE_S = 0.2  # Linux's least retransmission timeout: after a longer pause, TCP may start anew
+FADE = 0.95  # of a link's margin stays with each upload that does not need it
 SLOW = 1.5  # a machine is slow if its step takes so many times as long as the others'
 ALIKE = 2.0  # links whose speeds differ by less than this factor wait for each other
 RETRY_CYCLES = 16  # merges of each fragment, after which a doubtful measurement is made anew
@@ -60,14 +65,18 @@ class Direction:
         if not self.better or len(self.better) >= patience:
             self.allowance, self.better = min(self.better, default=fitting), []
 
-    def timed(self, size: float, earliest_s: float, now: float) -> None:
-        """Record a payload that an infinitely fast link would have brought at `earliest_s`."""
+    def timed(self, size: float, earliest_s: float, now: float, most_s: float = math.inf) -> None:
+        """Record a payload that an infinitely fast link would have brought at `earliest_s`.
+
+        Args:
+            most_s: the greatest `full_s` that this transfer can be evidence of.
+        """
         seconds = max(0.0, now - max(earliest_s, self.arrived_s))
         self.arrived_s = now
         if size < LEAST_SIZE:
             return
-        self.samples.append(seconds / size)
-        if len(self.samples) > 1 or seconds > CLEAR_S:
+        self.samples.append(min(seconds / size, most_s))
+        if len(self.samples) > 1 or self.samples[-1] * size > CLEAR_S:
             self.full_s = median_low(self.samples)
 
     def seconds(self, size: float) -> float:
@@ -91,6 +100,7 @@ class Link:
     rests_until_s: float = -math.inf  # after a late upload it skips turns, so that its queue drains
     notes: int = 0
     least_rtt_s: float = math.inf
+    margin_s: float = 0.0  # by which recent uploads took longer than its speed explains
 
     def latency_s(self, direction: Direction, rtt_s: float) -> float:
         """Return the part of a transfer's time that fewer bytes would not shorten.
@@ -185,13 +195,26 @@ class Links:
         """Time the answer to a pull that left at `asked_s`."""
         is_whole = self.adapts and header.payload.kind == "values"
         size = self.size(header.fragment, WHOLE_BITS if is_whole else header.bits or FULL_BITS)
-        self.timed(member, self.of(member).up, size, asked_s + header.boundary_wait_s, now)
+        link, began_s = self.of(member), asked_s + header.boundary_wait_s
+        self.timed(member, link.up, size, began_s, now)
+        if header.bits == link.up.allowance.bits:
+            excess_s = now - began_s - self.travel_s(member) - self.step_s / 2
+            link.margin_s = max(FADE * link.margin_s, excess_s)
 
     def timed(
         self, member: Member, direction: Direction, size: float, began_s: float, now: float
     ) -> None:
         """Record a transfer that has taken from `began_s` until now, with one round trip."""
-        direction.timed(size, began_s + self.of(member).latency_s(direction, member.rtt_s), now)
+        link = self.of(member)
+        earliest_s = began_s + link.latency_s(direction, member.rtt_s)
+        # A short transfer after a pause may be all slow start. An overloaded link never pauses.
+        rtt_s = min(member.rtt_s, link.least_rtt_s)
+        has_paused = earliest_s > direction.arrived_s + IDLE_S
+        may_ramp = has_paused and now < earliest_s + RAMP_TRIPS * rtt_s
+        is_excused = may_ramp and self.adapts and direction.allowance == FULL
+        direction.timed(
+            size, earliest_s, now, RETURN_USE * self.interval_s if is_excused else math.inf
+        )
 
     def is_overloaded(self, member: Member) -> bool:
         """Whether the link cannot carry a full fragment in every round, under any codec."""
@@ -260,7 +283,8 @@ class Links:
             return 0.0
         fragment, (_, sent_s) = next(iter(outbox.under_way.items()))
         size, seconds = outbox.sizes[fragment], now - sent_s - member.rtt_s
-        return seconds / size if size >= LEAST_SIZE and seconds > CLEAR_S else 0.0
+        is_clear = seconds > max(CLEAR_S, RAMP_TRIPS * member.rtt_s)
+        return seconds / size if size >= LEAST_SIZE and is_clear else 0.0
 
     def travel_s(self, member: Member) -> float:
         """Return the time that a pull and its answer spend on the link. Where turns are unevenly
@@ -271,6 +295,16 @@ class Links:
             + up.turn_s
             + (self.interval_s / 2 if 1 / 3 < up.allowance.share < 1 else 0.0)
         )
+
+    def lead_s(self, member: Member) -> float:
+        """Return how long before its answer is due a learner's pull leaves, apart from its step.
+
+        The margin covers jitter and TCP's slow start. Without it a late link would rest, begin
+        slowly after the rest, and be late again.
+        """
+        travel_s, link = self.travel_s(member), self.of(member)
+        room_s = MOST_LEAD * self.cycle_s - travel_s - 2 * (member.steps.value or 0.0)
+        return travel_s + (max(0.0, min(link.margin_s, room_s)) if link.needs_help else 0.0)
 
     def _announce(
         self, member: Member, link: Link, before: Mapping[str, float], now: float

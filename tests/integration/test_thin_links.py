@@ -4,6 +4,7 @@ import pytest
 
 from dd_lightning.records import read_tape
 from tests.integration.test_replay import replayed
+from tests.stand_in_runs import play, settings_of
 
 pytestmark = [
     pytest.mark.integration,
@@ -34,6 +35,14 @@ def test_thin_links_are_merged_and_the_run_is_replayed_bit_for_bit(simulate, cap
     assert len(rows_of(folder, "join")) == 3  # no download has failed its checksum
     code, result = replayed(capsys, folder)
     assert code == 0, result
+
+
+def test_tcps_slow_start_neither_keeps_a_thin_link_late_nor_makes_a_good_one_thin(tmp_path):
+    more = "simulate.step_s=0.25 simulate.syncer_cores=64 trainer.max_steps=150"
+    links = [(5000, 5000), (500, 500)]
+    run = play(settings_of(links, more, tcp="cubic", rtts_ms=[20, 100]), tmp_path)
+    assert {row["learner"] for row in run.events("link")} == {"1"}
+    assert sum("1" in row["contributors"] for row in run.events("merge")[60:140]) >= 60
 
 
 @pytest.mark.slow

@@ -48,7 +48,7 @@ def test_a_learner_downloads_only_the_fragments_in_which_its_first_weights_diffe
 
 @pytest.mark.parametrize("rtt_ms", [600, 1200])
 def test_a_learner_joins_over_a_satellite(rtt_ms, tmp_path):
-    found = play(settings_of([FAST], "trainer.max_steps=4", rtt_ms=rtt_ms), tmp_path)
+    found = play(settings_of([FAST], "trainer.max_steps=4", rtts_ms=[rtt_ms]), tmp_path)
     assert len(found.events("join")) == 1 and found.events("merge")
 
 
