@@ -97,10 +97,10 @@ def test_two_learners_are_cut_off_and_nothing_of_their_work_is_lost(run, seconds
         again = run.of("join", name)[generations[name] :]
         assert [(one["cause"], one["continues"]) for one in again] == [("re-attach", True)]
         lost = run.of("dead", name)[-1]
-        lease = "no word" in lost["cause"]
-        assert lease == (seconds > LEASE_S)
-        if lease:
-            assert lost["t_s"] < began + LEASE_S + 0.2 * seconds
+        if seconds > LEASE_S:  # by the lease or by ZeroMQ's heartbeats, which wait equally long
+            assert abs(lost["t_s"] - began - LEASE_S) < 0.2 * seconds
+        else:
+            assert "no word" not in lost["cause"]
     # the bytes that TCP held come through now: they are fenced, nobody joins again
     time.sleep(max(0.0, back + retransmitted_s + 1 - time.time()))
     run.finish()
