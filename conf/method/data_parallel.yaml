@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: adamw
-      lr: 0.016  # not tuned
+      lr: 0.008  # tuned: loss 3.559; 3.716 at half of it, 3.609 at twice

@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: muon
-      lr: 0.016  # not tuned
+      lr: 0.064  # tuned: loss 3.167; 3.177 at half of it, 3.270 at twice

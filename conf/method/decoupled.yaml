@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: adamw
-      lr: 0.016  # not tuned
+      lr: 0.032  # tuned: loss 3.576; 3.580 at half of it, 3.681 at twice

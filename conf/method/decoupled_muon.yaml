@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: muon
-      lr: 0.016  # not tuned
+      lr: 0.032  # tuned: loss 3.376; 3.483 at half of it, 3.420 at twice

@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: adamw
-      lr: 0.016  # not tuned
+      lr: 0.008  # tuned: loss 3.976; 4.113 at half of it, 4.040 at twice

@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: adamw
-      lr: 0.016  # not tuned
+      lr: 0.004  # tuned: loss 4.586; 4.687 at half of it, 4.614 at twice

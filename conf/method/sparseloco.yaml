@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: adamw
-      lr: 0.016  # not tuned
+      lr: 0.008  # tuned: loss 4.443; 4.561 at half of it, 4.541 at twice

@@ -8,4 +8,4 @@ task:
   module:
     optimizer:
       kind: adamw
-      lr: 0.016  # not tuned
+      lr: 0.016  # tuned: loss 4.346; 4.557 at half of it, 4.527 at twice

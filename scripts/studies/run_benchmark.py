@@ -16,15 +16,15 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from benchmark_tables import RATE, full_tables, short_table, write_into
+
 from dd_lightning.lab.report import read_study, report_study
 from dd_lightning.records import runs_in
-from dd_lightning.version import __version__
 from dd_lightning.yaml_files import read_yaml
 
 HOME = Path(__file__).resolve().parents[2]
 EXPERIMENT = HOME / "conf" / "experiment" / "benchmark.yaml"
 METHODS, PAGE = HOME / "conf" / "method", HOME / "docs" / "benchmark.md"
-RATE = "task.module.optimizer.lr"
 FIRST_RATES = (0.008, 0.016)
 MOST_RATES = 8  # for one method
 TUNING = ("condition=good_links", "seed=11", "task.data.validation_half=tune", "evaluate.points=0")
@@ -85,7 +85,7 @@ def write_rate(file: Path, losses: Mapping[float, float]) -> None:
 
 
 def store(folder: Path, grid: Mapping[str, Sequence[str]]) -> None:
-    """Copy the runs into the package, and table and picture to the manual.
+    """Copy the runs into the package, and their tables and picture to the manual and README.
 
     Rows that were stored before stay, unless `folder` has the same method.
     """
@@ -101,11 +101,8 @@ def store(folder: Path, grid: Mapping[str, Sequence[str]]) -> None:
         raise SystemExit(f"nothing is stored: the rates of {', '.join(untuned)} are not tuned.")
     shutil.copyfile(folder / "study_runs.csv", rows_file)
     shutil.copyfile(folder / "figures" / "study.png", PAGE.parent / "results" / "benchmark.png")
-    begin, end = "<!-- results of benchmark -->", "<!-- end of benchmark -->"
-    before, rest = PAGE.read_text().split(begin)
-    picture = "![Loss, time and bytes of each method](results/benchmark.png)"
-    results = f"{picture}\n\n{report.table}\nMeasured with version {__version__}."
-    PAGE.write_text(f"{before}{begin}\n{results}\n{end}{rest.split(end)[1]}")
+    write_into(PAGE, full_tables(rows_file))
+    write_into(HOME / "README.md", short_table(rows_file))
 
 
 def main() -> None:

@@ -39,8 +39,6 @@ def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyR
     """
     if plan.stored is None:
         return [], []
-    if plan.stored == BENCHMARK and not benchmark_file().is_file():
-        return [], ["This installation has no stored runs of the benchmark to compare with."]
     stored = read_rows(benchmark_file() if plan.stored == BENCHMARK else Path(plan.stored), plan)
     tasks = [fixed_settings(one, plan) for one in stored]
     for run in own:

@@ -10,6 +10,7 @@ import subprocess
 import sys
 
 import pytest
+from benchmark_tables import RATE, by_method, full_tables, short_table
 
 from dd_lightning.lab.report.stored_rows import benchmark_file
 from dd_lightning.yaml_files import read_yaml
@@ -37,26 +38,34 @@ def test_tuning_goes_on_until_the_best_rate_lies_between_two_others(tmp_path):
     assert read_yaml(file)["task"]["module"]["optimizer"] == {"kind": "muon", "lr": 0.002}
 
 
+def test_each_method_is_stored_with_three_seeds_at_its_tuned_rate():
+    stored = by_method(benchmark_file())
+    for file in ROOT.glob("conf/method/*.yaml"):
+        rate = read_yaml(file)["task"]["module"]["optimizer"]["lr"]
+        for runs in stored[file.stem].values():
+            assert sorted(runs.seed) == [1, 2, 3] and set(runs[RATE]) == {rate}
+
+
+def test_the_pages_show_the_stored_runs():
+    assert full_tables(benchmark_file()) in (ROOT / "docs/benchmark.md").read_text()
+    assert short_table(benchmark_file()) in (ROOT / "README.md").read_text()
+
+
 def measures_in(file):
     rows = csv.DictReader(file.read_text().splitlines())
     (row,) = [one for one in rows if ROW.items() <= one.items()]
     return [float(row[name]) for name in MEASURES]
 
 
-def measure(folder, *settings):
+def measure(folder):
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=benchmark"]
     command += [*map("=".join, ROW.items()), "hydra/launcher=basic", f"hydra.sweep.dir={folder}"]
     environment = {"DD_DATA": str(ROOT / "data"), **os.environ}
-    subprocess.run([*command, *settings], env=environment, check=True)
+    subprocess.run(command, env=environment, check=True)
     return measures_in(folder / "study_runs.csv")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_a_run_repeats_exactly(tmp_path):
-    """It equals its stored row; in a checkout without stored rows, two short runs are compared."""
-    if benchmark_file().is_file():
-        assert measure(tmp_path) == measures_in(benchmark_file())
-    else:
-        first, second = (measure(tmp_path / name, "trainer.max_steps=36") for name in "ab")
-        assert first == second
+    assert measure(tmp_path) == measures_in(benchmark_file())
