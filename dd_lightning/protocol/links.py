@@ -37,6 +37,7 @@ SAMPLES = 5  # transfers whose median is the link's speed
 CLEAR_S = 2.0  # one transfer that takes so long is believed without a second one
 LEAST_SIZE = cost(1) / 2  # the time of a smaller transfer is mostly overhead
 RAMP_TRIPS = 16  # round trips that TCP's slow start may take, on a new or idle connection
+FIRST_WINDOW_BYTES = 14_600  # so much TCP sends at once, without a slow start
 IDLE_S = 0.2  # Linux's least retransmission timeout: after a longer pause, TCP may start anew
 FADE = 0.99  # of a link's margin stays with each upload that does not need it
 SLOW = 1.5  # a machine is slow if its step takes so many times as long as the others'
@@ -210,7 +211,8 @@ class Links:
         # A short transfer after a pause may be all slow start. An overloaded link never pauses.
         rtt_s = min(member.rtt_s, link.least_rtt_s)
         has_paused = earliest_s > direction.arrived_s + IDLE_S
-        may_ramp = has_paused and now < earliest_s + RAMP_TRIPS * rtt_s
+        is_large = size * fmean(self.run.elements) * FULL_BITS / 8 > FIRST_WINDOW_BYTES
+        may_ramp = is_large and has_paused and now < earliest_s + RAMP_TRIPS * rtt_s
         is_excused = may_ramp and self.adapts and direction.allowance == FULL
         direction.timed(
             size, earliest_s, now, RETURN_USE * self.interval_s if is_excused else math.inf

@@ -179,8 +179,10 @@ def test_a_slow_site_is_advised_one_h_after_which_nothing_is_left(given, capsys)
         assert main(["estimate", *f"{run} {sites} {link}".split(), *more]) == 0
         return json.loads(capsys.readouterr().out)["advice"]
 
-    (every,) = {re.search(r"raise \S+ to (\d+)", one)[1] for one in advice(*given)}
-    assert advice(f"algorithm.sync_every={every}") == []
+    about_start, *others = advice(*given)
+    assert "to download the weights" in about_start  # which no H changes
+    (every,) = {re.search(r"raise \S+ to (\d+)", one)[1] for one in others}
+    assert advice(f"algorithm.sync_every={every}") == [about_start]
 
 
 def test_a_fragment_that_arrives_after_the_next_merge_is_stale():
