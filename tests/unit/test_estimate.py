@@ -179,8 +179,9 @@ def test_a_slow_site_is_advised_one_h_after_which_nothing_is_left(given, capsys)
         assert main(["estimate", *f"{run} {sites} {link}".split(), *more]) == 0
         return json.loads(capsys.readouterr().out)["advice"]
 
-    about_start, *others = advice(*given)
-    assert "to download the weights" in about_start  # which no H changes
+    others = advice(*given)
+    (about_start,) = [one for one in others if "to download the weights" in one]  # no H helps
+    others.remove(about_start)
     (every,) = {re.search(r"raise \S+ to (\d+)", one)[1] for one in others}
     assert advice(f"algorithm.sync_every={every}") == [about_start]
 
