@@ -114,8 +114,11 @@ def dtype_in(described: Mapping[str, Any]) -> torch.dtype:
 
 
 def _rebuild_adapters(peft: Any, described: Mapping[str, Any]) -> Any:
-    """Rebuild a model with adapters, without allocating its base. Adapters that were added in place
-    get peft's plainest wrapper."""
+    """Rebuild a model with its PEFT adapters on the meta device.
+
+    If the original was not a peft model, but had its adapters added in place, the result is wrapped
+    in the generic `PeftModel`.
+    """
     base = described.get("base", described)
     if base is None:
         raise _own_class()

@@ -69,10 +69,10 @@ def _pack(module: nn.Module, tokenizer: Any, folder: Path) -> bytes:
 
 
 def _save_sentence_model(module: nn.Module, folder: Path) -> dict[str, str]:
-    """Let a model of sentence-transformers save all but its weights.
+    """Save the module's sentence-transformers model, if any, into `folder` without its weights.
 
     Returns:
-        For the prefix of each of its parts that has weights, the folder that these belong in.
+        The subfolder in which each submodule's weights belong, by the prefix of its tensor names.
     """
     outer: Any = next(filter(_is_sentence_model, module.modules()), None)
     folders: dict[str, str] = {}

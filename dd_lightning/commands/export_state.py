@@ -22,10 +22,10 @@ GIVE_LEARNER = "--learner FILE takes them from a learner's checkpoint"
 
 @dataclass(slots=True)
 class TrainedState:
-    """The global weights, with the tensors that the run has from one learner.
+    """The state to export: the global weights, and the unmerged tensors that the syncer keeps.
 
     Attributes:
-        required: parameters of the layout, without which a module is not the learners'.
+        required: the names of the parameters that a module must have to load this state.
         lacking: entries of the learners' `state_dict` whose values the run does not have.
         warnings: one sentence for each way in which the export is not the learners' model.
         files: the archive of the model's other files, such as its tokenizer.

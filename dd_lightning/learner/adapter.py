@@ -50,22 +50,25 @@ class Adapter:
     | after the last step | `finish` |
     | at the end, also after an error | `end` |
 
-    The methods do what most frameworks leave to the learner. Override those that yours does itself.
+    The adapter's own methods suit most frameworks. Override one if your framework does its job.
 
     Attributes:
         options: the user's arguments.
         name: the framework's name in `status` and in reports.
-        is_group: all ranks of torch.distributed's default group are this learner.
+        is_group: whether all ranks of torch.distributed's default group form this learner.
         root: the module as DDP or FSDP has wrapped it.
-        timeout: that of the process group.
-        stop: notes SIGTERM.
+        timeout: the timeout of the process group.
+        stop: the handler that records a SIGTERM.
         runtime: clock and connections; None for the real ones.
-        counts_tokens: this rank's batches are not another rank's too.
-        needs_loss: a step without a loss has changed nothing.
-        keeps_global: the newest global weights stay in host memory, for validations.
-        most_skipped: so many boundaries in a row without an optimizer step are an error.
+        counts_tokens: whether this rank counts its tokens; False if another rank counts the same
+            batches, as under tensor parallelism.
+        needs_loss: whether an optimizer step counts only if one of its batches had a loss.
+        keeps_global: whether to keep the newest global weights in host memory for validation.
+        most_skipped: the number of consecutive calls of `boundary` without an optimizer step at
+            which the learner raises an error; None for no limit.
         sees_every_batch: if False, a step without a call of `saw` counts as one token.
-        companions: modules beside the model. Copies of it among them get the run's first weights.
+        companions: modules outside the model, such as an EMA. Those that are copies of the model
+            also get the run's initial weights.
     """
 
     options: Options
@@ -133,7 +136,10 @@ class Adapter:
 
 
 class TrainerAdapter(Adapter):
-    """The adapter of Lightning's Trainer, whose strategy and callbacks do the methods' work."""
+    """The adapter of Lightning's Trainer.
+
+    Its methods do nothing, because the strategy and its callbacks handle these events.
+    """
 
     def hook_steps(
         self, optimizers: Sequence[Optimizer], before_step: BeforeStep

@@ -321,9 +321,9 @@ class FabricStrategy:
         learner.resume()
 
     def _plan(self, learner: Learner) -> None:
-        """Let a late learner without `max_steps` use the run's, to end with the others.
+        """Give a late learner the run's `max_steps` if it has none, so that all end together.
 
-        If the run has none either, warn and leave the schedulers to the script.
+        If the run has no `max_steps` either, warn and leave the schedulers to the script.
         """
         if learner.first_step and learner.max_steps is None:
             learner.max_steps = learner.welcome.config.get("max_steps")
@@ -347,9 +347,9 @@ class FabricStrategy:
         self._inner.backward(tensor, module, *args, **kwargs)
 
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
-        """Step the optimizer.
+        """Step the optimizer, and run the step boundary if the training step is complete.
 
-        A step boundary follows once all have stepped, or one has stepped twice.
+        The step is complete once every optimizer has stepped, or one optimizer has stepped twice.
         """
         learner = self.learner
         if learner.has_finished and learner.session is None:
@@ -469,7 +469,11 @@ def _has_optimizer(state: Any) -> bool:
 
 
 def _end(learner: Learner, error: BaseException | None) -> None:
-    """End the learner when the script ends. Without its process group it cannot upload first."""
+    """End the learner when the script exits.
+
+    If the script has already destroyed the process group, an unfinished learner warns and leaves
+    the run without uploading its last steps.
+    """
     if learner.session is None:
         return
     if learner.group is not None and not dist.is_initialized() and not learner.has_finished:

@@ -67,8 +67,10 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self.learner.load_global(module)
 
     def on_init_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Choose the folder before a checkpoint is looked for, and divide the data before the
-        Trainer counts its steps."""
+        """Choose the output folder, and arrange to shard the data under `data="shard"`.
+
+        This must happen before the Trainer looks for a checkpoint and counts its steps.
+        """
         self._choose_folder(args)
         if self.options.data == "shard":
             trainer = _calling_trainer()
@@ -192,7 +194,10 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Upload before the last evaluation, and before the best checkpoint is loaded."""
+        """Upload the last steps if training stops, or else pause for an evaluation or a save.
+
+        The upload must precede the last evaluation and the loading of the best checkpoint.
+        """
         if control.should_training_stop:
             # the Trainer also counts the steps that its gradient scaler has skipped
             last_step = state.max_steps + self.learner.extra_steps

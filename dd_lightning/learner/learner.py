@@ -621,7 +621,10 @@ class Learner:
         self.rates.schedules.follow(*self._counts())
 
     def read_position(self) -> int:
-        """Return the position to the script. A rate that it sets next counts as following it."""
+        """Return the position in the schedule, and record that the script has read it.
+
+        A learning rate that the script sets before the next step is then assumed to follow the run.
+        """
         if self._rates is not None:
             self._rates.schedules.position_was_read = True
         return self._joined.steps
@@ -757,7 +760,7 @@ class Learner:
         )
 
     def is_done_at(self, steps: int) -> bool:
-        """Return whether the loop is to end after so many steps of the schedule."""
+        """Return whether the learner was told to finish, or `steps` has reached `max_steps`."""
         return bool(self._joined.finish_reason) or 0 < (self.max_steps or 0) <= steps
 
     def pause(self) -> None:

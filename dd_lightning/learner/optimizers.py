@@ -35,10 +35,11 @@ def as_number(rate: Any) -> float | None:
 
 @torch.no_grad()
 def reset_state(optimizer: Optimizer) -> None:
-    """Make an optimizer forget its past.
+    """Reset an optimizer's state, such as its moments and step counts.
 
-    Known entries are zeroed in place: a sharded checkpoint must have them to be loadable, and a
-    captured graph keeps reading them. Any other optimizer makes its state anew.
+    If all entries are of known kinds, they are reset in place, because a sharded checkpoint needs
+    them to be loadable and a captured CUDA graph keeps reading them. Otherwise the state is
+    cleared, and the optimizer creates it again.
     """
     entries = [(state, name) for state in optimizer.state.values() for name in _names(state)]
     if all(name in BEGIN_AT_ZERO and _is_plain(state[name]) for state, name in entries):
@@ -80,12 +81,15 @@ def _watch_all_optimizers() -> None:
 
 
 def copy_of(value: Any) -> Any:
-    """Return an optimizer's option as it is now: schedulers change tensors in place."""
+    """Return a parameter group's value. A tensor is cloned, since schedulers change it in place."""
     return value.clone() if isinstance(value, Tensor) else value
 
 
 def set_option(group: dict[str, Any], name: str, value: Any) -> None:
-    """Set an optimizer's option; a tensor in place, since a captured graph may read it."""
+    """Set a value of a parameter group, such as `lr`.
+
+    A tensor is filled in place, because a captured CUDA graph may read it.
+    """
     if isinstance(group[name], Tensor):
         group[name].fill_(value.squeeze() if isinstance(value, Tensor) else value)
     else:

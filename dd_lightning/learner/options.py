@@ -1,4 +1,4 @@
-"""What a learner is told by its user, whichever training loop it is part of."""
+"""The user's options for a learner, which are the same for every training loop."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ADDRESS = re.compile(r"^tcp://(\[[0-9a-fA-F:]+\]|[^\s:/\[\]]+):(\d{1,5})$")
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Where the syncer is, and who this learner is to it."""
+    """The syncer's address, and the id and key with which this learner connects to it."""
 
     syncer: str  # tcp://HOST:PORT, of several syncers with commas, or the run's folder
     learner: str

@@ -65,10 +65,11 @@ class StepRates:
 
     @property
     def factor(self) -> float:
-        """The highest scheduled rate so far, relative to the rate that the first optimizers were
-        configured with. The syncer's guard expects updates to grow with it.
+        """The highest scheduled learning rate so far, relative to the initially configured rate.
 
-        A warm-up lowers it for twice its length, since updates hold its steps for that long.
+        The syncer's guard expects updates to grow with this factor. After `warm_up`, the factor
+        rises linearly over twice the warm-up's length, because updates contain warm-up steps for
+        that long.
         """
         if not self._warm_up:
             return self._peak

@@ -1,4 +1,4 @@
-"""One learning-rate scheduler: how many of its steps belong to a position, and how to make them.
+"""Maps a position in the run to a learning-rate scheduler's step count, and steps the scheduler.
 
 `schedules.py` moves all schedulers of a learner together.
 """
@@ -26,14 +26,15 @@ Attributes = list[dict[str, Any]]
 
 
 class Schedule:
-    """A scheduler of any library. Subclasses know how their loop steps it.
+    """Wraps a learning-rate scheduler of any library. Subclasses model how a loop steps it.
 
     Attributes:
         at: the number of steps that the scheduler has made.
         most: the number of steps beyond which it raises an error.
-        obstacle: why it is left to the loop; empty if it follows the run.
-        doubt: a warning that its rates may be wrong although it follows; usually empty.
-        has_surprised: the loop has changed its ways, which slower learners cannot know yet.
+        obstacle: why the scheduler cannot follow the run's progress; empty if it can.
+        doubt: a warning that the learning rates may still be wrong; usually empty.
+        has_surprised: whether the loop has omitted an expected scheduler step, which slower
+            learners cannot know yet.
     """
 
     is_stepped_by_script = False  # then the script's steps of it may have to be undone
@@ -52,7 +53,10 @@ class Schedule:
         self.has_surprised = False
 
     def begin(self, made: int, origin: int) -> None:
-        """Start counting after `made` own steps. The present state belongs to position `origin`."""
+        """Start tracking the scheduler after the learner has made `made` optimizer steps.
+
+        The scheduler's current state is taken to be its state at position `origin` of the run.
+        """
         raise NotImplementedError
 
     def resume(self, made: int, position: int, saved: dict[str, Any] | None) -> None:
@@ -72,11 +76,11 @@ class Schedule:
         return False
 
     def target(self, position: int) -> int:
-        """Return the number of scheduler steps that belongs to the position."""
+        """Return how many steps the scheduler should have made at this position of the run."""
         raise NotImplementedError
 
     def step(self, position: int) -> None:
-        """Make the step that the loop would make on its way to the position."""
+        """Step the scheduler once, as the training loop would when it reaches `position`."""
         raise NotImplementedError
 
     @property
@@ -110,7 +114,10 @@ class Schedule:
         return [dict(vars(part)) for part in self.parts]
 
     def restore(self, at: int, attributes: Attributes) -> None:
-        """Go back to an earlier state. Lists that have grown with new parameter groups stay."""
+        """Restore the scheduler to step count `at` and to the state saved by `attributes()`.
+
+        Lists that have grown since then, because parameter groups were added, are left unchanged.
+        """
         self.at = at
         for part, saved in zip(self.parts, attributes, strict=True):
             for name, value in saved.items():
@@ -142,7 +149,9 @@ class _Habit:
 
 
 class WatchedSchedule(Schedule):
-    """A scheduler that the script steps itself. Its habit is observed and extrapolated.
+    """A scheduler that the script steps itself.
+
+    The class observes how often the script steps the scheduler, and extrapolates from that.
 
     Args:
         ranks: the learner's number of ranks. accelerate steps a scheduler once for each.
@@ -211,9 +220,11 @@ class WatchedSchedule(Schedule):
         return bool(size)
 
     def _learn(self, made: int, size: int) -> None:
-        """Update the loop's habit after it has stepped the scheduler `size` times.
+        """Update the estimate of how often the training loop steps the scheduler.
 
-        A single surplus of calls is not counted: it means that a gradient scaler has skipped steps.
+        The loop has just stepped it `size` times, and has made `made` optimizer steps in all. A new
+        `size` is adopted only after `REPEATS` equal observations in a row, because extra calls also
+        occur when a gradient scaler skips optimizer steps.
         """
         habit = self._habit
         before = (habit.size, habit.period)

@@ -45,14 +45,15 @@ class Schedules:
     """All schedulers of a learner. They move together, since they may share an optimizer.
 
     Args:
-        has_peers: other learners follow the same run. They may never get as far in the script as
-            this one, so it names what cannot be followed even while it keeps pace itself.
+        has_peers: whether the run has other learners. If so, changes that cannot follow the run
+            cause a warning even while this learner keeps pace, because slower learners may never
+            reach that point of the script.
 
     Attributes:
         has_strayed: the position has differed from the learner's own steps.
         position_was_read: the script has read the position since the last step, so a change that
             it makes now is taken to follow the run.
-        said: the warnings that it has given.
+        said: the warnings that were already given.
     """
 
     def __init__(
@@ -97,7 +98,7 @@ class Schedules:
         self.accept_rates()
 
     def state(self) -> str:
-        """Return what `begin` needs after a restart. As text it fits any kind of checkpoint."""
+        """Return the state that `begin` needs after a restart, as JSON to suit any checkpoint."""
         added = [
             [index, self._added[place][0], as_number(self._added[place][1].get("lr"))]
             for index, (place, _) in enumerate(self._groups())
@@ -114,7 +115,11 @@ class Schedules:
         made: int,
         position: int,
     ) -> None:
-        """Go on with other schedulers or optimizers. New ones begin where they would alone."""
+        """Switch to these schedulers and optimizers after `made` optimizer steps.
+
+        A new scheduler's schedule starts at `position` if the script has read the position since
+        the last step. Otherwise it starts at step `made`, as it would in plain training.
+        """
         new = [one for one in schedules if one not in self.all]
         names = [type(one).__name__ for one in optimizers if one not in self._optimizers]
         if names := names + [one.name for one in new]:
@@ -135,7 +140,11 @@ class Schedules:
     # ------------------------------------------------------------------ what the script has done
 
     def observe(self, made: int) -> dict[Place, float]:
-        """Note what the script has done since the last call. Return the rates that it has set."""
+        """Record the script's scheduler steps and changes to parameter groups since the last call.
+
+        Return the learning rates that were set by hand, or by schedulers that cannot follow the
+        run.
+        """
         stepped = [one for one in self.all if one.look(made)]
         by_script = {}
         for place, group in self._groups():
@@ -164,7 +173,7 @@ class Schedules:
     # ------------------------------------------------------------------ moving
 
     def follow(self, made: int, position: int) -> None:
-        """Give the next step the rates of `position`. The learner has `made` steps of its own."""
+        """Set the learning rates for `position`, after the learner's `made` optimizer steps."""
         by_script = self.observe(made)
         self.has_strayed |= made != position
         if self.has_strayed:
@@ -201,9 +210,10 @@ class Schedules:
         return None
 
     def _step(self, schedule: Schedule, passed: int, position: int) -> bool:
-        """Step a scheduler, and return False if it refuses.
+        """Step a scheduler, and return whether that succeeded.
 
-        The script may have meant to replace the scheduler by now.
+        An error beyond the learner's own steps becomes a warning, because the script may have meant
+        to replace the scheduler before that step.
         """
         for part in schedule.parts:  # else torch warns that no optimizer step came first
             if hasattr(part, "optimizer"):

@@ -1,7 +1,8 @@
-"""Lets the loops of Lightning's Trainer follow the run, for which a strategy has no hooks.
+"""Makes the loops of Lightning's Trainer follow the run's progress.
 
-For the time of a fit the Trainer's two loops get subclasses of their own classes. These decide by
-the run's position when training is over, while `trainer.max_steps` stays what the script gave.
+A strategy has no hooks for this, so the fit loop and the epoch loop are subclassed during a fit.
+The subclasses end training by the learner's position in the run, while `trainer.max_steps` keeps
+the script's value.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ class TrainerLoops:
         return self._has_ended or self.is_at_max_steps
 
     def end(self) -> None:
-        """Let no step follow, whatever `min_steps` and `min_epochs` say."""
+        """Stop training before the next step, regardless of `min_steps` and `min_epochs`."""
         self._has_ended = self._trainer.should_stop = True
 
     @contextlib.contextmanager
@@ -165,7 +166,11 @@ class TrainerLoops:
 
     @contextlib.contextmanager
     def _gate(self, is_open: bool) -> Iterator[None]:
-        """Count the Trainer's calls of `lr_scheduler_step`, or hold them back."""
+        """Intercept the Trainer's calls of `lr_scheduler_step` inside a `with` block.
+
+        If `is_open`, each call runs and is counted. Otherwise calls are dropped, except those for
+        schedulers that cannot follow the run.
+        """
         module, known = self._trainer.lightning_module, self._schedules()
         hook, is_attribute = module.lr_scheduler_step, "lr_scheduler_step" in vars(module)
 

@@ -92,7 +92,11 @@ class EpochPlan:
         return totals[number]
 
     def steps_of(self, epochs: int) -> int:
-        """Return the steps in so many epochs. Scripts give huge numbers to mean no limit."""
+        """Return the number of optimizer steps in the first `epochs` epochs.
+
+        Epochs beyond `MOST_LISTED` are extrapolated, because scripts pass huge numbers to mean no
+        limit.
+        """
         listed = min(epochs, MOST_LISTED)
         return self.calls_before(listed) + (epochs - listed) * self[listed].steps
 
@@ -106,7 +110,10 @@ class EpochPlan:
 
     @contextlib.contextmanager
     def counters_at(self, position: int) -> Iterator[None]:
-        """Show the step, epoch and batch that a plain Trainer has when it reaches a position."""
+        """Set the Trainer's step, epoch and batch counters for the duration of a `with` block.
+
+        They get the values that a plain Trainer has when it reaches `position`.
+        """
         fit_loop, (number, steps) = self._trainer.fit_loop, self.locate(position - 1)
         made = fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
         epochs = fit_loop.epoch_progress.current

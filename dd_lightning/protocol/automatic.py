@@ -62,13 +62,13 @@ def decide(
 
 
 def value_of(algorithm: Mapping[str, Any], name: str) -> Any:
-    """Return the setting with one of `NAMES`; None where it is missing."""
+    """Return the algorithm's setting `name`, such as "outer.lr", or None if it is missing."""
     inner = name.removeprefix("outer.")
     return (algorithm if inner == name else algorithm["outer"]).get(inner)
 
 
 def with_values(algorithm: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `algorithm` with these values of `NAMES`."""
+    """Return a copy of `algorithm` updated with `values`, whose keys are among `NAMES`."""
     found = {**algorithm, "outer": dict(algorithm["outer"])}
     for name, value in values.items():
         inner = name.removeprefix("outer.")

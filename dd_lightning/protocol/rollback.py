@@ -1,7 +1,7 @@
-"""The state with which a run goes on after a rollback.
+"""Builds the syncer's state after a rollback from two checkpoints.
 
-The model's side comes from the older checkpoint: versions, clocks and progress. The learners' side
-comes from the newest: who they are, how far their data is read, and what they have processed.
+The fragments' versions, the clocks and the run's progress come from the checkpoint to which the run
+returns. The learners' identities, data positions and token counts come from the newest checkpoint.
 """
 
 from __future__ import annotations

@@ -55,7 +55,11 @@ class Account:
         return sum(entry["count"] for entry in self.notes.get(kind, {}).values())
 
     def add(self, other: Account) -> None:
-        """Add another reader's account. All list the same files, so files left out count once."""
+        """Add another reader's counts to this account.
+
+        Every reader lists the same files, so the counts of left-out files are not summed: the
+        larger count is kept.
+        """
         if other.sources:  # those that were read from a file are masked
             known = mask(self.sources)
             self.sources += [source for source in other.sources if mask(source) not in known]

@@ -1,7 +1,8 @@
-"""Keeps apart the weights that were trained and those that a script puts in their place at the end.
+"""Detects that a script has replaced the trained weights at the end of training.
 
-Scripts restore a best checkpoint or swap in an average when they stop. Before the last upload that
-would be merged as if training had led there (`Trail`); after it, the export lacks it (`Uploaded`).
+A script may restore its best checkpoint or swap in averaged weights. `Trail` detects a swap before
+the last upload, which would otherwise be merged as a training update. `Uploaded` warns of a swap
+after the last upload, which the export will lack.
 """
 
 from __future__ import annotations

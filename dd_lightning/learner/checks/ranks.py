@@ -54,14 +54,15 @@ def require_same_tensors(tensors: Sequence[TensorInfo], group: Group) -> None:
 
 
 class RanksAgree(Check):
-    """Checks that all ranks of a learner train the same values.
+    """Checks that all ranks of a learner train the same parameter values.
 
-    Make it on all ranks before the global weights are loaded. It raises RanksDiffer for parameters
-    that DDP is told to ignore, and for those that differ by rank both at the start and after a
-    first step.
+    Create it on all ranks before the global weights are loaded. It raises RanksDiffer for
+    parameters that DDP is told to ignore, and for parameters that differ between ranks both at the
+    start and after one of the first steps.
 
-    Outside DDP it warns of those that begin equal and then part. They are not refused, since
-    rounding can part the replicas of tensor parallelism. Only a comparison waits for the device.
+    Outside DDP it warns of parameters that start equal and then diverge. That is not an error,
+    because rounding can make tensor-parallel replicas diverge. The check synchronizes with the
+    device only when it compares parameters.
     """
 
     def __init__(

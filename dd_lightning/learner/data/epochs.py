@@ -1,4 +1,4 @@
-"""Tells the run what an epoch is."""
+"""Builds the note that tells the user how much of the data each learner reads in an epoch."""
 
 from __future__ import annotations
 

@@ -31,8 +31,10 @@ class RandomStreams:
     """The global generators of torch (all devices), numpy and Python, and those of loaders.
 
     Args:
-        salt: what tells this learner from the others; "" leaves the global generators alone.
-        loader_salt: the same for loaders, whose order a restart from a checkpoint does not change.
+        salt: the string that is mixed into the global seeds of this learner; "" leaves them
+            unchanged.
+        loader_salt: the string that is mixed into the loaders' seeds. A restart from a checkpoint
+            does not change the loaders' order.
         seed: torch's seed in the checkpoint from which the generators were restored.
     """
 

@@ -125,7 +125,7 @@ class StreamShard(IterableDataset[Any]):
 
 
 class SizedStreamShard(StreamShard):
-    """The part of a stream that knows its length."""
+    """A learner's shard of an iterable data set that has a `__len__`."""
 
     def __len__(self) -> int:
         return len(range(self._slot.index, len(self._stream), self._slot.count))
@@ -176,9 +176,9 @@ def _with(original: Any, **attributes: Any) -> Any:
 
 
 class ShardSampler(Sampler[Any]):
-    """A learner's part of what another sampler draws, in an order on which all learners agree.
+    """Yields a learner's shard of the indices of `source`, which all learners order alike.
 
-    Each pass is a new epoch, unless `set_epoch` is called on this sampler or on the other.
+    Each iteration starts a new epoch, unless `set_epoch` is called on this sampler or on `source`.
     """
 
     def __init__(self, source: Any, slot: DataSlot, ranks: int) -> None:

@@ -67,9 +67,10 @@ def _ask(options: Options, runtime: Runtime) -> SlotGiven:
 
 
 def wanted_slot(options: Options) -> int | None:
-    """Return the slot to ask for in the join: the promised one, or else the user's choice.
+    """Return the data slot to request when the learner joins.
 
-    The learner must ask again, because a syncer that has restarted has forgotten its promise.
+    This is the slot that the syncer promised earlier, or else the user's `data_slot` option. The
+    learner must request a promised slot again, because a restarted syncer has forgotten it.
     """
     promised = _PROMISED.get(options.identity)
     return options.data_slot if promised is None else promised.index

@@ -27,8 +27,12 @@ def following(
     group: Group | None,
     warn: Callable[[str], None],
 ) -> Iterator[None]:
-    """Wrap the loading of the global weights. If they are the run's initial weights, modules that
-    equalled the model or one of its children get them too. Every rank must call this."""
+    """Keep copies of the model equal to it while a `with` block loads the run's initial weights.
+
+    A copy is a module in `others` that equals the model or one of its children. If the block loads
+    weights that were already merged, the copies stay unchanged and a warning is given. Every rank
+    must call this.
+    """
 
     def everywhere(holds: bool) -> bool:
         return holds if group is None else all(row[0] for row in group.all_gather([holds]))

@@ -1,8 +1,9 @@
-"""The part of a learner's `state_dict` that the run's fragments do not cover, and its fate.
+"""Handles the entries of a learner's `state_dict` that are in none of the run's fragments.
 
-At the start all of it counts as constant: small tensors are taken from the first learner, large
-ones compared with its. Whatever changes or appears later is reported with the uploads. Parameters
-are then averaged; of all else each learner keeps its own, and the run stores one learner's.
+At the start these tensors count as constant. Small ones are copied from the first learner, and
+large ones are compared with that learner's by digest. A tensor that changes or appears later is
+reported with the uploads. If it is a parameter, it is then averaged. Otherwise each learner keeps
+its own values, and the syncer stores those of one learner.
 """
 
 from __future__ import annotations
@@ -50,11 +51,10 @@ Snapshot = Callable[[], tuple[Extra, ...]]
 
 
 class OtherState:
-    """Tracks the tensors outside the fragments, on the rank that talks to the syncers. Its records
-    go to the first syncer.
+    """Tracks the tensors outside the fragments, and reports them to the first syncer.
 
-    Made before the global weights are loaded. In a group, all but `after_step` is called in a
-    section.
+    Create it on rank 0 before the global weights are loaded. If the learner has several ranks, call
+    every method except `after_step` inside `Group.section`.
 
     Args:
         parts: the module's values for each syncer that was joined so far.
@@ -217,8 +217,10 @@ class OtherState:
         return self._snapshot([one for one in now if one], MOST_EXTRA_BYTES, MOST_EXTRA_BYTES)
 
     def apply(self, theirs: Iterable[Extra], is_finished: bool) -> None:
-        """Take over the averages that came with a fragment. After the last step the module stays
-        as it is."""
+        """Write the averaged tensors that arrived with a fragment into the module.
+
+        If `is_finished`, keep them for `take_final_averages` instead.
+        """
         averages = {
             one.name: tensor_of(one)
             for one in theirs
@@ -350,11 +352,19 @@ class OtherState:
         return sent
 
     def _fragment_of(self, one: Extra) -> int:
-        """Choose a fragment by submodule, so that a submodule's state comes from one learner."""
+        """Return the index of the fragment with which this tensor's record is uploaded.
+
+        All records of a submodule get the same fragment, so that the state that the syncer keeps
+        for the submodule comes from a single learner.
+        """
         return zlib.crc32(_owner(one.name).encode()) % len(self._reported)
 
     def _fits(self, one: Extra) -> bool:
-        """Return whether the record has values that can be written into the module as it is now."""
+        """Return whether the record's values can be written into the module's tensor of that name.
+
+        The record must carry values, and the tensor must have the same shape and be dense or sparse
+        COO.
+        """
         tensor = self._entries.find(one.name)
         if one.data is None or tensor is None or full_shape(tensor) != one.shape:
             return False
