@@ -58,6 +58,8 @@ class StoredRuns:
 
     def __init__(self, file: Path, trains: bool = True) -> None:
         self.file, self.trains = file, trains
+        if not trains and not file.exists():
+            print(f"{file} does not exist. Make the runs first, without --show.", file=sys.stderr)
         rows = map(json.loads, file.read_text().splitlines()) if file.exists() else ()
         self.losses: dict[str, float] = {row["launch"]: row["loss"] for row in rows}
 
