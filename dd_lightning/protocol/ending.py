@@ -36,6 +36,8 @@ from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
 
+NO_QUORUM = "the run stops before its budget"  # a launcher knows that warning by this beginning
+
 
 class RunEnding:
     """Last contributions, release of learners, and the run's end."""
@@ -389,9 +391,9 @@ class RunEnding:
         if now < self.short_s + patience_s:
             return ""
         return (
-            f"the run stops before its budget: for {patience_s:g} s it has had fewer learners than "
+            f"{NO_QUORUM}: for {patience_s:g} s it has had fewer learners than "
             f"algorithm.quorum={config.quorum}, and algorithm.on_lost_quorum is wait. Resume it "
-            "with enough learners"
+            "with enough learners, and raise timeouts.queue if they need longer to start"
         )
 
     def stop(self, reason: str) -> None:

@@ -38,7 +38,8 @@ from dd_lightning.lab.launch.supervision import (
 )
 from dd_lightning.lab.launch.sweep import put_aside
 from dd_lightning.lab.launch.view import View
-from dd_lightning.records import TAPE, read_account
+from dd_lightning.protocol.ending import NO_QUORUM
+from dd_lightning.records import TAPE, read_account, read_tape
 from dd_lightning.syncer import read_started
 
 WATCH_S = 0.1
@@ -191,6 +192,8 @@ class Run:
             return
         elif role == SYNCER and what == DONE:
             self._syncer_is_done = True
+        elif role == SYNCER and what == LEFT and (reason := self._lost_quorum()):
+            self._fail(reason)  # nobody has interrupted it, so a sweep goes on with its next job
         elif role == SYNCER and what == LEFT:
             self._outcome.status = "interrupted"
             self._tell(
@@ -209,6 +212,17 @@ class Run:
                 f"{role} ended without joining the run. Give the program's Trainer "
                 'strategy="decoupled_diloco".'
             )
+
+    def _lost_quorum(self) -> str:
+        """Return the syncer's warning if it has just stopped for lack of a quorum, or else ""."""
+        tape, reason = self._folder / TAPE, ""
+        if self._settings.syncer.algorithm.on_lost_quorum == "wait" and tape.exists():
+            for row in read_tape(tape):
+                if row["event"] == "syncer_start":
+                    reason = ""
+                elif row["event"] == "warning" and row["text"].startswith(NO_QUORUM):
+                    reason = row["text"]
+        return reason
 
     def _check_alone(self) -> None:
         """Without any learner the syncer ends the run itself, in time, or is told to; ChildFailed
