@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from dd_lightning.protocol.actions import CutDone, CutFailed, WriteCheckpoint
-from dd_lightning.protocol.learner_core import FragmentState, JoinState, LearnerCore
+from dd_lightning.protocol.learner_core import NOTHING_HELD, FragmentState, JoinState, LearnerCore
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
 from dd_lightning.protocol.members import FINISHING, JOINING, Member, median_step
 from dd_lightning.protocol.messages import (
@@ -404,7 +404,8 @@ class Cuts(SyncerPlugin):
         """Whether a new process still lacks some of the weights, or a peer's optimizer state."""
         if member.state != JOINING or member.join.continues:
             return False
-        return len(member.outbox.arrived) < len(self.run.versions) or member.join_row is not None
+        arrived = sum(one != NOTHING_HELD for one in member.outbox.arrived.values())
+        return arrived < len(self.run.versions) or member.join_row is not None
 
     def _bound_the_hold(self, cut: CutInProgress, now: float) -> None:
         """From the first record on, `timeouts.cut` runs. The message of that record may be lost;
