@@ -88,6 +88,15 @@ class RelayState:
 
 
 @dataclass(frozen=True, slots=True)
+class WarmUp:
+    """How a merge early in a run holds back learners with thin links (`link_warm_up.py`)."""
+
+    learners: tuple[str, ...] = ()
+    weight: float = 1.0  # multiplies the merge weights of these learners
+    gain: float = 1.0  # multiplies the merged update
+
+
+@dataclass(frozen=True, slots=True)
 class Merge:
     """Merge `contributions` (ordered by learner) into `fragment`, then call `core.merged(...)`.
 
@@ -106,6 +115,7 @@ class Merge:
     rule: str = ""  # what `algorithm.merge=auto` stands for in this merge
     downloads: DownloadPlan = field(default_factory=DownloadPlan)
     stretch: float = 1.0  # rounds are so many times rarer than planned, since all links are thin
+    warm_up: WarmUp = field(default_factory=WarmUp)
 
 
 @dataclass(frozen=True, slots=True)

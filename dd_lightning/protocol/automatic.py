@@ -24,13 +24,20 @@ def momentum_for(merges: float) -> float:
     return MOST_MOMENTUM * merges / (merges + HALF_MOMENTUM_MERGES)
 
 
-def gain_for(momentum: float, learners: int) -> float:
+def gain_for(momentum: float, learners: float) -> float:
     """Return the gain lr / (1 - momentum): how far the global weights move if learners move by 1.
 
     The gain multiplies the inner learning rate. So it is 1 for one learner, and grows only as
     learners and momentum average noise out.
     """
     return 1 + 2 * (1 - 1 / math.sqrt(learners)) * momentum**2
+
+
+def has_automatic_gain(outer: Mapping[str, Any], learners: int) -> bool:
+    """Return whether the outer learning rate is the one of `decide`, apart from rounding."""
+    if "_target_" in outer or not _is_below(momentum := outer.get("momentum", math.nan), 1):
+        return False
+    return math.isclose(outer["lr"], gain_for(momentum, learners) * (1 - momentum), rel_tol=0.01)
 
 
 def decide(

@@ -178,7 +178,7 @@ class Links:
 
     @property
     def interval_s(self) -> float:
-        """The time that a link has for one round."""
+        """The seconds between two rounds, within which a link must carry one fragment."""
         return max(LEAST_S, self.stretch * self.planned_s)
 
     @property

@@ -18,6 +18,7 @@ from dd_lightning.protocol.downloads import KEPT_CHANGES, Downloads
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
 from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s, slow_ones
 from dd_lightning.protocol.layout import first_transfer_s
+from dd_lightning.protocol.link_warm_up import warm_up_of
 from dd_lightning.protocol.lost_work import LostWork
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merge_choice import MergeChoice
@@ -524,6 +525,7 @@ class Rounds:
             rule=self.choice.rule(),
             downloads=self.downloads.plan(round_.number, now),
             stretch=run.links.stretch,
+            warm_up=warm_up_of(run),
         )
         if self.paused:
             self.paused_merges.append(merge)

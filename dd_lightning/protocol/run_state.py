@@ -431,6 +431,12 @@ class RunState:
             algorithm.grace_cap_steps,
         )
 
+    @property
+    def max_steps(self) -> int | None:
+        """The run's length in steps, from the settings or the learners; None if it is unknown."""
+        lengths = [one.join.max_steps or 0 for one in self.members.values()]
+        return self.config.max_steps or max(lengths, default=0) or None
+
     def decide(self, steps: int | None) -> None:
         """Choose the settings that are still open, for learners of so many steps (None: unknown).
         Before the first layout, so no round has been."""

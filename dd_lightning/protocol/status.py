@@ -209,7 +209,6 @@ def run_status(
     """A snapshot for the live table, `status.json` and operators: plain JSON values. The server
     adds what it alone knows, such as bytes and its checkpoint."""
     state = "ending" if is_ending else "running" if run.started else "waiting"
-    lengths = [one.join.max_steps or 0 for one in run.members.values()]
     return {
         "t_s": now,
         "run_id": run.run_id,
@@ -219,7 +218,7 @@ def run_status(
         "epoch": run.epoch,
         "run_clock": run.clock.value,
         "progress": run.progress,
-        "max_steps": run.config.max_steps or max(lengths, default=0) or None,
+        "max_steps": run.max_steps,
         "budget_tokens": run.config.budget_tokens,
         "step_s": run.step_s,
         "state": state,

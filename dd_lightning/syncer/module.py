@@ -223,7 +223,8 @@ class Merger:
             self._reanchor(weighty, parameters, held, optimizer)
         elif weighty:
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm)
-            gradients, agreement, cosine, outer_norm = self._merged(weighty, compared)
+            merged = self._merged(weighty, compared, job.warm_up.gain)
+            gradients, agreement, cosine, outer_norm = merged
         outer_step = measure_step(optimizer, parameters, gradients)
         steps = self._step(optimizer, parameters, gradients)
         if weighty:
@@ -321,7 +322,7 @@ class Merger:
         return moves
 
     def _merged(
-        self, candidates: list[Candidate], compared: Mapping[str, Tensor]
+        self, candidates: list[Candidate], compared: Mapping[str, Tensor], gain: float
     ) -> MergedFragment:
         merged = merge_fragment(
             [one.moves for one in candidates],
@@ -333,7 +334,9 @@ class Merger:
         )
         held = [one.contribution for one in candidates]
         steps, weights = [one.header.steps for one in held], [one.weight for one in held]
-        if self._keeps_length and (gain := length_gain(steps, weights)) != 1:
+        if self._keeps_length:
+            gain *= length_gain(steps, weights)
+        if gain != 1:
             longer = {name: Scaled(one, gain) for name, one in merged.gradients.items()}
             return merged._replace(gradients=longer, norm=gain * merged.norm)
         return merged._replace(norm=candidates[0].norm) if len(candidates) == 1 else merged

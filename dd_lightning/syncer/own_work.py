@@ -48,6 +48,8 @@ def fit_own_work(
         factors[index] = factor = min(factor, most_norm / one.norm) if one.norm else 1.0
         tokens = max(1, header.tokens * steps // header.steps)
         weight = contribution_weight(tokens, steps, algorithm.sync_every, algorithm.weights)
+        if one.learner in job.warm_up.learners:
+            weight *= job.warm_up.weight
         age = max(1, job.version[1] - header.base[1])  # 1: it has trained on the newest version
         contribution = replace(
             one.contribution,

@@ -45,7 +45,7 @@ class SyncerSettings:
     run_dir: Path
     resume: bool
     config: SyncerConfig
-    loggers: dict[str, dict[str, Any]] = field(default_factory=dict)  # see report/loggers.py
+    loggers: dict[str, dict[str, Any]] = field(default_factory=dict)  # see records/loggers.py
     keys: SyncerKeys | None = None
     cut: str | None = None  # restore the whole run from this consistent cut
     given: dict[str, Any] = field(default_factory=dict)  # what `config` was made of

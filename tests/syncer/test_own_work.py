@@ -6,12 +6,13 @@ import pytest
 import torch
 from msgspec import structs
 
+from dd_lightning.protocol.actions import WarmUp
 from tests.syncer_jobs import config_of, contribution, job, module_of
 
 pytestmark = pytest.mark.unit
 
 
-def move_of_merge(*uploads):
+def move_of_merge(*uploads, **of_job):
     """Each upload is (its move in every element, steps, bits, the version that it holds)."""
     outer = {"lr": 1.0, "momentum": 0.0}
     config = config_of(codec="auto", merge="average", outer=outer, max_norm_ratio=None)
@@ -24,7 +25,8 @@ def move_of_merge(*uploads):
         header = structs.replace(one.header, steps=steps, tokens=steps, bits=bits)
         held.append(replace(one, header=header))
     before = tensor.detach().clone()
-    merged = module.merger.merge(job(0, (1, 31), *held), module.configure_optimizers())
+    merge = replace(job(0, (1, 31), *held), **of_job)
+    merged = module.merger.merge(merge, module.configure_optimizers())
     assert not merged.result.rejected
     return float((before - tensor.detach()).mean())
 
@@ -43,3 +45,9 @@ def test_an_old_base_need_not_be_kept_and_lowers_the_weight():
 
 def test_a_learner_that_has_drifted_cannot_decide_a_merge():
     assert 0 < move_of_merge((1.0, 4, 0, 30), (-100.0, 200, 1, 27)) < 1
+
+
+def test_the_warm_up_lowers_a_thin_links_weight_and_shortens_the_update():
+    uploads = (1.0, 4, 0, 30), (-1.0, 4, 4, 30), (1.0, 4, 4, 30)
+    move = move_of_merge(*uploads, warm_up=WarmUp(("1",), weight=0.25, gain=0.9))
+    assert move == pytest.approx(0.9 * 1.75 / 2.25)

@@ -36,7 +36,7 @@ from dd_lightning.protocol import (
     Welcome,
     build_layout,
 )
-from dd_lightning.protocol.actions import MAIN, DownloadPlan
+from dd_lightning.protocol.actions import MAIN, DownloadPlan, WarmUp
 from dd_lightning.syncer import Merger, Theta
 from dd_lightning.theta import parameters_sha256
 from dd_lightning.transport import PayloadCodec, Published, encode_values
@@ -197,6 +197,7 @@ class ReplaySyncer:
                 rule=rule,
                 downloads=plan,
                 stretch=step.row.get("stretch", 1.0),
+                warm_up=convert(step.row.get("warm_up", {}), WarmUp),
             )
             result = self._merger.merge(job, self._optimizer).result
         for one in taken:
