@@ -38,6 +38,11 @@ class Allowance(NamedTuple):
         """The bytes, as a share of those of a good link."""
         return cost(self.bits) * self.share
 
+    @property
+    def queued_rounds(self) -> float:
+        """The rounds that an upload may wait for the one before it, since turns are uneven."""
+        return 0.5 if 1 / 3 < self.share < 1 else 0.0
+
     def has_turn(self, number: int, fragments: int) -> bool:
         """Return whether the link takes part in the round with this number.
 
@@ -97,7 +102,8 @@ def merged_share(delay_steps: float, sync_every: int, up: Allowance, down: Allow
     """Return the share of its tokens that is merged, for a learner that keeps its unmerged work.
 
     It loses only the steps between an upload and that round's result, and only if they are few.
+    Each delay is a whole number of steps, just below or above the mean `delay_steps`.
     """
-    if round(delay_steps) > PROMPT_SHARE * sync_every:
-        return 1.0
-    return 1 - up.share * down.share * delay_steps / sync_every
+    most_steps = math.floor(PROMPT_SHARE * sync_every)
+    prompt = min(1.0, max(0.0, most_steps + 1 - delay_steps))  # the share of the results
+    return 1 - prompt * up.share * down.share * min(delay_steps, most_steps) / sync_every

@@ -289,14 +289,9 @@ class Links:
         return seconds / size if size >= LEAST_SIZE and is_clear else 0.0
 
     def travel_s(self, member: Member) -> float:
-        """Return the time that a pull and its answer spend on the link. Where turns are unevenly
-        spaced, an upload may wait for the one before it."""
+        """Return the time that a pull and its answer spend on the link."""
         up = self.of(member).up
-        return (
-            member.rtt_s
-            + up.turn_s
-            + (self.interval_s / 2 if 1 / 3 < up.allowance.share < 1 else 0.0)
-        )
+        return member.rtt_s + up.turn_s + up.allowance.queued_rounds * self.interval_s
 
     def lead_s(self, member: Member) -> float:
         """Return how long before its answer is due a learner's pull leaves, apart from its step.

@@ -209,6 +209,7 @@ class RoundTimes:
         if algorithm.apply == "rebase":
             return 0.0
         if way.needs_help:
+            latency += way.up.queued_rounds * self.interval_s / self._step_s
             lost = 1 - merged_share(latency, algorithm.sync_every, way.up, way.down)
             return lost * algorithm.sync_every / self.steady_h
         lost = min(1.0, latency / self.steady_h)
