@@ -40,7 +40,7 @@ class Allowance(NamedTuple):
 
     @property
     def queued_rounds(self) -> float:
-        """The rounds that an upload may wait for the one before it, since turns are uneven."""
+        """The most rounds that a transfer waits for the one before it, where turns are uneven."""
         return 0.5 if 1 / 3 < self.share < 1 else 0.0
 
     def has_turn(self, number: int, fragments: int) -> bool:

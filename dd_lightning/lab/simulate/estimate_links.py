@@ -209,7 +209,8 @@ class RoundTimes:
         if algorithm.apply == "rebase":
             return 0.0
         if way.needs_help:
-            latency += way.up.queued_rounds * self.interval_s / self._step_s
+            queued = (way.up.queued_rounds + way.down.queued_rounds) / 2  # half the most, each way
+            latency += queued * self.interval_s / self._step_s
             lost = 1 - merged_share(latency, algorithm.sync_every, way.up, way.down)
             return lost * algorithm.sync_every / self.steady_h
         lost = min(1.0, latency / self.steady_h)
