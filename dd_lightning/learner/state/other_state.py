@@ -362,8 +362,8 @@ class OtherState:
     def _fits(self, one: Extra) -> bool:
         """Return whether the record's values can be written into the module's tensor of that name.
 
-        The record must carry values, and the tensor must have the same shape and be dense or sparse
-        COO.
+        The record must carry values, and the tensor must have the same shape and be dense or of
+        layout `sparse_coo`.
         """
         tensor = self._entries.find(one.name)
         if one.data is None or tensor is None or full_shape(tensor) != one.shape:
