@@ -25,9 +25,9 @@ TEXTS = ("The syncer merges one fragment at a time.", "Learners train on, and ne
 HELD_OUT = "The learners never wait for the syncer."
 
 
-def trained(folder, models, loss, lr, after_step=lambda model: None):
+def trained(folder, models, loss, lr, after_step=lambda model: None, **more):
     """Learner 0's module, with the global weights that it ended with."""
-    algorithm = {"preset": "diloco", "fragments": 2, "sync_every": 4}
+    algorithm = {"preset": "diloco", "fragments": 2, "sync_every": 4, **more}
     timeouts = {"heartbeat": 10.0, "lease": 120.0, "round": 300.0, "flush": 300.0}
     config = SyncerConfig.load({"algorithm": algorithm, "learners": 2, "timeouts": timeouts})
     together = threading.Barrier(2)
@@ -90,7 +90,9 @@ def test_lora_comes_home_as_an_adapter(tmp_path, capsys):
     loss, base = text_loss(name), AutoModelForSeq2SeqLM.from_pretrained(name)
     lora = LoraConfig(r=4, task_type="SEQ_2_SEQ_LM")
     models = [nn.ModuleDict({"model": get_peft_model(copy.deepcopy(base), lora)}) for _ in "ab"]
-    module = trained(tmp_path, models, lambda m, index: loss(m.model, TEXTS[index]), 1e-2)
+    # The loss is at its minimum after one merge, and the papers' momentum would carry it beyond.
+    outer = {"lr": 1.0, "momentum": 0.0}
+    module = trained(tmp_path, models, lambda m, i: loss(m.model, TEXTS[i]), 1e-2, outer=outer)
     folder, warned = exported(tmp_path, capsys)
     before = loss(base, TEXTS[0]).item()
     after = loss(PeftModel.from_pretrained(base, folder), TEXTS[0]).item()
