@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.link_plan import FULL, LADDER, Allowance, allowance_for, merged_share
 from dd_lightning.protocol.links import Direction, Link
 from tests.fleet import of_a_large_model
@@ -69,9 +70,11 @@ def test_a_link_moves_down_at_once_and_up_only_as_far_as_it_has_kept_up():
     assert allowed == [1, 1, 1, 1, 1, 1, 2]
 
 
-def test_a_cut_does_not_wait_for_a_learner_that_is_downloading_its_first_weights():
+@pytest.mark.parametrize("held", [[], [NOTHING_HELD] * 3 + [(1, 0)]], ids=["new", "reconnected"])
+def test_a_cut_does_not_wait_for_a_learner_that_is_downloading_its_first_weights(held):
     fleet = fleet_of(GOOD, (0.1, 3.0), size=4)
     fleet.first_size = 8.0
+    fleet.run(11).core.run.members["1"].outbox.arrived.update(enumerate(held))
     fleet.at(12, fleet.cut_taker.request)
     assert list(fleet.run(16).cuts.done["c1"].manifest["learners"]) == ["0"]
 
