@@ -304,11 +304,15 @@ class RunProgress:
         elif all(version == NOTHING_HELD for version in member.versions):
             self._hold(member, target, now)
             return True
-        elif pace.lead is None or message.clock != pace.sent:
-            if pace.lead is None or now >= pace.sent_s + self.run.config.timeouts.pull_least:
+        elif self.run.config.part[0]:
+            pace.lead = self.run.progress  # the first of several syncers takes it back
+        elif pace.sent_back is None or (message.clock or (0, 0)) < pace.sent_back:
+            # Any of the repeats will do: over a long round trip, a newer one is always on its way.
+            if pace.sent_back is None or now >= pace.sent_s + self.run.config.timeouts.pull_least:
                 pace.lead = self.run.progress
                 scale, overtime = self._budget_terms(member, now)
                 self._send(member, now, target, self._slowness(member) * scale, True, overtime)
+                pace.sent_back = pace.sent_back or pace.sent
             return True
         self._undone.discard(member.learner)
         return False

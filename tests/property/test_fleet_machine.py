@@ -54,6 +54,36 @@ def test_learners_do_not_train_for_ever_for_a_budget_while_the_quorum_is_lost() 
     assert machine.fleet.done.status == "interrupted" and "quorum=2" in machine.fleet.done.reason
 
 
+def rolled_back(latency: float, step_s: float) -> FleetMachine:
+    machine, algorithm = FleetMachine(), {"sync_every": 8, "fragments": 2}
+    usual = {"jobs_s": (0.0, 0.0), "seed": 0, "codec": "int4", "budget": None, "quorum": 1}
+    specs = [Spec(steps=100, step_s=step_s, latency=latency) for _ in range(2)]
+    machine.begin(specs=specs, settings=algorithm, **usual)
+    machine.the_run_is_rolled_back(after=20 + 20 * step_s, back_after=1.0, older=1)
+    return machine
+
+
+@pytest.mark.parametrize(("latency", "step_s"), [(0.0, 1.3), (1.5, 0.5), (3.0, 5.0)])
+def test_a_run_ends_after_a_rollback_over_any_round_trip(latency, step_s) -> None:
+    machine = rolled_back(latency, step_s)
+    machine.teardown()
+    fleet = machine.fleet
+    assert fleet.done.status == "finished" and fleet.core.run.progress == 100
+    assert all(100 < life.core.step < 250 for life in fleet.lives)
+
+
+def test_a_syncer_that_sends_no_clocks_counts_steps_again_after_a_rollback(monkeypatch) -> None:
+    fleet = rolled_back(0.9, 1.0).fleet
+    while not (fleet.syncer_up and len(fleet.core.run.live) == 2):
+        assert fleet.now < 100
+        fleet.advance(0.05)
+    monkeypatch.setattr(type(fleet.config), "part", (1, 2))  # the second of two syncers
+    fleet.advance(15.0)
+    before = fleet.core.run.progress
+    fleet.advance(20.0)
+    assert fleet.core.run.progress - before == pytest.approx(20, abs=2)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
 def test_many_orders_of_faults() -> None:
