@@ -186,7 +186,9 @@ def test_loss_slows_what_backs_off() -> None:
             return times
 
         each = [(kind, size) for kind in kinds for size in sizes] * 3
-        wire.side_by_side(*((0.0, lambda one=one: run(*one)) for one in each))
+        # The mean of three connections varies by a quarter, and more at once would fill the link.
+        for _ in range(4):
+            wire.side_by_side(*((0.0, lambda one=one: run(*one)) for one in each))
     for kind, times in found.items():
         for size, repeats in sizes.items():
             measured = fmean(t for one in times for t in one.get(size, ()))
