@@ -38,6 +38,7 @@ from dd_lightning.transport.frames import (
 
 BYTES_PER_CONNECTION = 4 << 20  # of a model, for which one more connection of pieces is opened
 AHEAD = 4  # pieces that a connection may hold before they go to the kernel
+SLOWER = 8  # under loss, a connection may for a while be so many times slower than the others
 WINDOW = 128  # pieces on their way: enough for 6 Gbit/s over a round trip of 150 ms
 SAID_EVERY = 16  # pieces
 KEPT_S = 60.0  # what had arrived of a payload, after its session
@@ -116,12 +117,14 @@ class Sender:
     def go_on(self, connections: Iterable[bytes]) -> None:
         """Give pieces to the connections in turns, as far as they have space."""
         with_space = deque(connections if time.monotonic() >= self._begins_s else ())
+        others = len(with_space) - 1
         while self._left and with_space and self._sent < self._taken + WINDOW:
             connection = with_space.popleft()
             trackers = self._under_way.setdefault(connection, deque())
             while trackers and trackers[0].done:
                 trackers.popleft()
-            if len(trackers) >= AHEAD:
+            # Queues shorten toward the payload's end, where all would wait for the slowest one.
+            if len(trackers) >= AHEAD or len(trackers) * SLOWER * others > len(self._left):
                 continue
             offset = self._left[0]
             head = messages.seal(_HEAD.pack(self._number, self._data.nbytes, offset))

@@ -326,11 +326,12 @@ def test_nothing_is_left_after_close():
 
 
 def test_an_upload_that_was_cut_goes_on_where_it_was(monkeypatch):
-    monkeypatch.setattr(pieces, "WINDOW", 20)  # of 32: the rest waits, as the learner never polls
+    monkeypatch.setattr(pieces, "WINDOW", 20)  # of 32: the rest waits, as the learner polls no more
     data = memoryview(bytearray(os.urandom(32 << 20)))
     kept = KeptPayloads()
     with connected() as (syncer, learner):
         assert learner.send(contribution(data), data)
+        until(learner, lambda _: len(learner._payloads.sender._left) <= 32 - 20)
         arrivals = syncer._sessions[learner.session].payloads
         until(
             syncer,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -24,6 +25,8 @@ SIZE = 1000  # of a piece, here
 def small_pieces(monkeypatch):
     monkeypatch.setattr(frames, "PIECE_BYTES", SIZE)
     monkeypatch.setattr(pieces, "PIECE_BYTES", SIZE)
+    # `Ends` copies each piece at once, while ZeroMQ would free its frame later, in a thread.
+    monkeypatch.setattr(pieces, "tracked", lambda data: (data, SimpleNamespace(done=True)))
 
 
 class Ends:
@@ -84,9 +87,8 @@ def test_payloads_come_whole_and_in_order_however_their_pieces_overtake_each_oth
     assert ends.receiver._arriving == {}
 
 
-def test_few_pieces_wait_at_an_end_that_is_busy_however_large_the_payload(monkeypatch):
+def test_few_pieces_wait_at_an_end_that_is_busy_however_large_the_payload():
     count = 3 * pieces.WINDOW
-    monkeypatch.setattr(pieces, "AHEAD", count)
     ends, payload = Ends(most_bytes=count * SIZE), os.urandom(count * SIZE)
     ends.space = count
     ends.send(payload)
@@ -101,8 +103,19 @@ def test_few_pieces_wait_at_an_end_that_is_busy_however_large_the_payload(monkey
     assert max(waiting) == pieces.WINDOW and bytes(ends.came[0].payload) == payload
 
 
-def test_payloads_do_not_pile_up_behind_one_slow_connection(monkeypatch):
-    monkeypatch.setattr(pieces, "AHEAD", 1000)  # ZeroMQ frees frames in a thread, in its own time
+@pytest.mark.parametrize(("count", "connections", "queued"), [(90, 3, 4), (12, 3, 1), (12, 1, 4)])
+def test_the_last_pieces_wait_for_whichever_connection_is_free_first(
+    count, connections, queued, monkeypatch
+):
+    monkeypatch.setattr(pieces, "tracked", lambda data: (data, SimpleNamespace(done=False)))
+    ends = Ends()
+    ends.space = count
+    ends.send(bytes(count * SIZE))
+    ends.sender.sender.go_on(PIECES[:connections])
+    assert {len(ends.connections[name]) for name in PIECES[:connections]} == {queued}
+
+
+def test_payloads_do_not_pile_up_behind_one_slow_connection():
     ends, sent = Ends(most_bytes=22 * SIZE), [bytes([n]) * 22 * SIZE for n in range(24)]
     sender, left = ends.sender.sender, list(sent)
 
