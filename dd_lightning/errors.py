@@ -15,6 +15,9 @@ from dd_lightning.extras import missing_extra
 # tried again, which could lock the account. A server that is away or busy is waited for.
 DENIED = (401, 403, 407)
 
+# The syncer's warning of a lost quorum begins with these words, and a launcher looks for them.
+NO_QUORUM = "the run stops before its budget"
+
 
 class ExitCode(IntEnum):
     """How a process has ended. Launchers and schedulers decide by it whether to restart."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from dd_lightning.errors import NO_QUORUM
 from dd_lightning.protocol.actions import MOVED, Done
 from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import STAY_UNTIL_STOPPED_S
@@ -35,8 +36,6 @@ from dd_lightning.protocol.room import is_small
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
-
-NO_QUORUM = "the run stops before its budget"  # a launcher knows that warning by this beginning
 
 
 class RunEnding:

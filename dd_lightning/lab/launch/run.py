@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from dd_lightning.errors import NO_QUORUM
 from dd_lightning.lab.chaos import RunChaos, SmallDisk, pause, resume
 from dd_lightning.lab.launch.finish import finish_run
 from dd_lightning.lab.launch.processes import Child, Interrupt, end_all
@@ -38,7 +39,6 @@ from dd_lightning.lab.launch.supervision import (
 )
 from dd_lightning.lab.launch.sweep import put_aside
 from dd_lightning.lab.launch.view import View
-from dd_lightning.protocol.ending import NO_QUORUM
 from dd_lightning.records import TAPE, read_account, read_tape
 from dd_lightning.syncer import read_started
 
