@@ -305,8 +305,12 @@ def test_parameters_that_turned_nan_in_every_fragment_are_reloaded_at_once(synce
 
 @pytest.mark.filterwarnings("ignore:this learner begins with an empty inner optimizer")
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
-def test_a_newcomer_that_went_on_from_its_checkpoint_ends_with_the_others_too(syncer, tmp_path):
-    running = syncer(config(None, timeouts={"donor": 0.2}))  # the other learner stands still
+@pytest.mark.parametrize("clock", ["run", "own"])
+def test_a_newcomer_that_went_on_from_its_checkpoint_ends_with_the_others_too(
+    syncer, tmp_path, clock
+):
+    timeouts = {"donor": 0.2}  # the other learner stands still
+    running = syncer(config(None, timeouts=timeouts, algorithm={"clock": clock}))
     half, done = threading.Event(), threading.Event()
 
     def hold():
@@ -326,9 +330,17 @@ def test_a_newcomer_that_went_on_from_its_checkpoint_ends_with_the_others_too(sy
             with pytest.raises(ZeroDivisionError):
                 first.fit(Regression(), loader())
             begun_at = running.events("join")[-1]["start_step"]
-            again = trainer(40, "1", [At(40 - begun_at, done.set)])
+            ended_at = []
+            watch = pl.callbacks.LambdaCallback(
+                on_train_end=lambda fitted, _: ended_at.append(fitted.strategy.schedule_step)
+            )
+            again = trainer(40, "1", [At(7, done.set), watch])
             again.fit(Regression(), loader(), ckpt_path=tmp_path / "last.ckpt")
-            assert again.global_step == 40 - begun_at < 40
+            assert begun_at > 0 and again.global_step > 6 and ended_at == [40]
+            if clock == "own":
+                assert again.global_step == 40 - begun_at
+            else:  # its first six steps have moved the run only if it was the faster of the two
+                assert running.events("join")[-1]["start_step"] >= begun_at
         finally:
             done.set()
 
