@@ -26,7 +26,7 @@ SUMMARY = "summary.json"
 PAGE = "report.html"
 FIGURES = "figures"  # a folder
 
-SCHEMA = 4  # version of the tape's format; a newer one is refused
+SCHEMA = 5  # version of the tape's format; a newer one is refused
 MOST_WAITING_BYTES = 16 << 20  # of events in memory while the disk is full: hours of a run
 
 # What each event must have beside `event` and `t_s` (seconds since the run's start). It may have
@@ -67,6 +67,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
         "ruined": "text",  # why the model looks ruined; "": it no longer does
         "lost": "learner generation fragment tokens cause",
         "ledger": "learner fragments",
+        "forgotten": "learner",  # gone for good: only its part of the totals is kept
         "fault": "kind target planned fired",  # fired: when, null if it did not happen
         "checkpoint": "epoch file tokens_merged",
         "cut": "cut state",  # state: asked | recorded | done | failed
