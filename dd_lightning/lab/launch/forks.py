@@ -2,7 +2,8 @@
 
 A new interpreter spends seconds on importing them, for every process of a run and at every restart.
 The server imports them once. It has one thread and touches no device, it only forks; so a fork is
-as good as a new process.
+as good as a new process for our own modules. It is not for a user's script, which may set variables
+that libraries read when they are imported.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Starts each process of a run: its command line, environment and log file, and until it is ready.
 
-All but the proxy are forks of one server that has imported torch and Lightning (`forks`).
+Our own processes, but for the proxy, are forks of one server that has imported torch and Lightning
+(`forks`). A user's script gets a fresh interpreter, because what it does above its imports counts.
 
 A run has a syncer, a proxy (unless network=none and nothing disturbs the links), M learners and an
 evaluator. Learner k reaches the syncer through the proxy at 127.0.1.(k+1), under the syncer's own
@@ -10,7 +11,6 @@ port numbers.
 from __future__ import annotations
 
 import json
-import re
 import signal
 import time
 from collections.abc import Callable, Mapping
@@ -62,10 +62,7 @@ PRELOADED = (
     "dd_lightning.lab.launch.callbacks",
 )
 EARLY = "dd_lightning.lab.launch.early"  # runs while torch and Lightning are imported
-# before a script: with the logger that a Trainer takes, without what makes a choice between the two
-PRELOADED_FOR_SCRIPT = ("torch.utils.tensorboard", "lightning.pytorch", "dd_lightning.syncer.run")
-PRELOADED_FOR_OTHER = ("torch.utils.tensorboard", "pytorch_lightning")
-OTHER_LIGHTNING = re.compile(r"^\s*(?:import|from)\s+pytorch_lightning\b", re.MULTILINE)
+PRELOADED_BESIDE_SCRIPT = ("torch", "dd_lightning.syncer.run")
 KEYS = "keys"  # folder, where launcher.keys=true
 CUTS = "cuts"  # folder of consistent cuts, the syncer's and each learner's
 READY_POLL_S = 0.05
@@ -133,7 +130,7 @@ class ProcessStarter:
         """Be ready to start processes; then as `make_data`. A script makes its data itself."""
         task, threads = self._settings.experiment.task, self._settings.launcher.threads_per_process
         if self._settings.experiment.is_script:
-            self._forks = _fork_server(_imports_of(task["script"]), threads)
+            self._forks = _fork_server(PRELOADED_BESIDE_SCRIPT, threads)
             while not self._forks.is_ready(READY_POLL_S):  # Ctrl-C ends the launcher here
                 pass
             self._deal_gpus()
@@ -279,7 +276,8 @@ class ProcessStarter:
             host = environment["DD_VIA"] = proxy_host(learner)
             address = f"tcp://{host}:{parse_listen(address)[1]}"
         environment |= learner_identity(address, learner, key if key.exists() else None)
-        return self._start(learner_role(learner), command, environment, log=own / "learner.log")
+        forks, log = None if settings.experiment.is_script else self._forks, own / "learner.log"
+        return self._start(learner_role(learner), command, environment, log=log, forks=forks)
 
     def _start(
         self,
@@ -329,12 +327,6 @@ def _raise_refusal(child: Child) -> None:
 
 def _python(*arguments: str) -> list[str]:
     return [*PYTHON, *arguments]
-
-
-def _imports_of(script: str) -> tuple[str, ...]:
-    """What to import before a script starts: Lightning by the name that it uses."""
-    text = Path(script).read_text() if Path(script).is_file() else ""
-    return PRELOADED_FOR_OTHER if OTHER_LIGHTNING.search(text) else PRELOADED_FOR_SCRIPT
 
 
 _servers: dict[tuple[tuple[str, ...], int], ForkServer] = {}  # one at most
