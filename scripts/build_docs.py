@@ -46,10 +46,21 @@ def copy_pages(to: Path) -> None:
                 shutil.copy(file, copy)
 
 
+def include_examples(docs: Path) -> None:
+    """Show each program below its line `Source: [NAME](FILE)`, which on GitHub is only a link."""
+
+    def with_program(line: re.Match[str]) -> str:
+        return f"{line[0]}\n\n```python\n{(docs / line[1]).read_text()}```"
+
+    for page in docs.glob("*.md"):
+        page.write_text(re.sub(r"(?m)^Source: \[.+\]\((.+\.py)\)$", with_program, page.read_text()))
+
+
 def main(site: Path) -> None:
     logging.basicConfig(level=logging.WARNING, format="%(levelname)s %(message)s")
     with tempfile.TemporaryDirectory() as pages:
         copy_pages(Path(pages))
+        include_examples(Path(pages, "docs"))
         given: dict[str, Any] = {"docs_dir": pages, "site_dir": str(site.absolute())}
         given |= {"nav": navigation(), "use_directory_urls": False}
         config = load_config(str(ROOT / "docs/mkdocs.yml"), **given)

@@ -9,6 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 DOCS = ROOT / "docs"
+EXAMPLES = DOCS / "examples"
 PAGES = [README, ROOT / "dd_lightning" / "README.md", *sorted(DOCS.rglob("*.md"))]
 
 

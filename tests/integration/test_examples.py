@@ -1,33 +1,36 @@
-"""The programs of the examples' page train, with the arguments that the page gives them."""
+"""The programs in docs/examples train, with the arguments that their page gives them."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 
 import pytest
 
 from tests.forked import Forked
-from tests.pages import DOCS, arguments_of, fenced
+from tests.pages import DOCS, EXAMPLES, PAGES, arguments_of
 from tests.syncer_process import END_S, RUN_S, Syncer
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 PAGE = DOCS / "examples.md"
-PROGRAMS = {body.splitlines()[0].removeprefix("# "): body for body in fenced(PAGE, "python")}
-COMMANDS = {
-    next(word for word in words if word.endswith(".py")): words
+PROGRAMS = {file.name: file.read_text() for file in EXAMPLES.glob("*.py")}
+ARGUMENTS = {
+    word.removeprefix("docs/examples/"): words[index + 1 :]
     for words in arguments_of(PAGE, "dd-lightning", "run")
+    for index, word in enumerate(words)
+    if word.startswith("docs/examples/")
 }
-# what they show is in `make test` already
-ELSEWHERE = ("gpt.py", "cli.py", "hydra_app.py")
+OWN_TESTS = ("lora.py", "vlm.py", "notebook.py")
+SLOW = ("gpt.py", "cli.py", "hydra_app.py", "with_transformers.py")  # other tests show the same
+HERE = ("gpt.py", "cli.py", "hydra_app.py")
 HERE = "tcp://127.0.0.1:29400"
 
 
-def train(folder, name, learners, *settings):
+def train(folder, name, learners, *settings, arguments=()):
     """With a syncer of its own; the run's summary. Forks, which need not import Lightning."""
     run = folder / "run"
     syncer = Syncer(run, f"learners={learners}", *settings)
-    words = COMMANDS.get(name, [name])
     started = []
     try:
         (folder / name).write_text(PROGRAMS[name].replace(HERE, syncer.address))
@@ -36,7 +39,7 @@ def train(folder, name, learners, *settings):
             own.mkdir()
             environment = os.environ | {"DD_SYNCER": syncer.address, "DD_LEARNER": str(learner)}
             with open(own / "log", "w") as log:
-                script = [str(own), str(folder / name), *words[words.index(name) + 1 :]]
+                script = [str(own), str(folder / name), *ARGUMENTS.get(name, ()), *arguments]
                 options = {"stdout": log, "stderr": log, "env": environment}
                 started.append(Forked("tests.script", *script, **options))
         for learner, process in enumerate(started):
@@ -50,7 +53,11 @@ def train(folder, name, learners, *settings):
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[pytest.mark.slow] * (name in ELSEWHERE)) for name in COMMANDS],
+    [
+        pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW))
+        for name in sorted(PROGRAMS)
+        if name not in OWN_TESTS
+    ],
 )
 def test_a_program_trains_with_two_learners(tmp_path, name):
     summary = train(tmp_path, name, 2)
@@ -62,3 +69,33 @@ def test_the_notebook_fits_twice_with_one_syncer(tmp_path):
     summary = train(tmp_path, "notebook.py", 1, "timeouts.stay=2")
     (learner,) = summary["per_learner"].values()
     assert summary["status"] == "finished" and learner["joins"] == 2
+
+
+def test_the_vision_language_model_answers_from_the_images(tmp_path):
+    assert train(tmp_path, "vlm.py", 2)["status"] == "finished"
+    (accuracy,) = re.findall(r"held-out accuracy: ([\d.]+)", (tmp_path / "0/log").read_text())
+    assert float(accuracy) > 0.6  # without the images, it would be 0.3
+
+
+def test_lora_saves_an_adapter_that_lowers_the_loss(tmp_path):
+    from peft import PeftModel
+    from tokenizers.pre_tokenizers import ByteLevel
+    from transformers import GPT2Config, GPT2LMHeadModel, GPT2Tokenizer
+
+    letters = [*sorted(ByteLevel.alphabet()), "<|endoftext|>"]
+    tokenizer = GPT2Tokenizer({letter: index for index, letter in enumerate(letters)}, [])
+    base = GPT2LMHeadModel(GPT2Config(vocab_size=257, n_embd=32, n_layer=1, n_head=2)).eval()
+    for part in (tokenizer, base):
+        part.save_pretrained(tmp_path / "base")
+    summary = train(tmp_path, "lora.py", 2, arguments=["--model", str(tmp_path / "base")])
+    assert all(one["tokens_merged"] > 0 for one in summary["per_learner"].values())
+    ids = tokenizer("the statement is executed in the same scope", return_tensors="pt").input_ids
+    before = base(ids, labels=ids).loss
+    (adapter,) = tmp_path.glob("*/outputs/lora/adapter")
+    assert PeftModel.from_pretrained(base, adapter)(ids, labels=ids).loss < before - 0.05
+
+
+def test_each_program_is_included_by_one_page():
+    text = "".join(page.read_text() for page in PAGES)
+    included = re.findall(r"^Source: .*\(examples/(.+)\)$", text, re.MULTILINE)
+    assert sorted(included) == sorted(PROGRAMS)

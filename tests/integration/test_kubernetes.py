@@ -11,7 +11,7 @@ import yaml
 from dd_lightning.cli import main
 from dd_lightning.transport import free_pair
 from tests.kubernetes import control_plane
-from tests.pages import DOCS, ROOT, fenced
+from tests.pages import DOCS, EXAMPLES, ROOT
 from tests.sites import WAIT_S, commands, status_of
 from tests.syncer_process import until
 
@@ -86,7 +86,7 @@ def test_the_job_controller_restarts_by_exit_code(api, role, codes, outcome, fai
 
 def test_the_pods_commands_train_outlive_a_lost_volume_and_stop(tmp_path):
     run, address = tmp_path / "run", f"127.0.0.1:{free_pair('127.0.0.1')}"
-    script = fenced(DOCS / "own_project.md", "python")[0].replace("1000", "100000")
+    script = (EXAMPLES / "train.py").read_text().replace("1000", "100000")
     (tmp_path / "train.py").write_text(script)
 
     def pod(role, site=""):

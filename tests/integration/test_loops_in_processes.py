@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from dd_lightning.records import read_tape
-from tests.pages import DOCS, fenced
+from tests.pages import EXAMPLES
 
 pytestmark = [
     pytest.mark.integration,
@@ -129,10 +129,7 @@ def exported(folder):
 
 @pytest.mark.parametrize("script", ["loop.py", "with_fabric.py", "with_transformers.py"])
 def test_the_scripts_of_the_page_run_and_survive_a_kill(tmp_path, script):
-    (text,) = [
-        one for one in fenced(DOCS / "loops.md", "python") if one.startswith(f"# {script}\n")
-    ]
-    (tmp_path / script).write_text(text)
+    (tmp_path / script).write_text((EXAMPLES / script).read_text())
     kill = [
         "--chaos",
         "kill_learner",

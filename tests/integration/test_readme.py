@@ -13,11 +13,11 @@ import torch
 from dd_lightning.cli import main as dd_lightning
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import load_parameters
-from tests.pages import DOCS, README, arguments_of, fenced
+from tests.pages import DOCS, EXAMPLES, README, ROOT, arguments_of, fenced
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 OWN_PROJECT = DOCS / "own_project.md"
-SCRIPT = fenced(OWN_PROJECT, "python")[0]
+SCRIPT = (EXAMPLES / "train.py").read_text()
 RUN_S = 240.0  # a tenth of it on two quiet cores
 
 
@@ -45,6 +45,8 @@ def test_the_readme_is_a_front_door():
 
 
 def test_the_lines_that_change_are_those_of_the_script():
+    [arguments] = arguments_of(README, "dd-lightning", "run")
+    assert (ROOT / arguments[-1]).read_text() == SCRIPT
     (change,) = fenced(README, "diff")
     for line in change.splitlines():
         assert (line[1:] in [own.strip() for own in SCRIPT.splitlines()]) == (line[0] == "+"), line

@@ -11,7 +11,7 @@ from dd_lightning.cli import main
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.records import read_account
 from dd_lightning.transport import free_pair
-from tests.pages import DOCS, README, arguments_of, fenced
+from tests.pages import EXAMPLES, README, arguments_of, fenced
 from tests.sites import LOOPBACK, WAIT_S, commands, status_of
 from tests.streamed_data import put, write_texts
 
@@ -66,7 +66,7 @@ def test_the_commands_of_the_readme(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_script_under_torchrun_a_site_that_is_added_and_a_home_that_is_killed(tmp_path):
-    script = fenced(DOCS / "own_project.md", "python")[0].replace("1000", "100000")
+    script = (EXAMPLES / "train.py").read_text().replace("1000", "100000")
     put(tmp_path / "a" / "train.py", script.replace("devices=1", "devices=2"))
     put(tmp_path / "b" / "train.py", script)
     run = tmp_path / "run"

@@ -20,7 +20,7 @@ import yaml
 from dd_lightning.cli import main
 from dd_lightning.records import Account, read_account, read_tape
 from tests.netns.namespaces import ip, unavailable
-from tests.pages import DOCS, fenced
+from tests.pages import EXAMPLES
 from tests.sites import BIN, commands, status_of
 from tests.streamed_data import pair, put, tar_of
 
@@ -185,7 +185,7 @@ def test_one_command_trains_at_three_sites_through_cuts_and_a_kill(world, tmp_pa
 
 
 def test_a_sweep_through_a_tunnel(world):
-    script = fenced(DOCS / "own_project.md", "python")[0]
+    script = (EXAMPLES / "train.py").read_text()
     put(world.disks / "tunnelled" / WORKDIR / "train.py", script)
     sweep = ("-m", "seed=1,2", "hydra.sweep.dir=sweep", "launcher.mirror=mirror")
     sites = {"tunnelled": {"tunnel": True}}

@@ -1,0 +1,17 @@
+"""A Hydra program, which takes the strategy as a setting."""
+
+import hydra
+from hydra.core.config_store import ConfigStore
+from lightning.pytorch.demos.boring_classes import BoringDataModule, DemoModel
+
+TRAINER = {"_target_": "lightning.pytorch.Trainer", "devices": 1, "max_epochs": 1}
+ConfigStore.instance().store("train", {"trainer": {**TRAINER, "strategy": "auto"}})
+
+
+@hydra.main(version_base="1.3", config_path=None, config_name="train")
+def main(config):
+    hydra.utils.instantiate(config.trainer).fit(DemoModel(), BoringDataModule())
+
+
+if __name__ == "__main__":
+    main()
