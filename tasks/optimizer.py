@@ -36,6 +36,8 @@ class OptimizerConfig:
         final_ratio: the last learning rate, as a share of the peak.
         decay_share: share of the steps over which "wsd" decays.
         eps: of AdamW.
+        muon_momentum: the momentum of Muon.
+        muon_nesterov: whether that is Nesterov's momentum.
     """
 
     lr: float = 4e-3
@@ -50,10 +52,16 @@ class OptimizerConfig:
     muon_lr: float = 2e-2
     decay_share: float = 0.2
     eps: float = 1e-8
+    muon_momentum: float = 0.95
+    muon_nesterov: bool = True
 
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
             raise SettingError(f"optimizer.kind is {self.kind!r}, allowed are {KINDS}")
+        if not isinstance(self.muon_nesterov, bool):
+            raise SettingError(
+                f"optimizer.muon_nesterov is {self.muon_nesterov!r}, allowed are true and false"
+            )
         for name in sorted(self.__dataclass_fields__.keys() - {"kind", "schedule"}):
             if not isinstance(value := getattr(self, name), Real):
                 raise SettingError(f"optimizer.{name} is {value!r}, allowed is a number")
@@ -65,7 +73,7 @@ class OptimizerConfig:
         for name in ("warmup_steps", "total_steps", "weight_decay"):
             if getattr(self, name) < 0:
                 raise SettingError(f"optimizer.{name} is {getattr(self, name)!r}, allowed is >= 0")
-        for name in ("beta1", "beta2"):
+        for name in ("beta1", "beta2", "muon_momentum"):
             if not 0 <= getattr(self, name) < 1:
                 raise SettingError(
                     f"optimizer.{name} is {getattr(self, name)!r}, allowed is 0 <= {name} < 1"
@@ -159,6 +167,7 @@ def _muon(
 
     betas, decay = (config.beta1, config.beta2), config.weight_decay
     options = {"lr": config.muon_lr, "adamw_lr": config.lr, "betas": betas, "weight_decay": decay}
+    options |= {"momentum": config.muon_momentum, "nesterov": config.muon_nesterov}
     if matrices is not None and not matrices:
         raise SettingError(
             "optimizer.kind is 'muon', but the model trains no hidden matrix; allowed "

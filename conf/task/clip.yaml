@@ -17,6 +17,7 @@ module:
     kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
     lr: 5e-4                     # of AdamW, at its peak
     muon_lr: ${.lr}              # of Muon, whose steps are then as long as AdamW's
+    muon_momentum: 0.95          # of Muon
     schedule: cosine             # or wsd (warmup, stable, decay), constant
     warmup_steps: 100
     total_steps: 0               # 0: the Trainer's max_steps

@@ -16,6 +16,7 @@ module:
   optimizer:
     kind: adamw                  # or muon: for matrices, with AdamW for the rest
     muon_lr: 2e-2                # of the matrices under kind=muon
+    muon_momentum: 0.95          # of Muon
     lr: 4e-3
     schedule: cosine             # or constant
     warmup_steps: 30

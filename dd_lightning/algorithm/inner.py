@@ -107,6 +107,7 @@ class MuonWithAdamW(Optimizer):
             schedules carry over.
         adamw_lr, betas: of AdamW.
         weight_decay: of the matrices, and of the groups that have none of their own.
+        momentum, nesterov: of Muon. A checkpoint that is loaded brings its own values.
     """
 
     def __init__(
@@ -117,9 +118,18 @@ class MuonWithAdamW(Optimizer):
         adamw_lr: float = 8e-3,
         betas: tuple[float, float] = (0.9, 0.95),
         weight_decay: float = 0.1,
+        momentum: float = 0.95,
+        nesterov: bool = True,
     ) -> None:
+        if not 0 <= momentum < 1:
+            raise SettingError(f"Muon's momentum is {momentum!r}; allowed: 0 <= momentum < 1.")
         self._muon = WideMuon(
-            matrices, lr=lr, weight_decay=weight_decay, adjust_lr_fn="match_rms_adamw"
+            matrices,
+            lr=lr,
+            weight_decay=weight_decay,
+            momentum=momentum,
+            nesterov=nesterov,
+            adjust_lr_fn="match_rms_adamw",
         )
         self._adamw = AdamW(others, lr=adamw_lr, betas=betas, weight_decay=weight_decay)
         super().__init__([*self._muon.param_groups, *self._adamw.param_groups], {})

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from dd_lightning import muon
+from dd_lightning.tasks.optimizer import OptimizerConfig, optimizer_of
 
 pytestmark = pytest.mark.unit
 
@@ -76,6 +77,26 @@ def test_a_checkpoint_continues_it(model):
     train(model, [optimizer], 3, seed=2)
     train(other, [restored], 3, seed=2)
     assert_equal(model, other)
+
+
+@pytest.mark.parametrize("setting", [{"muon_momentum": 0.5}, {"muon_nesterov": False}])
+def test_a_task_sets_the_momentum_and_a_checkpoint_keeps_it(model, setting):
+    def made(module, **given):
+        config = OptimizerConfig(kind="muon", schedule="constant", **given)
+        return optimizer_of(module, config)["optimizer"]
+
+    usual, resumed = copy.deepcopy(model), copy.deepcopy(model)
+    optimizer, restored = made(model, **setting), made(resumed)
+    restored.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    for module, its in ((model, optimizer), (resumed, restored), (usual, made(usual))):
+        train(module, [its], 3)
+    assert_equal(model, resumed)
+    assert not torch.equal(model.block[0].weight, usual.block[0].weight)
+
+
+def test_a_momentum_that_never_moves_is_refused(model):
+    with pytest.raises(ValueError, match="momentum is 1; allowed"):
+        muon(model, momentum=1)
 
 
 def test_what_is_unfrozen_later_is_trained_by_adamw(model):
