@@ -98,7 +98,7 @@ class Downloads:
         coarse = [one for one in run.live if self._leaves_main(one, fragment, now)]
         for member in coarse:
             member.outbox.withdraw(fragment)
-            self.links.of(member).helped.add(fragment)
+            self.links.part(member).kept.add(fragment)
             if not (member.state == JOINING or member.outbox.needed or member.finals):
                 groups[group_of(self.links.of(member).down.allowance)].append(member)
         copies, kept, in_memory = [], set(), self._in_memory(fragment)
@@ -186,8 +186,8 @@ class Downloads:
         }
 
     def _keeps_work(self, member: Member, fragment: int) -> bool:
-        is_helped = fragment in self.links.of(member).helped
-        return is_helped and not self.links.is_stale(member, fragment)
+        is_kept = fragment in self.links.part(member).kept
+        return is_kept and not self.links.is_stale(member, fragment)
 
     # ------------------------------------------------------------------ the merge is done
 
@@ -198,8 +198,8 @@ class Downloads:
         own.receivers = {copy: who for copy, who in own.receivers.items() if copy in plan.traced}
         own.receivers |= {(newest, one.name): one.learners for one in plan.copies}
         for member in contributors:
-            if not self.links.of(member).needs_help and not self.is_coarse(member, fragment):
-                self.links.of(member).helped.discard(fragment)
+            if not self.links.part(member).bits and not self.is_coarse(member, fragment):
+                self.links.part(member).kept.discard(fragment)
 
     def offer(self, member: Member, fragment: int) -> None:
         """Queue the newest version for the learner, unless its downlink skips that one."""

@@ -30,6 +30,7 @@ from dd_lightning.protocol.messages import (
     Pull,
     Released,
 )
+from dd_lightning.protocol.participation import upload_bits
 from dd_lightning.protocol.planned import WAITING, PlannedLearners
 from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.room import is_small
@@ -167,7 +168,7 @@ class RunEnding:
             if fresh and now < final.asked_s + patience:
                 continue
             self.rounds.release_thin(member, fragment)
-            bits = run.links.bits(member, fragment)
+            bits = upload_bits(run, member, fragment)
             held = bits or fragment in member.held_pull
             is_kept = bits or self.rounds.will_keep(fragment, member.versions[fragment])
             pull = Pull(

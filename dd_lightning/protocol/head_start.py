@@ -2,7 +2,7 @@
 
 A learner answers a pull at the end of its step, and loses what it trains between that copy and the
 merge. So a round asks each learner as late as lets its answer arrive with the slowest one's. That
-serves slow machines, and the thin and long links of `links.py`.
+serves slow machines, and the thin and long links of `participation.py`.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dd_lightning.protocol.link_plan import MOST_LEAD
-from dd_lightning.protocol.links import SLOW
 from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.participation import SLOW
 from dd_lightning.protocol.run_state import RunState
 
 LEAST_STEPS = 3  # that a learner makes in H of the run's, to be waited for
@@ -27,8 +27,8 @@ def slow_ones(run: RunState, members: Sequence[Member]) -> list[Member]:
         one
         for one in members
         if _step_s(one) <= most_s
-        if (waits_for_steps and least_s < _step_s(one) and not links.of(one).needs_help)
-        or (links.of(one).needs_help and _lead_s(run, one) <= MOST_LEAD * links.cycle_s)
+        if (waits_for_steps and least_s < _step_s(one) and not links.part(one).bits)
+        or (links.part(one).bits and _lead_s(run, one) <= MOST_LEAD * links.cycle_s)
     ]
 
 
@@ -43,20 +43,24 @@ def answers_at(run: RunState, members: Sequence[Member], now: float) -> float:
     for one in slow_ones(run, members):
         ends_s = one.stepped_s + _step_s(one)  # its present step, as the syncer will hear of it
         ends_s += _step_s(one) * (now < ends_s < now + one.rtt_s)
-        if run.links.of(one).needs_help:
-            ends_s = max(ends_s, now + one.rtt_s) + run.links.lead_s(one) - one.rtt_s
+        if run.links.part(one).bits:
+            ends_s = max(ends_s, now + one.rtt_s) + _travel_s(run, one) - one.rtt_s
         times.append(ends_s)
     return max(times)
 
 
 def asked_at(run: RunState, member: Member, answers_s: float) -> float:
     """Return when a pull has to leave, to be answered within the step before `answers_s`."""
-    travel_s = run.links.lead_s(member) if run.links.adapts else member.rtt_s
-    return answers_s - _step_s(member) - travel_s
+    return answers_s - _step_s(member) - _travel_s(run, member)
 
 
 def _lead_s(run: RunState, member: Member) -> float:
-    return _step_s(member) + (run.links.lead_s(member) if run.links.of(member).needs_help else 0)
+    return _step_s(member) + (_travel_s(run, member) if run.links.part(member).bits else 0)
+
+
+def _travel_s(run: RunState, member: Member) -> float:
+    lead_s = run.links.part(member).lead_s
+    return member.rtt_s if lead_s is None else lead_s
 
 
 def _step_s(member: Member) -> float:

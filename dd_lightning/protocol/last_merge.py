@@ -64,7 +64,7 @@ class LastMerge(SyncerPlugin):
         if not (self.is_due or run.quiet(self._now)):
             return False
         members = [one for one in run.in_state(TRAINING, FINISHING) if not one.released]
-        link, thin = links.of(member), sum(links.of(one).is_thin for one in members)
+        link, thin = links.of(member), sum(links.part(one).takes_turns for one in members)
         if 2 * thin > len(members) and link.up.allowance.share == link.down.allowance.share == 1:
             return False  # most of the last work is worth a wait of less than H steps
         return links.holds_up(member, members)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import NamedTuple
 
@@ -63,6 +64,27 @@ FULL = Allowance()
 _SHARES = (1.0, 5 / 6, 3 / 4, 2 / 3, 3 / 5, 1 / 2, 2 / 5)
 _RARE_SHARES = tuple(1 / rounds for rounds in (3, 4, 5, 6, 8, 10, 12, 16, 24, 32))
 LADDER = (FULL, Allowance(2), *(Allowance(1, share) for share in _SHARES + _RARE_SHARES))
+
+
+@dataclass(frozen=True, slots=True)
+class Participation:
+    """How one learner takes part in a round (`participation.py`). The default is the ordinary way.
+
+    Attributes:
+        bits: if above 0, the learner gets a head start, and uploads only its own work in so many
+            bits, whichever version it holds.
+        lead_s: how long before its answer is due its pull leaves, apart from its step. None stands
+            for one round trip.
+        takes_turns: whether a round may go without it, to spare its link.
+        weight: the factor of its weight in a merge.
+        kept: the fragments whose new versions it applies by rebasing its unmerged work on them.
+    """
+
+    bits: int = 0
+    lead_s: float | None = None
+    takes_turns: bool = False
+    weight: float = 1.0
+    kept: set[int] = field(default_factory=set)
 
 
 def allowance_for(full_s: float, interval_s: float, before: Allowance = FULL) -> Allowance:

@@ -21,12 +21,11 @@ LEAST_WEIGHT = 0.01
 def warm_up_of(run: RunState) -> WarmUp:
     """Return how the warm-up changes the next merge. It needs a learner with a good link."""
     members = run.in_state(TRAINING, PAUSED)
-    thin = sorted(one.learner for one in members if run.links.of(one).is_thin)
+    weights = {one.learner: run.links.part(one).weight for one in members}
+    thin = [learner for learner, weight in weights.items() if weight < 1]
     if len(thin) in (0, len(members)):
         return WarmUp()
-    weight = weight_at(run.progress, run.config.algorithm.sync_every, run.max_steps)
-    if weight == 1:
-        return WarmUp()
+    weight = max(weights[learner] for learner in thin)
     learners = max(run.config.learners or 0, len(members)) - len(thin) * (1 - weight)
     return WarmUp(tuple(thin), weight, _gain_ratio(run.config, learners))
 

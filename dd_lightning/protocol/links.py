@@ -1,9 +1,7 @@
 """Measures each learner's link, and gives it the bits and turns of `link_plan.py`.
 
-A learner *needs help* if its link is thin or long, or its machine slow. It is then asked before the
-others (`head_start.py`), it uploads only its own work, whichever version it holds, and it keeps its
-unmerged work when new global weights arrive. Links are measured in every run, but only
-`algorithm.codec=auto` acts on that during training.
+Links are measured in every run, but only `algorithm.codec=auto` acts on that during training.
+`participation.py` decides what follows for the rounds.
 """
 
 from __future__ import annotations
@@ -22,10 +20,10 @@ from dd_lightning.protocol.link_plan import (
     FULL,
     FULL_BITS,
     LEAST_S,
-    MOST_LEAD,
     RETURN_USE,
     WHOLE_BITS,
     Allowance,
+    Participation,
     allowance_for,
     cost,
     round_interval_s,
@@ -40,7 +38,6 @@ RAMP_TRIPS = 16  # round trips that TCP's slow start may take, on a new or idle 
 FIRST_WINDOW_BYTES = 14_600  # so much TCP sends at once, without a slow start
 IDLE_S = 0.2  # Linux's least retransmission timeout: after a longer pause, TCP may start anew
 FADE = 0.99  # of a link's margin stays with each upload that does not need it
-SLOW = 1.5  # a machine is slow if its step takes so many times as long as the others'
 ALIKE = 2.0  # links whose speeds differ by less than this factor wait for each other
 RETRY_CYCLES = 16  # merges of each fragment, after which a doubtful measurement is made anew
 MOST_NOTES = 6  # about one learner's link; the tape and the status have every change
@@ -96,8 +93,7 @@ class Link:
 
     up: Direction = field(default_factory=Direction)
     down: Direction = field(default_factory=Direction)
-    needs_help: bool = False
-    helped: set[int] = field(default_factory=set)  # fragments of which it may hold kept work
+    part: Participation = field(default_factory=Participation)
     rests_until_s: float = -math.inf  # after a late upload it skips turns, so that its queue drains
     notes: int = 0
     least_rtt_s: float = math.inf
@@ -112,11 +108,6 @@ class Link:
         self.least_rtt_s = min(self.least_rtt_s, rtt_s or math.inf)
         is_cause = direction.allowance != FULL and ALIKE**2 * direction.seconds(1) >= self.full_s
         return min(rtt_s, self.least_rtt_s) if is_cause else rtt_s
-
-    @property
-    def is_thin(self) -> bool:
-        """Whether either direction is limited to fewer than 4 bits, or to only some rounds."""
-        return (self.up.allowance, self.down.allowance) != (FULL, FULL)
 
     @property
     def full_s(self) -> float:
@@ -158,6 +149,10 @@ class Links:
         if member.learner not in self._links:
             self._links[member.learner] = Link()
         return self._links[member.learner]
+
+    def part(self, member: Member) -> Participation:
+        """Return how that learner takes part in the rounds."""
+        return self.of(member).part
 
     @property
     def adapts(self) -> bool:
@@ -242,11 +237,11 @@ class Links:
         needed_s = round_interval_s(planned_s, links_s, self.run.config.quorum)
         return needed_s if needed_s > planned_s else 0.0
 
-    def plan(self, now: float) -> None:
-        """Bring all allowances up to date with the measurements."""
+    def fit_allowances(self, now: float) -> bool:
+        """Bring all allowances up to date with the measurements; False where none are given."""
         run = self.run
         if not self.adapts or not self.planned_s:
-            return
+            return False
         if run.step_s:
             self._step_s.add(run.step_s)
         patience = max(2 * SAMPLES, len(run.versions))
@@ -265,14 +260,7 @@ class Links:
                 one.allow(allowance_for(full_s, self.interval_s, one.allowance), patience)
             if link.fields() != before:
                 self._announce(member, link, before, now)
-        nearest_s = min(map(self.travel_s, active), default=0.0)
-        grace_s = max(2 * LEAST_S, (run.config.algorithm.grace_cap_steps - 1) * self.step_s)
-        for member in run.live:
-            is_far = self.travel_s(member) > nearest_s + grace_s
-            is_slow = (
-                member.pace.step_s > SLOW * run.step_s > 0 and run.config.algorithm.shares_clock
-            )
-            self.of(member).needs_help = self.of(member).is_thin or is_far or is_slow
+        return True
 
     def _least_down_s(self, member: Member, now: float) -> float:
         """Return a lower bound on an unmeasured downlink's seconds for a 4-bit fragment.
@@ -293,16 +281,6 @@ class Links:
         up = self.of(member).up
         return member.rtt_s + up.turn_s + up.allowance.queued_rounds * self.interval_s
 
-    def lead_s(self, member: Member) -> float:
-        """Return how long before its answer is due a learner's pull leaves, apart from its step.
-
-        The margin covers jitter and TCP's slow start. Without it a late link would rest, begin
-        slowly after the rest, and be late again.
-        """
-        travel_s, link = self.travel_s(member), self.of(member)
-        room_s = MOST_LEAD * self.cycle_s - travel_s - 2 * (member.steps.value or 0.0)
-        return travel_s + (max(0.0, min(link.margin_s, room_s)) if link.needs_help else 0.0)
-
     def _announce(
         self, member: Member, link: Link, before: Mapping[str, float], now: float
     ) -> None:
@@ -320,41 +298,10 @@ class Links:
 
     # ------------------------------------------------------------------ turns
 
-    def roster(self, members: Sequence[Member], number: int, now: float) -> list[Member]:
-        """Return those of these learners whose turn it is in the round with this number."""
-        fragment = self.run.book.fragment_of(number)
-        for member in members:
-            if self.of(member).needs_help:
-                self.of(member).helped.add(fragment)
-        if fragment in self.run.reanchor:  # uploads are whole then, and the round waits for them
-            return [m for m in members if not (self.of(m).is_thin and self.holds_up(m, members))]
-        # Learners' turns are offset from each other, so that every round gets some of them.
-        skipped = [
-            one for one in members if self._skips(one, fragment, number + one.data_slot, now)
-        ]
-        asked = {one.learner for one in members} - {one.learner for one in skipped}
-        for one in sorted(skipped, key=lambda m: (self.is_stale(m, fragment), self.of(m).full_s)):
-            # A quorum is asked in any case. Stale work is taken only if no better is to come.
-            can_wait = self.is_stale(one, fragment) and self.run.in_state(PAUSED)
-            if len(asked) < self.run.config.quorum and not can_wait:
-                asked.add(one.learner)
-        return [one for one in members if one.learner in asked]
-
     def holds_up(self, member: Member, members: Sequence[Member]) -> bool:
         """Whether a quorum of these learners have much faster links than this one."""
         faster = [one for one in members if ALIKE * self.of(one).full_s < self.of(member).full_s]
         return len(faster) >= self.run.config.quorum
-
-    def _skips(self, member: Member, fragment: int, number: int, now: float) -> bool:
-        link, run = self.of(member), self.run
-        if not link.is_thin:
-            return False
-        if self.is_stale(member, fragment):
-            return True
-        applied, newest = member.versions[fragment], run.versions[fragment]
-        if any(applied < one < newest for one in member.outbox.versions(fragment)):
-            return True  # it would hear of two merges in the wrong order
-        return now < link.rests_until_s or not link.up.allowance.has_turn(number, len(run.versions))
 
     def was_late(self, member: Member, by_s: float, now: float) -> None:
         """Let an uplink rest for as long as it is behind."""
@@ -368,19 +315,11 @@ class Links:
             epoch != run.epoch or run.versions[fragment][1] - held > run.config.algorithm.max_stale
         )
 
-    def bits(self, member: Member, fragment: int) -> int:
-        """Return the bits per element for the learner's next upload; 0 means an ordinary upload."""
-        link = self.of(member)
-        is_helped = link.needs_help or fragment in link.helped
-        if not is_helped or fragment in self.run.reanchor or fragment in member.held_pull:
-            return 0
-        return link.up.allowance.bits if member.versions[fragment][0] == self.run.epoch else 0
-
     # ------------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, list[float | None]]:
         """Return each thin link's `full_s` up and down, so that a restarted syncer knows them."""
-        thin = {name: one for name, one in self._links.items() if one.is_thin}
+        thin = {name: one for name, one in self._links.items() if one.part.takes_turns}
         return {name: [one.up.full_s, one.down.full_s] for name, one in thin.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dd_lightning.algorithm import contribution_weight
+from dd_lightning.protocol import participation
 from dd_lightning.protocol.actions import Forget, Merge, MergeResult
 from dd_lightning.protocol.downloads import KEPT_CHANGES, Downloads
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
@@ -80,9 +81,10 @@ class Rounds:
         answers_s = now if fragment in run.reanchor else answers_at(run, asked, now)
         for member in asked:
             self.release_thin(member, fragment)
-        asked = run.links.roster(asked, number, now)
+        asked = participation.roster(run, asked, number, now)
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
-        round_.bits = {one.learner: n for one in asked if (n := run.links.bits(one, fragment))}
+        bits = {one.learner: participation.upload_bits(run, one, fragment) for one in asked}
+        round_.bits = {learner: count for learner, count in bits.items() if count}
         round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
             if (at_s := asked_at(run, member, answers_s)) <= now:
@@ -152,7 +154,7 @@ class Rounds:
     def release_thin(self, member: Member, fragment: int) -> None:
         """A learner that was away would upload all that it holds before it gets new weights. Over a
         thin link that takes too long, and it keeps its work anyway."""
-        if self.run.links.of(member).is_thin and fragment not in self.run.reanchor:
+        if self.run.links.part(member).takes_turns and fragment not in self.run.reanchor:
             member.held_pull.discard(fragment)
             if fragment in member.withheld and self.run.links.is_stale(member, fragment):
                 self.downloads.offer(member, fragment)

@@ -86,9 +86,7 @@ class Round:
     closed_s: float | None = None
     grace_from_s: float | None = None  # no grace window begins before the head start is over
     void: list[str] = field(default_factory=list)  # whose early contribution it cannot take
-    bits: dict[str, int] = field(
-        default_factory=dict
-    )  # `Pull.bits` of the learners that are helped
+    bits: dict[str, int] = field(default_factory=dict)  # each `Pull.bits` above 0
 
     @property
     def key(self) -> RoundKey:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 from dd_lightning.algorithm import in_flight_bound
+from dd_lightning.protocol import participation
 from dd_lightning.protocol.head_start import head_start_s
 from dd_lightning.protocol.members import (
     GONE,
@@ -39,7 +40,7 @@ class Schedule:
         self._keep_places(now)
         while self._next_is_due(now):
             self.opened_s = now
-            self.run.links.plan(now)
+            participation.plan(self.run, now)
             self.rounds.open(now, self.run.training)
             self._keep_places(now)
             self._set_clocks()
@@ -114,7 +115,7 @@ class Schedule:
         return needs_places_ahead(self.run) or all(
             self.room.has_place(member, number, self.rounds.lacks_base(member, fragment))
             for member in self.run.training
-            if not self.run.links.of(member).needs_help
+            if not self.run.links.part(member).bits
         )
 
     def _may_start(self, now: float) -> bool:
@@ -181,10 +182,10 @@ class Schedule:
             return fragments  # no learner runs more than `overlap` steps ahead
         training = run.training
         merged = [member for member in training if not member.is_left_out] or training
-        unhelped = [member for member in merged if not run.links.of(member).needs_help]
-        transfers = sorted(member.transfer_s for member in unhelped)
+        ordinary = [member for member in merged if not run.links.part(member).bits]
+        transfers = sorted(member.transfer_s for member in ordinary)
         return in_flight_bound(
-            median_rho(unhelped or merged),
+            median_rho(ordinary or merged),
             median_step(training),
             (run.grace.spent.value or 0.0) + head_start_s(run, training),
             transfers[len(transfers) // 2] if transfers else 0.0,

@@ -70,7 +70,7 @@ class Stalls:
         config = self.run.config
         patience_s = max(config.timeouts.round, PATIENCE * (member.rho_s or 0.0))
         link = self.run.links.of(member)
-        if link.is_thin:  # it may have to download the whole model before its next turn
+        if link.part.takes_turns:  # it may have to download the whole model before its next turn
             patience_s += link.down.seconds(cost(WHOLE_BITS) * len(self.run.versions))
         steps = (member.step - since.step) * link.up.allowance.share
         return since.trained_s >= patience_s and steps >= STALL_H * config.algorithm.sync_every

@@ -139,7 +139,7 @@ def test_a_link_that_recovers_gets_the_main_copy_again():
     change_link(fleet, 20, "1", 3.0, 3.0)
     change_link(fleet, 80, "1", 0.2, 0.2)
     assert link_of(fleet.run(79), "1").down.allowance == Allowance(1)
-    assert not link_of(fleet.run(), "1").is_thin and not link_of(fleet, "1").helped
+    assert not link_of(fleet.run(), "1").part.takes_turns and not link_of(fleet, "1").part.kept
     assert fleet.lives[1].together and fleet.share_merged("1") > 0.75
 
 
@@ -209,7 +209,10 @@ def test_overhead_does_not_keep_a_link_thin_after_a_busy_spell():
     for spec in fleet.specs.values():
         spec.step_s, spec.latency = 0.1, 0.0
     change_link(fleet, 2, "1", 0.06, 0.01)
-    assert link_of(fleet.run(5), "1").is_thin and not link_of(fleet.run(), "1").is_thin
+    assert (
+        link_of(fleet.run(5), "1").part.takes_turns
+        and not link_of(fleet.run(), "1").part.takes_turns
+    )
 
 
 def test_a_restarted_syncer_does_not_wait_for_a_thin_uplink():
