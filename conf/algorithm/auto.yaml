@@ -8,4 +8,5 @@ sync_every: auto  # the same
 merge: auto  # adaptive; it whitens under Adam, in the widest strips that the syncer has time for
 apply: auto  # overwrite; mix where that would lose more than H/5 steps
 codec: auto  # int4 on good links; fewer bits, then turns, on thin ones
+peer_state: auto  # a joiner warms up if a peer's optimizer state would take over H steps to come
 outer: {lr: auto, momentum: auto}  # from 1 and 0 toward about 0.2 and 0.9, as the run gets longer

@@ -25,3 +25,4 @@ on_lost_quorum: degrade  # fewer than K learners are left: degrade (K shrinks to
 max_norm_ratio: 5  # the guard refuses updates so many times the usual size; null: off
 max_stale: 20  # a returning learner that missed more merges loads the global model at once
 clock: run  # what schedules and the end follow: run (its progress) | own (each learner's steps)
+peer_state: always  # whether a joiner takes a peer's optimizer state: always | never (it warms up instead) | auto (where that is quick)

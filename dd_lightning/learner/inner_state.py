@@ -55,6 +55,7 @@ from dd_lightning.protocol import (
     TransferError,
     Welcome,
 )
+from dd_lightning.protocol.donations import TAKES_LONG
 
 log = logging.getLogger(__name__)
 
@@ -469,6 +470,9 @@ class InnerExchange:
     def _without(self, reason: str) -> None:
         self.waiting, self._assembly = False, None
         self._state.unstage()
+        if reason == TAKES_LONG:
+            log.info("this learner begins with an empty inner optimizer: %s", reason)
+            return
         warnings.warn(
             f"this learner begins with an empty inner optimizer: {reason}. To keep its own over "
             "a restart, use ModelCheckpoint(dirpath=FOLDER, save_last=True) with a folder of this "

@@ -80,7 +80,7 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class RelayState:
-    """Send a piece of a donor's state on to `session`, after any fragment that waits for it."""
+    """Send a piece of a donor's state on to `session`, before any fragment that waits for it."""
 
     session: str
     message: StateChunk

@@ -42,6 +42,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "merge": AUTO,
         "apply": AUTO,
         "codec": AUTO,
+        "peer_state": AUTO,
         "outer": {"lr": AUTO, "momentum": AUTO},
     },
     # the paper's but for grace rule and codec, for long runs: the values of `AlgorithmConfig`
@@ -73,6 +74,7 @@ APPLY_MODES = (AUTO, "overwrite", "rebase", "mix")
 GRACE_RULES = ("lateness", "paper", "none")
 WAIT_MODES = ("never", "overlap")
 CLOCKS = ("run", "own")
+PEER_STATE = (AUTO, "always", "never")
 LOST_QUORUM = ("degrade", "wait")
 # what learners keep to once they have joined, so that a resumed run cannot change it
 OF_LEARNERS = ("sync_every", "overlap", "apply", "mix_alpha", "wait", "codec", "local_tensors")
@@ -131,6 +133,8 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     max_norm_ratio: float | None = 5.0  # the guard; None: off
     max_stale: int = 20  # merges behind after which a returning learner takes Θ at once
     clock: str = "run"  # what schedules and the end follow: the run's progress | own steps
+    # whether a joiner takes a peer's optimizer state: always | never | auto (where that is quick)
+    peer_state: str = "always"
 
     def __post_init__(self) -> None:
         for spec in (self.merge, self.codec, self.fragmentation):
@@ -149,6 +153,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             ("apply", APPLY_MODES),
             ("wait", WAIT_MODES),
             ("clock", CLOCKS),
+            ("peer_state", PEER_STATE),
             ("on_lost_quorum", LOST_QUORUM),
             ("weights", WEIGHTS),
         ):

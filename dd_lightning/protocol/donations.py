@@ -6,6 +6,9 @@ the same optimizer. The state travels in pieces over the syncer, which keeps non
 receiver acknowledges them, and the donor is at most a window of them ahead. When donor, receiver or
 a link dies, that transfer is lost, and another donor begins anew.
 
+Under `algorithm.peer_state=auto`, a state that would take long to come is not sent. The joiner then
+begins with an empty optimizer, and warms up its learning rate (`learner/rates.py`).
+
 Here are the pieces, the learner's part (`StateLink`) and the syncer's (`Donations`). How a state is
 read from an optimizer and put into one is in `learner/inner_state.py`.
 """
@@ -21,7 +24,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from dd_lightning.protocol.actions import RelayState
+from dd_lightning.protocol.config import AUTO
+from dd_lightning.protocol.layout import SMALL_MODEL
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
+from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import (
     DonateState,
@@ -57,6 +63,8 @@ SIZES = {
     "int8": 1, "uint8": 1, "bool": 1,
 }  # fmt: skip
 NOBODY = "no learner in training has the same inner optimizer"
+TAKES_LONG = "a peer's state would take longer to come than a warm-up of the learning rate"
+MOMENTS = 2  # float32 tensors that Adam keeps for each parameter
 
 
 class TransferError(ValueError):
@@ -377,6 +385,7 @@ class Donations(SyncerPlugin):
         donated = member.join.wants_state and self.run.initialized and member.start_step > 0
         if member.pace.begins_at is not None and member.pace.begins_at == member.join.max_steps:
             donated = False  # it has no step left
+        donated = donated and self.run.config.algorithm.peer_state != "never"
         member.join_row_waits = donated
         return {"donated": donated}
 
@@ -448,14 +457,14 @@ class Donations(SyncerPlugin):
             if waiting.transfer is not None:
                 if not self._donates(waiting.transfer):
                     self._another(waiting, "the donor is gone", now)
-                elif now >= waiting.since_s + self._patience_s:
-                    self._another(waiting, f"no progress for {self._patience_s:g} s", now)
+                elif now >= waiting.since_s + (patience_s := self._patience_s(waiting)):
+                    self._another(waiting, f"no progress for {patience_s:g} s", now)
             if waiting.transfer is None:
                 self._begin(waiting, now)
 
     def deadlines(self) -> list[float]:
         """When `after_event` is needed next."""
-        return [waiting.since_s + self._patience_s for waiting in self.receivers.values()]
+        return [one.since_s + self._patience_s(one) for one in self.receivers.values()]
 
     @property
     def window(self) -> int:
@@ -463,10 +472,17 @@ class Donations(SyncerPlugin):
         chunks = min(max(4 * max(self.run.elements) // CHUNK_BYTES, WINDOW), LARGEST_WINDOW)
         return max(2, chunks // STAND_IN_CHUNKS) if self.run.config.stands_for else chunks
 
-    @property
-    def _patience_s(self) -> float:
-        """A donor begins its copy after the step that it is in, and has it a step later."""
-        return max(self.run.config.timeouts.donor, 3 * (median_step(self.run.training) or 0.0))
+    def _patience_s(self, waiting: Receiver) -> float:
+        """Return for how long a transfer may make no progress.
+
+        A donor begins its copy after the step that it is in, and has it a step later. A relayed
+        chunk may queue behind a whole fragment on the receiver's link, which is no donor's fault.
+        """
+        run, transfer = self.run, waiting.transfer
+        patience_s = max(run.config.timeouts.donor, 3 * (median_step(run.training) or 0.0))
+        if transfer is None or transfer.relayed == transfer.acknowledged:
+            return patience_s
+        return patience_s + run.links.of(waiting.member).down.seconds(cost(WHOLE_BITS))
 
     def close(self) -> None:
         """The run is over."""
@@ -486,7 +502,9 @@ class Donations(SyncerPlugin):
         able = self._best_connected([m for m in able if m.learner not in waiting.failed] or able)
         busy = {w.transfer.donor.learner for w in self.receivers.values() if w.transfer is not None}
         free = [m for m in able if m.learner not in busy]
-        if free:
+        if self._takes_long(waiting.member, able):
+            self._give_up(waiting, TAKES_LONG)
+        elif free:
             chosen = min(free, key=lambda m: (*self._given.get(m.learner, (0, 0)), m.learner))
             number = next(self._numbers)
             count = self._given.get(chosen.learner, (0, 0))[0]
@@ -496,10 +514,21 @@ class Donations(SyncerPlugin):
             self._ask(waiting.transfer)
         elif able:
             return  # each is donating; a transfer without progress ends
-        elif now >= waiting.since_s + self._patience_s or not any(
+        elif now >= waiting.since_s + self._patience_s(waiting) or not any(
             self._may_donate_soon(m, optimizer) for m in others
         ):
             self._give_up(waiting, NOBODY)
+
+    def _takes_long(self, receiver: Member, donors: list[Member]) -> bool:
+        """Whether, under `peer_state=auto`, the transfer would outlast a warm-up of H steps."""
+        run, links, algorithm = self.run, self.run.links, self.run.config.algorithm
+        _, syncers = run.config.part
+        may_warm_up = algorithm.peer_state == AUTO and algorithm.shares_clock
+        if not may_warm_up or syncers * sum(run.elements) <= SMALL_MODEL:
+            return False
+        size = MOMENTS * cost(WHOLE_BITS) * len(run.elements) * syncers
+        up_s = min((links.of(one).up.seconds(size) for one in donors), default=0.0)
+        return max(up_s, links.of(receiver).down.seconds(size)) > links.cycle_s
 
     def _best_connected(self, donors: list[Member]) -> list[Member]:
         """Return the donors whose uplink is about as fast as the best. Waiting for one of them is

@@ -32,6 +32,7 @@ from dd_lightning.protocol.messages import TensorInfo
 
 LEAST_RATE = 50e6 / 8  # bytes a second, that a link is expected to have for the first values
 THINNEST_RATE = 2e6 / 8  # bytes a second, below which a learner gives up on its first weights
+SMALL_MODEL = 16_000_000  # elements that take 10 s at `LEAST_RATE`: a joiner simply waits for them
 
 
 def whole_state_s(elements: int) -> float:

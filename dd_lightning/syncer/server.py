@@ -82,8 +82,9 @@ FAREWELL_S = 0.5  # after the end, for learners to read it and to close
 class SendQueue:
     """What the connections have not taken yet: each takes one payload at a time.
 
-    Fragments go first, the newest version of each; then pieces of a donor's state, of which the
-    donor's window bounds the number. What waits for several sessions is in memory once.
+    Pieces of a donor's state go first, since their receiver does not train before it has them. The
+    donor's window bounds their number. Then fragments go, the newest version of each. What waits
+    for several sessions is in memory once.
     """
 
     def __init__(self, channel: SyncerChannel) -> None:
@@ -97,7 +98,7 @@ class SendQueue:
         self._flush(session)
 
     def relay(self, session: str, message: StateChunk, data: memoryview) -> None:
-        """Send when no fragment waits for the session."""
+        """Send before any fragment that waits for the session."""
         waiting = self._relayed.setdefault(session, deque())
         if waiting and waiting[0][0].transfer != message.transfer:
             waiting.clear()  # of a donor that was given up
@@ -115,18 +116,18 @@ class SendQueue:
         self._relayed.pop(session, None)
 
     def _flush(self, session: str) -> None:
-        waiting = self._waiting.get(session, {})
-        for fragment, (message, published) in list(waiting.items()):
-            if not self._channel.send(session, message, published.data):
-                return
-            del waiting[fragment]
-        self._waiting.pop(session, None)
         chunks = self._relayed.get(session, deque())
         while chunks:
             if not self._channel.send(session, *chunks[0]):
                 return
             chunks.popleft()
         self._relayed.pop(session, None)
+        waiting = self._waiting.get(session, {})
+        for fragment, (message, published) in list(waiting.items()):
+            if not self._channel.send(session, message, published.data):
+                return
+            del waiting[fragment]
+        self._waiting.pop(session, None)
 
 
 class SyncerServer:
