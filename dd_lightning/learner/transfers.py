@@ -30,14 +30,12 @@ from torch import Tensor
 
 from dd_lightning.algorithm import large_empty
 from dd_lightning.errors import SettingError
+from dd_lightning.learner.machine import MOST_OF_MODEL, piece_size
 
 log = logging.getLogger(__name__)
 
 MOST_STAGED = 2  # fragments of Θ that wait on the device for their boundary
 MOST_LEAVING = 6  # copies from the device in pinned memory: what two boundaries of `rebase` make
-SMALL = 1 << 20  # elements: a fragment of no more is always whole on the device
-MOST_OF_MODEL, MOST_OF_DEVICE = 1 / 3, 1 / 32  # that a larger one may be, as float32
-PIECES = 24  # of the model, in which it moves otherwise
 LONGEST_S = 60.0  # bound on the wait for the one tensor that another thread is copying
 READY_BLOCKS = 3  # of pinned memory, of the largest fragment's size, before the first step
 CPU = torch.device("cpu")
@@ -49,15 +47,6 @@ class Event(Protocol):
 
     def query(self) -> bool: ...
     def synchronize(self) -> None: ...
-
-
-def piece_size(fragment: float, model: float, device_bytes: float) -> int | None:
-    """None where a fragment of so many elements may be whole on the device, several times over.
-    Else how many elements move at a time, while training waits."""
-    most = int(MOST_OF_DEVICE * device_bytes / torch.float32.itemsize)
-    if fragment <= min(most, max(SMALL, MOST_OF_MODEL * model)):
-        return None
-    return min(most, math.ceil(model / PIECES))
 
 
 class Accelerator:

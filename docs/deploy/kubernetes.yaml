@@ -52,7 +52,8 @@ spec:
                   ports:
                     - {containerPort: 29400}
                     - {containerPort: 9400, name: metrics}
-                  startupProbe: {httpGet: {path: /healthz, port: metrics}, failureThreshold: 30}
+                  startupProbe:  # six hours: a resumed run may first fetch its checkpoint from the mirror
+                    {httpGet: {path: /healthz, port: metrics}, failureThreshold: 2160}
                   livenessProbe:  # ten minutes: the report is made after the syncer has ended
                     {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 10, failureThreshold: 60}
                   resources: {requests: {cpu: "9", memory: 32Gi}}  # for a billion parameters

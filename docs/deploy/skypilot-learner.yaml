@@ -3,6 +3,8 @@ name: dd-learner
 num_nodes: 2
 resources:
   accelerators: H100:8
+  cpus: 32+  # with the memory, for a billion parameters; `dd-lightning estimate` gives yours
+  memory: 256+
   use_spot: true
   job_recovery: {strategy: EAGER_NEXT_REGION, max_restarts_on_errors: 20}
 envs: {SITE: null, ADDRESS: null, DD_RETURNS: "true"}

@@ -3,8 +3,9 @@
 name: dd-syncer
 resources:
   infra: aws/eu-west-1
-  cpus: 9+  # with the memory, for a billion parameters
+  cpus: 9+  # these three are for a billion parameters; `dd-lightning estimate` gives yours
   memory: 32+
+  disk_size: 256  # GB: the checkpoints, and 100 for the system and the records
   ports: [29400]
 file_mounts:
   ~/wheels: ./wheels  # from `pip wheel`, see README.md

@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.lab.simulate.estimate import gpu_memory_of
-from dd_lightning.learner import transfers
+from dd_lightning.learner.machine import gpu_memory_of
+from dd_lightning.learner import machine
 from dd_lightning.learner.transfers import MOST_LEAVING
 from tests.gpu.devices import events_are_prompt, on_gpu
 from tests.gpu.learners import Net, fit, syncer
@@ -28,7 +28,7 @@ def test_copies_that_a_learner_keeps_do_not_stay_in_pinned_memory():
 
 
 def trained_in_pieces(**options):
-    transfers.SMALL = 0
+    machine.SMALL = 0
     return trained(**options)
 
 

@@ -96,4 +96,4 @@ def test_a_job_asks_for_what_the_model_needs_unless_the_user_says():
     for own in ({"cpus_per_task": 4, "mem": "9G"}, {"mem_per_cpu": "4G"}, {"mem": None}):
         assert asked(parameters=1e9, syncer=own) == own
     values = resolved("launcher=ray", "merge_threads=3")
-    assert asked(parameters=1e9) == {"num_cpus": 4, "memory": 41_500_000_000}
+    assert asked(parameters=1e9) == {"num_cpus": 4, "memory": pytest.approx(41.2e9, rel=0.01)}

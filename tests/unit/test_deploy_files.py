@@ -15,6 +15,9 @@ from jsonschema import Draft202012Validator
 from dd_lightning.lab.commands.run import to_overrides
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.site_settings import with_sites
+from dd_lightning.learner.machine import CPUS_PER_GPU, node_memory
+from dd_lightning.protocol import SyncerConfig
+from dd_lightning.syncer.machine import request_for
 from tests.pages import DOCS, ROOT
 from tests.unit.test_launch_settings import resolved
 
@@ -66,6 +69,24 @@ def test_skypilot(role):
     assert "~/wheels" in file["file_mounts"] and "~/wheels/" in file["setup"]
     assert "dd-lightning" not in file["setup"]  # on PyPI that name is not ours
     assert faults({**file, "run_": ""}, own["task"]) != []
+
+
+def test_the_files_ask_for_what_a_billion_parameters_need():
+    config = SyncerConfig.load({"learners": 4})
+    request = request_for(config, 1e9, thin_groups=1)
+    syncer = (request.cores, request.memory_bytes)
+    learner = (8 * CPUS_PER_GPU, node_memory(config.algorithm, 1e9, "gpu", ranks=8))
+    for name, needs in {
+        "kubernetes.yaml": [syncer, learner],
+        "kubernetes-learner.yaml": [learner],
+        "skypilot-syncer.yaml": [syncer],
+        "skypilot-learner.yaml": [learner],
+    }.items():
+        asked = re.findall(r'cpus?: "?(\d+).*?\s+memory: (\d+)', (DEPLOY / name).read_text())
+        for (cores, gibibytes), (its_cores, its_bytes) in zip(asked, needs, strict=True):
+            assert int(cores) == its_cores and 1 <= int(gibibytes) * 2**30 / its_bytes < 1.25, name
+    disk = yaml.safe_load((DEPLOY / "skypilot-syncer.yaml").read_text())["resources"]["disk_size"]
+    assert disk >= request.disk_bytes / 1e9 + 100
 
 
 def test_the_dockerfile():

@@ -29,14 +29,14 @@ from dd_lightning.lab.simulate import (
     estimate_run,
     simulate_fleet,
 )
-from dd_lightning.lab.simulate.estimate import DEFAULT_GPU_MEMORY_BYTES
+from dd_lightning.learner.machine import CPUS_PER_GPU, DEFAULT_GPU_MEMORY_BYTES, node_memory
 from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
 from dd_lightning.protocol.checkpoint_interval import (
     BYTES_A_PARAMETER,
     checkpoint_interval_s,
 )
 from dd_lightning.protocol.checkpoints import mirror_interval_s
-from dd_lightning.syncer.machine import free_cores, request_for
+from dd_lightning.syncer.machine import checkpoint_bytes, free_cores, request_for
 
 CONFIG_MODULE = "dd_lightning.conf"
 ENDLESS = -1  # as trainer.max_steps
@@ -85,7 +85,7 @@ def main(argv: list[str] | None = None) -> int:
         shape = (math.ceil(given / USUAL_TENSORS),)
         trained = [TensorInfo(f"w{index}", shape) for index in range(USUAL_TENSORS)]
     # The syncer has the cores that a scheduler would be asked for, of which one does not merge.
-    cores = request_for(config, parameters / max(1, arguments.shards)).cores - 1
+    cores = request_for(config, parameters, max(1, arguments.shards)).cores - 1
     config = replace(
         config, free_cores=free_cores(config, simulate.syncer_cores) if stands_for else cores
     )
@@ -97,6 +97,7 @@ def main(argv: list[str] | None = None) -> int:
 
     step_s = _step_s(settings.values) if arguments.step_s is None else arguments.step_s
     steps = settings.values["trainer"]["max_steps"] if arguments.steps is None else arguments.steps
+    device = arguments.device or ("cpu" if given is None else "gpu")
     found = estimate_run(
         int(parameters),
         config,
@@ -104,7 +105,7 @@ def main(argv: list[str] | None = None) -> int:
         step_s,
         steps if steps != ENDLESS else None,
         1e9 * arguments.memory_gb,
-        arguments.device or ("cpu" if given is None else "gpu"),
+        device,
         arguments.shards,
         tensors,
         measure if arguments.measure else None,
@@ -118,17 +119,38 @@ def main(argv: list[str] | None = None) -> int:
         learners, seed = settings.experiment.learners, settings.experiment.seed
         goodput = simulate_fleet(learners, arguments.chips, True, fleet, seed).goodput
     stored = _storage(config, parameters, arguments.shards)
+    request = request_for(config, parameters, found.syncers, found.thin_groups)
+    learner = settings.experiment.learner
+    jobs = {
+        "syncer_job_cores": request.cores,
+        "syncer_job_memory": request.memory_bytes,
+        "syncer_job_disk": request.disk_bytes,
+        "learner_job_cores": learner.devices * (CPUS_PER_GPU if device == "gpu" else 1),
+        "learner_job_memory": node_memory(
+            config.algorithm,
+            parameters,
+            device,
+            learner.devices,
+            learner.name.startswith("fsdp"),
+            1e9 * arguments.gpu_memory_gb,
+        ),
+    }
     money = None if price is None else price * found.egress_per_day / 1e9
     if arguments.json:
         given_too = {"parameters": int(parameters), "step_s": step_s, "steps": steps}
         optional = {"goodput": goodput, "egress_cost_per_day": money}
-        print(json.dumps(asdict(found) | given_too | stored | optional))
+        print(json.dumps(asdict(found) | given_too | stored | jobs | optional))
         return 0
     _show(found, int(parameters), step_s, steps, goodput)
     print(
         f"checkpoints: one every {stored['checkpoint_every_s']:,.0f} s writes "
         f"{_size(stored['disk_bytes_per_day'])} a day; up to {_size(stored['checkpoint_bytes'])} "
         f"are kept; a mirror gets up to {_size(stored['mirror_bytes_per_day'])} a day"
+    )
+    print(
+        f"machines to ask for: {request.cores} cores, {_size(request.memory_bytes)} of memory and "
+        f"{_size(request.disk_bytes)} of disk for a syncer; {jobs['learner_job_cores']} cores and "
+        f"{_size(jobs['learner_job_memory'])} for a node with learner.devices={learner.devices}"
     )
     if money is not None:
         print(f"the syncer's egress costs {money:,.2f} a day at {price:g} a GB")
@@ -143,9 +165,8 @@ def _storage(config: SyncerConfig, parameters: float, syncers: int) -> dict[str,
         BYTES_A_PARAMETER * parameters,
         checkpoint_interval_s(config, parameters / syncers),
     )
-    files = config.checkpoint_keep + config.checkpoint_history + 2  # the first, and the next
     return {
-        "checkpoint_bytes": files * one,
+        "checkpoint_bytes": checkpoint_bytes(config, parameters),
         "checkpoint_every_s": every_s,
         "disk_bytes_per_day": 86400 / every_s * one,
         "mirror_bytes_per_day": 86400 / max(mirror_interval_s(config), every_s) * one,

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from dd_lightning.lab.launch.settings import Settings, learner_values
 from dd_lightning.lab.launch.supervision import EVALUATOR, learner_role
+from dd_lightning.learner.machine import CPUS_PER_GPU as CPUS_PER_GPU
 
 GPUS = "CUDA_VISIBLE_DEVICES"
-CPUS_PER_GPU = 4  # that a learner on GPUs is expected to keep busy, with its data loaders
 COUNT = "gpus"  # key of the line that `main` prints
 MAY_USE_GPUS = ("auto", "gpu", "cuda")  # values of `accelerator`
 

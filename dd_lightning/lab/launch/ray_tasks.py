@@ -15,12 +15,13 @@ import ray
 
 from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.devices import CPUS_PER_GPU
 from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job
+from dd_lightning.lab.launch.job_memory import with_learner_memory
 from dd_lightning.lab.launch.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 from dd_lightning.lab.launch.syncer_job import syncer_options
+from dd_lightning.learner.machine import CPUS_PER_GPU
 
 FOLDER = "ray"  # of logs
 CANCEL_S = 10.0  # at most, for cancelled tasks to end
@@ -75,6 +76,7 @@ class RayTasks:
             given["num_cpus"] = math.ceil(CPUS_PER_GPU * (given.get("num_gpus") or 0)) or 1
         ranks = ranks_per_node(given, settings.experiment.learner.devices)
         booked = {DEVICES: str(ranks)} if given.get("num_gpus") else {}
+        given = with_learner_memory(settings, given, ranks, has_gpus=bool(booked))
         for learner in settings.learner_ids:
             start(
                 learner_role(learner),
@@ -100,7 +102,10 @@ class RayTasks:
             return "with Ray"
         free = {name: round(left) for name, left in ray.available_resources().items()}
         asked = "syncer" if role == SYNCER else "learner"
-        return f"waits for a node that has launcher.{asked}; {free.get('CPU', 0)} CPUs are free"
+        return (
+            f"waits for a node that has launcher.{asked}; {free.get('CPU', 0)} CPUs are free, and "
+            f"{free.get('memory', 0) / 1e9:.0f} GB of memory"
+        )
 
     def cancel(self) -> None:
         """Their processes get SIGTERM, and their nodes are free for the next run."""

@@ -18,8 +18,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.devices import GPUS
 from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
 from dd_lightning.lab.launch.processes import scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings
@@ -46,7 +48,12 @@ IGNORED = (
     "SBATCH_ERROR",
     "SBATCH_EXPORT",
     "SBATCH_WAIT",
+    "SLURM_MEM_PER_",  # srun refuses one of these beside the one that its own job sets
 )
+# A job that submits a run, such as a notebook's, has variables that describe its own allocation.
+# The new jobs would inherit them, and srun would read them as its options.
+OF_A_JOB = ("SLURM_", "SLURMD_", "SRUN_", "PMI_", "PMIX_", GPUS, "ROCR_VISIBLE_DEVICES", CORES)
+OF_THE_CLUSTER = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT", "SLURM_ACCOUNT", "SLURM_MPI_TYPE")
 SILENT = re.compile(r"no answer in|timed out|Unable to contact|Zero Bytes", re.IGNORECASE)
 
 
@@ -154,9 +161,10 @@ class Slurm:
                 f"cancel what `squeue --me` shows of {self._folder}, and give the command again."
             )
         if done.returncode:
+            memory = f" It asks for launcher.{part}.mem={options.get('mem')}."
             raise SettingError(
                 f"Slurm refuses the {part}'s job, whose options are launcher.{part}.*: "
-                f"{_said(done)}"
+                f"{_said(done)}{memory if options.get('mem') else ''}"
             )
         job, _, cluster = done.stdout.split()[-1].partition(";")
         where = [f"--user={os.getuid()}", *([f"--clusters={cluster}"] if cluster else [])]
@@ -169,11 +177,17 @@ def _said(done: subprocess.CompletedProcess[str]) -> str:
     return " ".join(done.stderr.split())
 
 
+def _is_handed_on(variable: str) -> bool:
+    if "SLURM_JOB_ID" in os.environ and variable.startswith(OF_A_JOB):
+        return variable.startswith(OF_THE_CLUSTER)
+    return not variable.startswith(IGNORED)
+
+
 def _run(
     *command: str, environment: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
     given = (environment or os.environ).items()
-    own = {name: value for name, value in given if not name.startswith(IGNORED)}
+    own = {name: value for name, value in given if _is_handed_on(name)}
     try:
         return subprocess.run(
             command, capture_output=True, text=True, errors="replace", timeout=COMMAND_S, env=own

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 import sys
@@ -11,10 +12,11 @@ from typing import Any
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.lab.launch import restarts
-from dd_lightning.lab.launch.devices import CPUS_PER_GPU
 from dd_lightning.lab.launch.engine import RunProcesses, learner_job
+from dd_lightning.lab.launch.job_memory import with_learner_memory
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.syncer_job import syncer_options
+from dd_lightning.learner.machine import CPUS_PER_GPU
 
 HEAD, LEARNER = "syncer", "learner"  # names of scripts and logs
 IDS = "ids"  # folder with an empty file for each job, as learner-4711
@@ -111,7 +113,9 @@ class BatchScripts:
             names_cpus = given.keys() & {"cpus_per_gpu", "exclusive", "ntasks_per_node"}
             if gpus_per_node(given) and not names_cpus:
                 own["cpus_per_task"] = CPUS_PER_GPU
-        return own | given
+        has_gpus = bool(gpus_per_node(given) or given.get("gpus_per_task") or given.get("gpus"))
+        options = own | given
+        return with_learner_memory(self._settings, options, ranks_per_node(options), has_gpus)
 
     def head(self) -> str:
         """Return the script of the syncer's job."""
@@ -201,6 +205,18 @@ def gpus_per_node(options: Mapping[str, Any]) -> int:
     nodes = str(options.get("nodes") or 1)
     in_all = count(entries("gpus")) // int(nodes) if nodes.isdecimal() else 0
     return count(entries("gpus_per_node")) or count(gres) or in_all
+
+
+def ranks_per_node(options: Mapping[str, Any]) -> int:
+    """Return the most ranks that these `sbatch` options put on a node."""
+
+    def least(name: str) -> int:  # `nodes` may be a range, as 2-4
+        found = re.match(r"[1-9]\d*", str(options.get(name)))
+        return int(found[0]) if found else 1
+
+    spread = math.ceil(least("ntasks") / least("nodes"))
+    tasks = least("ntasks_per_node") if options.get("ntasks_per_node") else spread
+    return max(tasks, gpus_per_node(options))
 
 
 def _joined(value: Any) -> str:

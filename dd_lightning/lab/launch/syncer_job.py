@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import math
-import os
 from typing import Any
 
+from dd_lightning.lab.launch.job_memory import with_memory
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.protocol import AUTO
 from dd_lightning.syncer.machine import request_for
 
-SMALL_MODEL = 20_000_000  # parameters; up to here the scheduler's default memory is left alone
 EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations
-SLURM_MEMORY = ("mem_per_cpu", "mem_per_gpu", "exclusive")  # other ways to book memory
-SBATCH_MEMORY = ("SBATCH_MEM_PER_NODE", "SBATCH_MEM_PER_CPU", "SBATCH_MEM_PER_GPU")
 UNKNOWN_SIZE = (
     "The model's size is not known yet. For a large model give it, as launcher.parameters=1e9, and "
-    "the job asks for the cores and the memory that it needs."
+    "the jobs ask for the cores and the memory that they need."
 )
 
 
@@ -31,13 +27,7 @@ def syncer_options(settings: Settings) -> dict[str, Any]:
     cores = "num_cpus" if launcher.name == "ray" else "cpus_per_task"
     if given.get(cores) == AUTO:
         given[cores] = request.cores
-    if parameters <= SMALL_MODEL:
-        return given
-    if launcher.name == "ray":
-        given.setdefault("memory", memory)
-    elif not (given.keys() & SLURM_MEMORY or os.environ.keys() & SBATCH_MEMORY):
-        given.setdefault("mem", f"{math.ceil(memory / 2**30)}G")
-    return given
+    return with_memory(settings, given, memory)
 
 
 def about_syncer_job(settings: Settings) -> str:

@@ -27,13 +27,14 @@ from dd_lightning.lab.simulate.estimate_links import (
     ways_of,
 )
 from dd_lightning.lab.simulate.stand_in import element_bytes
-from dd_lightning.learner.transfers import piece_size
+from dd_lightning.learner.machine import DEFAULT_GPU_MEMORY_BYTES, gpu_memory_of, host_memory
 from dd_lightning.protocol import AUTO, LATE_SHARE, Layout, SyncerConfig, room_bytes
 from dd_lightning.protocol.downloads import group_of
 from dd_lightning.protocol.first_download import LEAST_ELEMENTS
 from dd_lightning.protocol.link_plan import FULL, RETURN_USE, cost
 from dd_lightning.protocol.merge_cost import USUAL_TENSORS as USUAL_TENSORS
 from dd_lightning.protocol.merge_cost import MergeCost
+from dd_lightning.syncer import machine
 
 THETA_BYTES = 4  # an element of Θ on its way to the learners, where it is sent whole
 JOIN_ROUND_TRIPS = 17  # from dialling to joined, measured on a simulated link
@@ -42,25 +43,7 @@ ENCODE_S, DECODE_S = 0.25, 0.25  # a learner's CPU seconds for a GB of float32
 # Snapshot or apply at a boundary. On an accelerator it is a copy on the device: 100M elements take
 # about 0.3 ms; what goes to the host leaves beside the next steps.
 COPY_BYTES_S = {"cpu": 2.0e9, "gpu": 1.0e12}
-# Memory of the syncer.
-SYNCER_BASE_BYTES = 523e6  # its process without a model: torch and Lightning, measured
-SYNCER_FIRST_BYTES = 190e6  # what the first merges and checkpoints load, Numba too
-RESTING_BYTES = 12  # of each parameter: Θ, its momentum, and what learners hold
-WORKING_FRAGMENTS = 3  # the new version; Θ and momentum, if a checkpoint still reads them
-WHITENING_FRAGMENTS = 3  # at most: the update, its weak part and its Gram matrices
-OLDER_VERSIONS = 3  # that are kept at most for learners that hold them, as changes
-# Memory of a learner.
-LEARNER_BASE_BYTES = 760e6  # its process without a model
-TRAINING_BYTES = 16  # of each parameter: weight, gradient and AdamW's state
-GRADIENT_BYTES = 2  # what the allocator keeps of freed gradients and of AdamW's temporaries
-LEFT_OUT_BYTES = 2  # what rounding has left out
 DEFAULT_MEMORY_BYTES = 64e9
-# Memory of a learner on a GPU, in float32 fragments or pieces; tests/gpu holds runs to these.
-STAGED_FRAGMENTS = 3  # on the device: two that wait for their boundary, and one that leaves
-BLENDED_FRAGMENTS = 3  # on top, to rebase or mix: own weights, their base, and the result
-PINNED_FRAGMENTS = 9  # both ways; torch rounds each up to a power of two
-DEVICE_PIECES = PINNED_PIECES = 2
-DEFAULT_GPU_MEMORY_BYTES = 80e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +97,7 @@ class Estimate:
     syncer_mbit_s: float = 0.0  # on the syncer's own line, in its busier direction
     merge: str = ""  # whether and how merges are whitened
     merge_threads: int = 1
+    thin_groups: int = 0  # of downlinks; the syncer keeps the weights once more for each
 
 
 def estimate_run(
@@ -165,7 +149,7 @@ def estimate_run(
     merge_s = merge.seconds(learners, strips)
     merge_cpu_s = merge.serial_s + (merge_s - merge.serial_s) * config.threads
     room = max(1, int(room_bytes(size, algorithm.max_in_flight) // up))  # for so many of a learner
-    part = math.ceil(fragments / syncers) / fragments  # of the model, at the syncer that has most
+    part = machine.largest_share(config, syncers)
     if network.syncer_mbit_s is not None:  # each syncer has a line of its own
         network = structs.replace(network, syncer_mbit_s=network.syncer_mbit_s / part)
     ways = ways_of(learners, network, up, down, step_s)
@@ -230,26 +214,22 @@ def estimate_run(
     older = down / size if is_both_ways else 2 * (codec.encodes == "delta")
     # the syncer keeps the weights once more for each group of thin downlinks
     groups = {group_of(way.down) for way in rounds.ways if way.down != FULL}
-    shared = RESTING_BYTES + min(behind, OLDER_VERSIONS) * older + THETA_BYTES * len(groups)
-    # what goes down is a version or a change that is kept
-    shared = parameters * shared + in_flight * len(rows) * up
-    needed = SYNCER_BASE_BYTES + SYNCER_FIRST_BYTES + shared * part + WORKING_FRAGMENTS * whole
-    needed += WHITENING_FRAGMENTS * whole * (strips > 0)
+    load = machine.Load(
+        contribution_bytes=in_flight * len(rows) * up * part,
+        older_bytes=min(behind, machine.OLDER_VERSIONS) * older,
+        thin_groups=len(groups),
+        whitens=strips > 0,
+    )
+    needed = machine.memory_under(load, config, parameters, syncers)
     shares = {
         "link": max(row.link_share for row in rows),
         "syncer CPU": merge_s / interval_s * part,
         "boundary": 2 * THETA_BYTES * parameters / steady_h / COPY_BYTES_S[device] / step_s,
         "syncer memory": needed / memory,
     }
-    learner_bytes = THETA_BYTES + LEFT_OUT_BYTES * is_both_ways  # Θ as it came
-    if device == "cpu":
-        learner_bytes += TRAINING_BYTES + GRADIENT_BYTES
-    elif algorithm.apply == "rebase":
-        learner_bytes += THETA_BYTES  # once more, as the base
     on_device, pinned = (0.0, 0.0)
     if device == "gpu":
         on_device, pinned = gpu_memory_of(parameters, fragments, algorithm.apply, gpu_memory)
-    learner_memory = LEARNER_BASE_BYTES + parameters * learner_bytes + WORKING_FRAGMENTS * whole
     binding = max(shares, key=lambda name: shares[name])
     line_s = learners * syncer_line_s(network, max(up + HEADER_BYTES_UP, down + HEADER_BYTES_DOWN))
     if binding == "link" and line_s >= 0.99 * max(way.busy_s for way in ways):
@@ -280,11 +260,11 @@ def estimate_run(
         egress_per_day=sent_down / paced_s * 86400,
         syncers=syncers,
         syncer_memory=needed,
-        syncer_memory_empty=SYNCER_BASE_BYTES,
+        syncer_memory_empty=machine.EMPTY_BYTES,
         syncer_memory_share=shares["syncer memory"],
         merge_s=merge_s,
         syncer_cpu_share=merge_cpu_s / interval_s * part,
-        learner_memory=learner_memory + pinned,
+        learner_memory=host_memory(algorithm, parameters, device, gpu_memory, is_both_ways),
         device_memory=on_device,
         pinned_memory=pinned,
         boundary_share=shares["boundary"],
@@ -294,20 +274,8 @@ def estimate_run(
         syncer_mbit_s=8e-6 * max(sent_up, sent_down) * part / paced_s,
         merge=merge.describe(strips),
         merge_threads=config.threads,
+        thin_groups=len(groups),
     )
-
-
-def gpu_memory_of(
-    parameters: float, fragments: int, apply: str, gpu_memory: float
-) -> tuple[float, float]:
-    """What a learner needs at most beside training's own: of its first GPU, and pinned."""
-    piece = piece_size(parameters / fragments, parameters, gpu_memory)
-    size = THETA_BYTES * (piece or parameters / fragments)
-    block = 2 ** math.ceil(math.log2(size))
-    if piece is not None:
-        return DEVICE_PIECES * size, PINNED_PIECES * block
-    on_device = STAGED_FRAGMENTS + BLENDED_FRAGMENTS * (apply != "overwrite")
-    return on_device * size, PINNED_FRAGMENTS * block
 
 
 def _merge_cost(

@@ -1,0 +1,40 @@
+"""Asks Slurm or Ray for the memory of a job, unless the user has done so."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.learner.machine import node_memory
+
+SMALL_MODEL = 20_000_000  # parameters; up to here the scheduler's default memory is left alone
+SLURM_MEMORY = ("mem_per_cpu", "mem_per_gpu")  # other ways to book memory
+SBATCH_MEMORY = ("SBATCH_MEM_PER_NODE", "SBATCH_MEM_PER_CPU", "SBATCH_MEM_PER_GPU")
+WHOLE_NODE = 0  # as sbatch's --mem
+
+
+def with_memory(settings: Settings, options: Mapping[str, Any], num_bytes: int) -> dict[str, Any]:
+    """Return a job's options with a request for so much memory, if they name none."""
+    if (settings.launcher.parameters or 0) <= SMALL_MODEL:
+        return dict(options)
+    if settings.launcher.name == "ray":
+        return {"memory": num_bytes, **options}
+    if options.keys() & SLURM_MEMORY or os.environ.keys() & SBATCH_MEMORY:
+        return dict(options)
+    is_alone = options.get("exclusive") is True  # that books a node's cores, but not its memory
+    return {"mem": WHOLE_NODE if is_alone else f"{math.ceil(num_bytes / 2**30)}G", **options}
+
+
+def with_learner_memory(
+    settings: Settings, options: Mapping[str, Any], ranks: int, has_gpus: bool
+) -> dict[str, Any]:
+    """Return the options of a learner's job with the memory for so many ranks on each node."""
+    if not (parameters := settings.launcher.parameters):
+        return dict(options)
+    device = "gpu" if has_gpus else "cpu"
+    is_sharded = settings.experiment.learner.name.startswith("fsdp")
+    needed = node_memory(settings.syncer.algorithm, parameters, device, ranks, is_sharded)
+    return with_memory(settings, options, needed)

@@ -1,0 +1,86 @@
+"""Jobs ask for what `estimate` names, and inherit nothing from the job that submits them."""
+
+import json
+import os
+
+import pytest
+
+from dd_lightning.lab.commands import estimate
+from dd_lightning.lab.launch import RunProcesses, check_settings
+from dd_lightning.lab.launch.job_memory import with_learner_memory
+from dd_lightning.lab.launch.slurm import Slurm
+from tests.unit.test_engine_options import scripts_of
+from tests.unit.test_launch_settings import resolved
+
+pytestmark = pytest.mark.unit
+
+
+def asked_bytes(values, job, folder):
+    return int(scripts_of(folder, values).options(job)["mem"].removesuffix("G")) * 2**30
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "learners=2",
+        "learners=8 algorithm=diloco",
+        "learners=32 algorithm=muloco",
+        "learners=64 algorithm.codec=bf16 algorithm.apply=rebase algorithm.max_in_flight=8",
+    ],
+)
+def test_slurm_is_asked_for_what_the_estimate_names(words, capsys, tmp_path):
+    estimate.main(f"--parameters 8e9 --steps -1 --json {words}".split())
+    found = json.loads(capsys.readouterr().out)
+    values = resolved("launcher=slurm", "launcher.parameters=8e9", *words.split())
+    values["launcher"]["learner"] = {"gpus_per_node": 1}
+    for job, evaluator in (("syncer", 12 * 8e9), ("learner", 0)):
+        named = found[f"{job}_job_memory"]
+        assert 0 <= asked_bytes(values, job, tmp_path) - evaluator - named < 2**30
+        assert named > found[f"{job}_memory"]
+
+
+def test_the_users_memory_stays_and_a_whole_node_comes_with_its_memory(tmp_path):
+    values = resolved("launcher=slurm", "launcher.parameters=1e9")
+    for given, asked in [
+        ({"exclusive": True}, 0),
+        ({"exclusive": True, "mem": "9G"}, "9G"),
+        ({"mem-per-gpu": "9G"}, None),
+        ({"mem": None}, None),
+    ]:
+        for job in ("syncer", "learner"):
+            values["launcher"][job] = given
+            assert scripts_of(tmp_path, values).options(job).get("mem") == asked
+
+
+def test_a_learners_memory_follows_its_ranks_however_they_are_booked(tmp_path):
+    values = resolved("launcher=slurm", "launcher.parameters=1e9", "learner=ddp")
+
+    def asked(**options):
+        values["launcher"]["learner"] = options
+        return asked_bytes(values, "learner", tmp_path)
+
+    eight = asked(gpus_per_node=8)
+    assert eight == asked(gpus_per_node=8, ntasks_per_node=1) > 3 * asked(gpus_per_node=2)
+    assert eight == asked(ntasks=16, nodes=2, gpus_per_task=1)
+    on_ray = check_settings(resolved("launcher=ray", "launcher.parameters=1e9", "learner=ddp"))
+    assert 0 <= eight - with_learner_memory(on_ray, {}, 8, True)["memory"] < 2**30
+
+
+def test_a_job_inherits_nothing_from_the_job_that_submits_it(monkeypatch, tmp_path):
+    (tmp_path / "sbatch").write_text('#!/bin/sh\nenv > "$0.env"; echo 7\n')
+    (tmp_path / "sbatch").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    settings = check_settings(resolved("launcher=slurm"))
+
+    def handed_on(names):
+        for name in names:
+            monkeypatch.setenv(name, "1")
+        Slurm(tmp_path).submit(settings, RunProcesses(tmp_path, ["true"], ["true"]))
+        lines = (tmp_path / "sbatch.env").read_text().splitlines()
+        return names & {line.partition("=")[0] for line in lines}
+
+    assert handed_on({"SLURM_CPU_BIND", "SLURM_MEM_PER_CPU"}) == {"SLURM_CPU_BIND"}
+    profile = {"SLURM_CONF", "SBATCH_ACCOUNT", "SLURM_MPI_TYPE"}
+    job = {"SLURM_JOB_ID", "SLURM_CPU_BIND", "SLURM_RESTART_COUNT", "CUDA_VISIBLE_DEVICES"}
+    assert handed_on(profile | job | {"SRUN_CPUS_PER_TASK", "DD_CORES"}) == profile
