@@ -19,12 +19,25 @@ MASK = "<masked>"
 OPAQUE_SETTINGS = ("setup", "headers", "cookies", "env_vars", "export")
 PIPE = "pipe:"  # begins a source of data that is a shell command
 
-_SECRET_NAME = re.compile(
-    r"(token|secret|password|passwd|passphrase|credentials?|authorization|cookie|signature|sshpass"
-    r"|(api|access|secret|private|account)_?key(_id)?|connection_string|(^|_)(pass|auth|pat|sas)|_pwd?)$"
-    r"|^(secret|password)_(?!file|path)"
+_SERVICE = (  # words that make a token or a key a login
+    r"(api|access|secret|private|account|o?auth|bearer|refresh|session|license|encryption|signing"
+    r"|hf|hub|huggingface|wandb|comet|neptune|mlflow|openai|anthropic|aws|gh|github|gitlab|slack)"
 )
-_TOKENIZER_NAME = re.compile(r"(^|_)(bos|eos|pad|unk|sep|cls|mask|image|start|end|per)_token$")
+_SECRET_NAME = re.compile(
+    r"((secret|pass_?(word|wd|phrase)|credential)s?|authorization|cookie|sshpass"
+    rf"|(api|access|secret|private|account)_?key(s|_id)?|(^|_){_SERVICE}_?(token|key)s?"
+    r"|connection_string|(^|_)(auth|pwd)|_pw)$|^(secret|password)_(?!file|path)"
+)
+# Training uses these words too, as in n_token and forward_pass. Under them the value decides.
+_AMBIGUOUS_NAME = re.compile(r"(token|signature|(^|_)(pass|pat|sas))$")
+_TRAINING_NAME = re.compile(
+    r"(^|_)((bos|eos|eot|pad|unk|sep|cls|mask|image|start|end|stop|per)_token"
+    r"|(forward|backward|fwd|bwd|first|second|per)_pass)$"
+)
+_MEASURE = re.compile(r"[+-]?(\d{0,9}\.\d+(e[+-]?\d+)?|\de[+-]?\d\d?)([mµn]?s|%)?")
+_TOKEN_OR_COUNT = re.compile(r"-?\d{1,9}|<[^\s<>]{1,30}>|\[[A-Z_]{1,12}\]|\W{1,4}")
+_SHORT_WORD = re.compile(r"[a-z_]{1,10}")
+_KEY = re.compile(r"(?=.*[A-Z\d]|[a-z]{16})\w[\w+/=-]{7,}")
 # Switches, references to variables, and the placeholders in our own advice.
 _NO_SECRET = re.compile(r"(?i:|true|false|null|none|anon)|\d{1,3}|\.\.\.|\$(\{.*\}|[A-Z_]+)|<\w+>")
 _QUOTED = r"""'(?:\\.|[^'\\])*'|"(?![,}\]])(?:\\.|[^"\\])*\""""
@@ -41,7 +54,7 @@ _NAME_FORMS = re.compile(
     re.VERBOSE,
 )
 _VALUE = re.compile(_WORD)
-_ANY_KEY = "0123456789abcdef"  # a value that counts as a secret under any name for one
+_ANY_KEY = "0123456789abcdef="  # a value that counts as a secret under any name for one
 _LOGIN = re.compile(
     r"""(?<=://)(?!\[|(?-i:USER:PASSWORD@|HOST:PORT))(?:
         [^\s/:"]*:[^\s/"]*                              # USER:PASSWORD
@@ -59,7 +72,15 @@ _LOGIN_OF_VALUE = re.compile(
 _QUERY = re.compile(
     r"""(://[^\s?"]{1,2000}+\?)(?=[^\s/=]{1,200}=|\w{16})([^\s'"]*[^\s'"\\,.:;)\]}])"""
 )
-_KNOWN_FORMAT = re.compile(r"\b(hf_|gh[opsu]_|glpat-|sk-|AKIA)(?=[a-z]*[A-Z\d])[A-Za-z\d]{16,}")
+_KNOWN_FORMAT = re.compile(
+    r"""\b(?:
+        (?:hf_|gh[oprsu]_|sk-|gsk_|xai-|AKIA|ASIA)(?=[a-z]*[A-Z\d])[A-Za-z\d]{16,}
+      | (?:sk-(?:proj|svcacct|admin|ant|or)-|github_pat_|wandb_v1_|hf_oauth_|glpat-|xox[abprs]-
+          |nvapi-|tskey-|dckr_pat_|pypi-AgE|AIza|ya29\.)[\w-]{16,}(?:\.[\w-]+)*
+      | eyJ[\w-]{10,2000}\.eyJ[\w-]+\.[\w-]+            # a JSON Web Token
+    )""",
+    re.VERBOSE,
+)
 _RANDOM_WORD = re.compile(r"(?<![\w./-])(?=[\w-]*[A-Z\d])(?=[\w-]*[A-Za-z\d]{16})[\w-]+(?![\w./-])")
 _PUBLIC_WORD = re.compile(  # of a shell command: a URL, a path, a data file or a common verb
     r"""['"]?(\w+://\S+|[~./][a-z\d_./-]+|[\w./{},*-]+(\.(tar|t?gz|zst|jsonl?|txt|sh)|/activate)"""
@@ -146,21 +167,40 @@ class _MaskedStream:
 
 
 def _plain_name(name: str) -> str:
-    return name.rpartition(".")[2].lstrip("+~-").lower().replace("-", "_")
+    """Return the last part of a name in snake_case."""
+    last = name.rpartition(".")[2].lstrip("+~-")
+    return re.sub(r"-|(?<=[a-z\d])(?=[A-Z])", "_", last).lower()
 
 
 def _is_secret(name: str, value: str) -> bool:
     """Return whether a setting, variable or flag of this name holds a secret."""
-    name = _plain_name(name)
-    if _NO_SECRET.fullmatch(value) or _TOKENIZER_NAME.search(name):
+    plain, is_variable = _plain_name(name), name.isupper()
+    if _NO_SECRET.fullmatch(value) or _TRAINING_NAME.search(plain):
         return False
-    if name in ("u", "user", "login") and ":" in value:
-        return True
-    if re.search(r"(^|_)key$", name) and re.fullmatch(
-        r"(?=.*[A-Z\d]|[a-z]{16})\w[\w+/=-]{7,}", value
-    ):
-        return True  # other keys are the names of columns or of key files
-    return name in OPAQUE_SETTINGS or _SECRET_NAME.search(name) is not None
+    if plain in ("u", "user", "login"):
+        return ":" in value
+    if plain == "export":  # Slurm's option has values only as NAME=VALUE
+        return "=" in value
+    if plain in OPAQUE_SETTINGS:
+        return not (name.startswith("--") and _SHORT_WORD.fullmatch(value))
+    if _SECRET_NAME.search(plain):
+        return not (plain == "pwd" and value.startswith("/"))  # the working directory
+    if re.search(r"(^|_)keys?$", plain):  # most keys name a column, a metric or a file
+        return bool(_KEY.fullmatch(value)) and (is_variable or _looks_random(value))
+    if plain.endswith("token") and _TOKEN_OR_COUNT.fullmatch(value):
+        return False
+    if plain.endswith("_token") and not is_variable and _SHORT_WORD.fullmatch(value):
+        return False
+    return bool(_AMBIGUOUS_NAME.search(plain)) and not _MEASURE.fullmatch(value)
+
+
+def _looks_random(value: str) -> bool:
+    """Return whether a value has a stretch of letters and digits that does not read as words."""
+    for stretch in re.findall(r"[A-Za-z\d]{8,}", value):
+        lengths = list(map(len, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+", stretch)))
+        if len(stretch) <= 3 * len(lengths) or max(lengths) >= 16:
+            return True
+    return re.search(r"(?i)[\da-f]{12}|[a-z\d]{24}", value) is not None
 
 
 def _mask_value(value: str, name: str, may_be_setting: bool = True) -> str:

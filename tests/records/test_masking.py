@@ -1,7 +1,10 @@
 """The ways to write a secret, and the harmless text that resembles them."""
 
 import json
+import random
 import sys
+import uuid
+from base64 import b64encode
 
 import pytest
 
@@ -49,6 +52,16 @@ def nothing_is_remembered(monkeypatch):
         "curl -H 'Authorization: Bearer s3cR'",
         "curl -H 'X-Api-Key: s3cR'",
         "hf_s3cRabcdefghijklmnop",
+        "sk-proj-abcdefgh_ijkl-mnop-s3cR",
+        "sk-ant-api03-abcdefgh_ijkl-s3cR",
+        "github_pat_11ABCDEFG0abcdefghijkl_s3cR",
+        "wandb_v1_abcdefghijklmnop_s3cR",
+        "eyJhbGciOiJIUzI1NiJ9.eyJhIjoxfQ.s3cR",
+        "wandbKey=s3cR",
+        "--api_keys s3cR",
+        "pwd=s3cR",
+        "--export ALL,ANY=s3cR",
+        "--vendor_key x9Fs3cRq71Lm",
     ],
 )
 def test_a_secret_is_masked_in_a_message_and_in_a_value(text):
@@ -92,10 +105,29 @@ def test_a_secret_is_masked_in_settings_which_stay_recognizable(values):
         {"tokenizer": "gpt2", "eos_token": "</s>", "text_key": "text", "token": True, "setup": ""},
         pytest.param("a=" * 5000, id="a long chain"),
         ["--use-auth", "--lr", "3e-4"],
+        ["--n_token", "32000", "--fim_token", "<|fim|>", "--pool_token", "mean"],
+        ["--export", "torchscript", "--setup", "small", "--model_key", "google/Gemma2-9B"],
+        {"label_key": "labels_v3", "monitorKey": "val/top5", "sort_keys": ["ImageCaption2017"]},
+        {"n_token": 32000, "export": {"format": "onnx"}, "max_tokens": 4096},
+        "nll/token=2.5 us/token=1250 eval_pass=0.5s PWD=/home/me",
     ],
 )
 def test_harmless_values_are_kept(value):
-    assert mask(value) == value
+    assert mask(value) == value and not masking._seen
+
+
+@pytest.mark.parametrize("name", ["password", "db_pass", "hf_token", "apiKey", "pwd"])
+@pytest.mark.parametrize("value", [123456, "letmein"])
+def test_a_plain_value_is_masked_under_the_name_of_a_login(name, value):
+    assert mask({name: value}) == {name: masking.MASK}
+
+
+def test_random_keys_are_masked_under_any_name_for_a_key():
+    draw = random.Random(0)
+    for _ in range(300):
+        raw = draw.randbytes(24)
+        for key in (raw.hex(), str(uuid.UUID(bytes=raw[:16])), f"k{b64encode(raw).decode()}"):
+            assert key not in mask_text(f"vendor_key={key}")
 
 
 def test_the_default_settings_are_kept():
