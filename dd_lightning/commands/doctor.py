@@ -19,7 +19,6 @@ import re
 import shutil
 import socket
 import sys
-from pathlib import Path
 from typing import Any
 
 import zmq
@@ -27,6 +26,7 @@ import zmq
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
+from dd_lightning.gpus import about_unusable_gpus, sign_of_gpus, usable_gpus
 from dd_lightning.protocol import Timeouts
 
 THREAD_VARIABLES = (
@@ -80,14 +80,17 @@ def examine() -> dict[str, Any]:
                 f"{host}: cannot listen there. On Linux all of 127.0.0.0/8 is there; on macOS "
                 f"`sudo ifconfig lo0 alias {host}`, or run with network=none."
             )
+    asks_torch = sign_of_gpus() and _version("torch")  # importing it takes seconds
+    if gpu_problem := about_unusable_gpus() if asks_torch else "":
+        missing.append(gpu_problem)
     return {
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.machine()}",
         "cores": os.cpu_count(),
         "cores_allowed": _allowed_cores(),
         "threads": {name: os.environ.get(name) for name in THREAD_VARIABLES},
-        # importing torch would take seconds
-        "cuda_devices": len(list(Path("/dev").glob("nvidia[0-9]*"))),
+        "cuda_devices": usable_gpus() if asks_torch else 0,
+        "gpu_problem": gpu_problem,
         "versions": versions,
         "extras": extras,
         "curve": curve,
@@ -191,7 +194,7 @@ def _rehearse(arguments: argparse.Namespace) -> int:
 
 
 def main(argv: list[str]) -> int:
-    """Print the findings; exit code 1 where a core package or 127.0.0.1 is missing."""
+    """Print the findings; exit code 1 where a core package, 127.0.0.1 or a GPU is unusable."""
     parser = OneLineParser(prog="dd-lightning doctor", description=__doc__)
     parser.add_argument("--json", action="store_true", help="one JSON object")
     about = "try the device, collectives and the way to the syncer; start it as you would a learner"
@@ -210,4 +213,4 @@ def main(argv: list[str]) -> int:
     else:
         _print(found)
     usable = all(found["versions"].values()) and found["loopback"]["127.0.0.1"]
-    return 0 if usable else 1
+    return 0 if usable and not found["gpu_problem"] else 1

@@ -28,6 +28,7 @@ from lightning.fabric.plugins.environments import (
 
 from dd_lightning.commands.status import addresses_of
 from dd_lightning.errors import SettingError
+from dd_lightning.gpus import about_unusable_gpus
 from dd_lightning.learner.interfaces import gloo_group
 from dd_lightning.protocol import Query
 from dd_lightning.records import format_bytes
@@ -124,15 +125,10 @@ def _take_device(rank: Rank) -> torch.device:
 
 
 def check_device(rank: Rank) -> str:
-    """Multiply two matrices on this rank's device. A GPU that is booked but unusable fails."""
+    """Multiply two matrices on this rank's device. A GPU that torch cannot use fails."""
     device = _take_device(rank)
-    booked = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    if device.type == "cpu" and booked not in ("", "-1", "NoDevFiles"):
-        cause = "its driver is missing or too old" if torch.version.cuda else "it has no CUDA"
-        raise SettingError(
-            f"CUDA_VISIBLE_DEVICES is {booked!r}, but torch {torch.__version__} finds no GPU: "
-            f"{cause}. The learner would train on the CPU."
-        )
+    if problem := about_unusable_gpus():
+        raise SettingError(problem)
     ones = torch.ones(64, 64, device=device)
     if (total := (ones @ ones).sum().item()) != 64**3:
         raise SettingError(f"{device} computes {total} where {64**3} is right.")

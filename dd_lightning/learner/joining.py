@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import socket
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import msgspec
 from torch import nn
 
+from dd_lightning.gpus import about_unusable_gpus
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checks.ranks import require_same_tensors
@@ -88,6 +90,8 @@ class Joining:
         if group is not None and not group.leads:
             position = int(self.restored.get("data_position", 0))
             return FollowingSession(values, group, self._runtime.now, position)
+        if self.adapter.runtime is None and (problem := about_unusable_gpus()):
+            warnings.warn(problem, stacklevel=2)
         self._files = pack(self.module, tokenizer_of(self.adapter.options, self.module))
         join = self._join_message(values)
         part = self.restored["cut"] if join.cut else None

@@ -12,11 +12,14 @@ that not all have a place in yet.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from dd_lightning.protocol.link_plan import cost
 from dd_lightning.protocol.members import FINISHING, Member
 from dd_lightning.protocol.messages import ContributionHeader, RoomUpTo
-from dd_lightning.protocol.run_state import Round, RunState
+
+if TYPE_CHECKING:  # launchers use `room_bytes`, and import no torch
+    from dd_lightning.protocol.run_state import Round, RunState
 
 WHOLE_BYTES = 4  # of an element
 INT4_BYTES = 0.52

@@ -3,8 +3,15 @@
 # --index-url that pytorch.org shows for "CPU".
 FROM python:3.12-slim
 
-# Triton, which torch uses on a GPU, needs a C compiler
-RUN apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
+# Triton, which torch uses on a GPU, needs a C compiler. NCCL needs the verbs library and its
+# providers for InfiniBand and RoCE, and silently takes TCP without them.
+RUN apt-get update && apt-get install -y --no-install-recommends g++ libibverbs1 ibverbs-providers \
+    && rm -rf /var/lib/apt/lists/*
+
+# GKE mounts the node's driver under /usr/local/nvidia, and leaves it to the image to look there.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib \
+    PATH=${PATH}:/usr/local/nvidia/bin \
+    NVIDIA_DRIVER_CAPABILITIES=compute,utility
 
 ARG TORCH_INDEX=""
 RUN pip install --no-cache-dir ${TORCH_INDEX:+--index-url "${TORCH_INDEX}"} \

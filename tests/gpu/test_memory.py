@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from dd_lightning.learner.machine import gpu_memory_of
 from dd_lightning.learner import machine
+from dd_lightning.learner.machine import gpu_memory_of
 from dd_lightning.learner.transfers import MOST_LEAVING
 from tests.gpu.devices import events_are_prompt, on_gpu
 from tests.gpu.learners import Net, fit, syncer

@@ -99,6 +99,8 @@ def test_the_dockerfile():
         text=True,
     )
     assert (done.returncode, done.stdout) == (0, "")
+    text = (DEPLOY / "Dockerfile").read_text()
+    assert "LD_LIBRARY_PATH=/usr/local/nvidia/lib64" in text and "ibverbs-providers" in text
 
 
 @pytest.mark.parametrize("name", ["kubernetes.yaml", "skypilot-syncer.yaml"])

@@ -23,6 +23,7 @@ from dd_lightning.cores import usable_cores
 from dd_lightning.errors import SettingError
 from dd_lightning.files import local_path
 from dd_lightning.lab.commands import launch
+from dd_lightning.lab.launch.devices import visible_gpus
 
 SETTING = re.compile(r"^[~+]*\w[\w./@-]*=")  # of the launcher, before the script
 EXAMPLE = "dd-lightning run --learners 2 train.py"
@@ -71,7 +72,8 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
         given.learners = 2
     overrides += [] if given.learners is None else [f"learners={given.learners}"]
     if given.launcher is None and given.learners is not None:
-        threads = max(1, usable_cores() // max(1, given.learners))
+        ranks = max(1, given.learners, len(visible_gpus()))  # a script may start one for each GPU
+        threads = max(1, usable_cores() // ranks)
         overrides += [f"launcher.threads_per_process={threads}"]
     if any(one.startswith("launcher.resume=") for one in settings):
         # the run's folder has them; only the script's arguments may change

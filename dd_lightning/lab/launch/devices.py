@@ -9,14 +9,13 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
+from dd_lightning.gpus import GPUS as GPUS
+from dd_lightning.gpus import about_unusable_gpus, gpu_files
 from dd_lightning.lab.launch.settings import Settings, learner_values
 from dd_lightning.lab.launch.supervision import EVALUATOR, learner_role
-from dd_lightning.learner.machine import CPUS_PER_GPU as CPUS_PER_GPU
 
-GPUS = "CUDA_VISIBLE_DEVICES"
-COUNT = "gpus"  # key of the line that `main` prints
+COUNT, PROBLEM = "gpus", "gpu_problem"  # keys of the line that `main` prints
 MAY_USE_GPUS = ("auto", "gpu", "cuda")  # values of `accelerator`
 
 
@@ -30,7 +29,7 @@ def visible_gpus(count: int | None = None) -> list[str]:
     if (given := os.environ.get(GPUS)) is not None:
         return [one for one in given.split(",") if one][:count]
     if count is None:
-        count = len(list(Path("/dev").glob("nvidia[0-9]*")))
+        count = len(gpu_files())
     return [str(index) for index in range(count)]
 
 
@@ -82,7 +81,9 @@ def main() -> None:
     """Print the number of GPUs; that opens no CUDA context."""
     import torch
 
-    print(json.dumps({COUNT: torch.cuda.device_count()}), flush=True)
+    print(
+        json.dumps({COUNT: torch.cuda.device_count(), PROBLEM: about_unusable_gpus()}), flush=True
+    )
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.launch.devices import GPUS
+from dd_lightning.gpus import GPUS
 from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
 from dd_lightning.lab.launch.processes import scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings

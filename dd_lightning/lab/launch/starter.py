@@ -21,7 +21,7 @@ import yaml
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.launch.devices import COUNT, CPUS_PER_GPU, GPUS, deal_gpus, visible_gpus
+from dd_lightning.lab.launch.devices import COUNT, GPUS, PROBLEM, deal_gpus, visible_gpus
 from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
 from dd_lightning.lab.launch.learner_command import learner_command, learner_identity
@@ -35,6 +35,7 @@ from dd_lightning.lab.launch.supervision import (
     SYNCER,
     learner_role,
 )
+from dd_lightning.learner.machine import CPUS_PER_GPU
 from dd_lightning.protocol import AUTO
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.transport import (
@@ -189,6 +190,8 @@ class ProcessStarter:
             count = self.wait_for(child, COUNT)
         finally:
             child.kill()
+        if self._settings.launcher.is_local and (problem := child.said(PROBLEM)):
+            self._say(f"warning: {problem}")
         self._gpus = deal_gpus(self._settings, visible_gpus(count))
         if used := [f"{role}: {','.join(own)}" for role, own in self._gpus.items() if own]:
             self._say(f"GPUs of {'; '.join(used)}")
