@@ -55,7 +55,15 @@ from dd_lightning.protocol import (
     Welcome,
     checksum,
 )
-from dd_lightning.protocol.messages import Clock, ClockTaken, FilesPart, FilesWanted, SlotGiven
+from dd_lightning.protocol.messages import (
+    Clock,
+    ClockTaken,
+    FilesPart,
+    FilesWanted,
+    SlotGiven,
+    SnapshotTaken,
+    TakeSnapshot,
+)
 from dd_lightning.transport import (
     KeptPayloads,
     LearnerChannel,
@@ -130,6 +138,7 @@ def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
         ),
         (Checkpointed(step=1, data_position=1, **generation), None),
         (Finish(step=1, odometer=1, **generation), None),
+        (TakeSnapshot(step=2, **generation), None),
         (ClockTaken(step=2, clock=CLOCK, **generation), None),
         (Goodbye(reason="done", **generation), None),
         (FirstBatches(digest="d", **generation), None),
@@ -181,6 +190,7 @@ def from_syncer(data: bytes) -> list[tuple[Message, bytes | None]]:
         (FinishNow(reason="budget", **generation), None),
         (CLOCK, None),
         (Released(**generation), None),
+        (SnapshotTaken(step=2, **generation), None),
         (RoomUpTo(round=3, **generation), None),
         (SlotGiven(run_id="run", index=1, count=2, seed=0), None),
         (FilesWanted(offset=0, **generation), None),

@@ -30,15 +30,17 @@ from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
+from dd_lightning.protocol.common_steps import SavedStep, are_of_one_step
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
-from dd_lightning.syncer.history import checkpoint_at
+from dd_lightning.syncer.history import checkpoint_at, read_history
+from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import (
     SyncerCheckpoint,
     parameters_sha256,
     put_together,
     read_checkpoint,
 )
-from dd_lightning.transport import each_syncer
+from dd_lightning.transport import each_syncer, parts_in
 from dd_lightning.yaml_files import read_yaml
 
 SUFFIXES = {"lightning": ".ckpt", "safetensors": ".safetensors", "state_dict": ".pt"}
@@ -51,9 +53,15 @@ _NEEDED = (
 )
 
 
-def find_checkpoints(run: Path, cut: str | None = None, step: int | None = None) -> list[Path]:
-    """The newest one of each syncer of a run, or its part of that cut, or the file itself. Raises
-    ValueError where there is none."""
+def find_checkpoints(
+    run: Path, cut: str | None = None, step: int | None = None, allow_mixed: bool = False
+) -> list[Path]:
+    """Return each syncer's part of the newest common checkpoint or of that cut, or the file itself.
+
+    With `allow_mixed`, each syncer's newest is taken. Raises ValueError where there is none.
+    """
+    if cut is None and not allow_mixed and parts_in(run) > 1:
+        return common_files(run, step)
     if step is not None:
         if cut is not None or not run.is_dir():
             raise SettingError("--step needs the run's folder, and no --cut.")
@@ -86,14 +94,9 @@ def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[s
     said = [f"{ruined}."] if ruined else []
     if len(parts) == 1:
         return said
-    steps = {part.shard: _last_step(part) for part in parts}
-    behind, newest = min(steps, key=steps.__getitem__), max(steps.values())
-    if newest - steps[behind] > theta.state["core"]["config"]["algorithm"]["sync_every"]:
-        said.append(
-            f"the part of syncer {behind} is of step {steps[behind]}, another of step {newest}. If "
-            "that syncer is away, start it with --resume while the learners live; of a run that "
-            "goes on, take a cut with `dd-lightning checkpoint` and export that with --cut."
-        )
+    saved = [SavedStep.of(part.state["core"]) for part in parts]
+    if "cut" not in theta.state["core"] and not are_of_one_step(saved):
+        said.append(f"the syncers' parts are of different steps: {[one.step for one in saved]}.")
     if lacking := {split_name(name)[0] for name in theta.values} - theta.whole.keys():
         said.append(
             f"left out, since only some of their rows were merged after they were unfrozen: "
@@ -102,9 +105,16 @@ def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[s
     return said
 
 
-def _last_step(part: SyncerCheckpoint) -> int:
-    """The highest step of any learner whose work the checkpoint holds."""
-    return max([0, *(step for steps in part.state["core"]["contains"] for step in steps.values())])
+def _passed_over(parts: Sequence[SyncerCheckpoint]) -> list[str]:
+    """Return a warning if a syncer has a newer checkpoint than the common one."""
+    newest = [read_history(part.path.parent)[0] for part in parts]
+    if [one.file for one in newest] == [part.path.name for part in parts]:
+        return []
+    return [
+        f"the model is of step {SavedStep.of(parts[0].state['core']).step}, the newest that all "
+        f"syncers have saved; their own newest are of the steps {[one.step for one in newest]}. If "
+        "a syncer is away, start it with --resume while the learners live."
+    ]
 
 
 def from_learner(
@@ -211,6 +221,7 @@ def _parser() -> OneLineParser:
     add("--out", help="file or folder to write; default: beside the checkpoint")
     add("--cut", metavar="ID", help="of `dd-lightning checkpoint`; default: the newest checkpoint")
     add("--step", type=int, metavar="N", help="the newest checkpoint at or before this step")
+    add("--allow-mixed", action="store_true", help="of several syncers, take each one's newest")
     add("--format", choices=[*SUFFIXES, *FOLDERS], default="lightning", help="see above")
     add("--strip-prefix", metavar="NAME", default="", help="only this submodule, without its name")
     which = parser.add_mutually_exclusive_group()
@@ -316,12 +327,14 @@ def main(argv: list[str]) -> int:
     arguments = _parser().parse_args(argv)
     run, config = local_path("run", arguments.run), _find_config(arguments)
     out = arguments.out and local_path("--out", arguments.out)
-    files, form = find_checkpoints(run, arguments.cut, arguments.step), arguments.format
+    files = find_checkpoints(run, arguments.cut, arguments.step, arguments.allow_mixed)
     parts = [read_checkpoint(file) for file in files]
     theta = put_together(parts)
     state = TrainedState.of(theta)
     state.warnings += doubts(parts, theta)
-    file = files[0]
+    if len(parts) > 1 and arguments.cut is None and arguments.step is None:
+        state.warnings += _passed_over(parts)
+    file, form = files[0], arguments.format
     beside = file if len(files) == 1 and arguments.cut is None else run / file.name
     out = out or beside.with_name(f"{file.stem}-exported{SUFFIXES.get(form, f'-{form}')}")
     if out.exists() and out.is_dir() != (form in FOLDERS):
@@ -329,7 +342,7 @@ def main(argv: list[str]) -> int:
         raise SettingError(f"--out is {str(out)!r}; allowed with --format {form}: a {kind}.")
     out.parent.mkdir(parents=True, exist_ok=True)
     sys.path.append(os.getcwd())  # the project's own modules, as for `python -m`
-    folder = file.absolute().parent.parent if arguments.cut is None else run
+    folder = file.absolute().parent.parent if beside == file else run
     count = _write(arguments, state, config or folder / "config.yaml", out)
     for sentence in state.warnings:
         print(f"warning: {sentence}", file=sys.stderr)

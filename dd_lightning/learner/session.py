@@ -33,6 +33,8 @@ from dd_lightning.protocol import (
     SyncerConfig,
     Welcome,
 )
+from dd_lightning.protocol.common_steps import SavedStep, are_of_one_step
+from dd_lightning.protocol.messages import SnapshotTaken, TakeSnapshot
 
 log = logging.getLogger(__name__)
 
@@ -196,6 +198,7 @@ class LearnerSession:
             if self._optimizers is not None:
                 one.values.prepare(self._optimizers)
         self._check_parts()
+        self._check_steps()
 
     def _load_others(self) -> None:
         self._join_others()
@@ -230,6 +233,18 @@ class LearnerSession:
             raise CannotTakePart(
                 f"the run has {count} syncers, but this learner was given numbers {places}; give "
                 "it the address of each, in their order (DD_SYNCER)"
+            )
+
+    def _check_steps(self) -> None:
+        """Raise CannotTakePart if the whole run was resumed, but from parts of different steps."""
+        said = [one.welcome.resumed_from for one in self.syncers if one.welcome is not None]
+        parts = [SavedStep(*one) for one in said if one is not None]
+        if len(parts) == len(self.syncers) and not are_of_one_step(parts):
+            steps = [one.step for one in parts]
+            raise CannotTakePart(
+                f"the syncers were resumed from checkpoints that were not saved together (steps "
+                f"{steps}). Take them to a common one with `dd-lightning rollback RUN --to-step "
+                f"{min(steps)}`, and start the learners again"
             )
 
     def exchange(self, state: InnerState) -> None:
@@ -493,6 +508,9 @@ class LearnerSession:
             self._welcomed(syncer, message, delivery.payload)
         elif not syncer.is_admitted or syncer.take(delivery):
             return
+        elif isinstance(message, SnapshotTaken):
+            for other in self.syncers[1:]:
+                other.say(TakeSnapshot(generation=0, step=message.step))
         elif isinstance(message, SendInitial):
             self._send_initial(syncer, message.fragments)
         elif self._inner is not None:

@@ -12,6 +12,7 @@ from typing import Any
 
 from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
 from dd_lightning.protocol.checkpoint_interval import checkpoint_interval_s
+from dd_lightning.protocol.common_steps import CommonSteps
 from dd_lightning.protocol.config import AUTO, LEAST_CHECKPOINT_S, SyncerConfig
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
@@ -22,6 +23,7 @@ RESTS = 4  # between two checkpoints the disk rests so many times as long as the
 CHECKPOINTS_A_COPY = 20
 MOST_SHARE = 0.05  # of the time that a slow disk spends on writing, under `auto`
 HUNG = 10  # a write that takes so many times as long as expected tells nothing of the disk's speed
+OVERDUE = 3  # intervals after which one of several syncers no longer waits for a common step
 CRASH_COST = (
     "the syncer writes a checkpoint about every {every} (checkpoint_every_s); evaluations and "
     "rollbacks can use only these. If the syncer crashes, the learners hand in their work again. "
@@ -69,10 +71,17 @@ class Job:
 
 class Checkpoints:
     """Decides on the checkpoints of one start of the syncer. Those of consistent cuts are asked
-    for by `cuts.py`."""
+    for by `cuts.py`.
 
-    def __init__(self, run: RunState, rounds: Rounds) -> None:
-        self.run, self.rounds = run, rounds
+    Args:
+        common: the steps at which to save, if the run has several syncers.
+    """
+
+    def __init__(self, run: RunState, rounds: Rounds, common: CommonSteps | None = None) -> None:
+        self.run, self.rounds, self._common = run, rounds, common
+        self._common_step: int | None = None  # of the checkpoint that is wanted
+        self._last_step: int | None = None  # at which this start stopped merging
+        self._awaited: dict[str, tuple[int, int]] = {}  # by finished learner: generation, merges
         self.write = Job()
         self.copy = Job(wanted=True)  # the mirror learns of this start at once
         is_restored = run.restored_training is not None
@@ -103,13 +112,17 @@ class Checkpoints:
         """Request a checkpoint if there are new merges, and the interval or a snapshot is due."""
         has_news = self.run.merges > max(0, self.saved_merges)
         is_due = now >= self._due_s and self.run.merges >= self._due_merges
+        common_step = None
+        if self._common is not None:
+            self._due_s = self._due_s or now + self.every_s
+            common_step = self._common.passed(self.every_s, now)
+            is_due = common_step is not None or now >= self._due_s + (OVERDUE - 1) * self.every_s
         if has_news and (is_due or self._is_snapshot_due()) and not self.write.in_flight:
-            self._due_s = now + self._interval_s()
+            self._due_s, self._common_step = now + self._interval_s(), common_step
             self.request()
 
     def _interval_s(self) -> float:
-        """Return the interval for the model's size. All syncers of a run get the same, so that
-        their checkpoints are of about the same steps."""
+        """Return the interval for the model's size. All syncers of a run get the same."""
         config, layout = self.run.config, self.run.layout
         trained = [one for one in (layout.tensors if layout else ()) if one.is_trained]
         parameters = config.stands_for or sum(math.prod(one.shape) for one in trained)
@@ -132,6 +145,8 @@ class Checkpoints:
             run.note(CRASH_COST.format(every=every))
 
     def _is_snapshot_due(self) -> bool:
+        if self._common is not None and self.run.config.part[0]:
+            return self._common.is_snapshot_asked
         every = self.run.config.keep_every_tokens
         return every is not None and self.run.tokens_merged // every > self._saved_tokens // every
 
@@ -143,13 +158,20 @@ class Checkpoints:
             state["loss"] = sum(means) / len(means)
         if self._is_snapshot_due():
             self._snapshot_merges = run.merges
+            if self._common is not None:
+                self._common.snapshot_taken()
         if self._snapshot_merges == run.merges:  # also where the same file is written again
             state["snapshot"] = True
+        if self._common is not None:
+            common_step, self._common_step = self._common_step, None
+            step = self._last_step or common_step or run.progress
+            state |= self._common.label(step, step == common_step and "snapshot" not in state)
         return state
 
     def request_last(self) -> bool:
         """Request a checkpoint of all merges, and return whether one is still to be written."""
         run, write = self.run, self.write
+        self._last_step = self._last_step or run.progress
         unsaved = run.initialized and self.saved_merges < run.merges
         if unsaved and not (write.in_flight and self._asked_merges >= run.merges):
             self.request()
@@ -161,10 +183,21 @@ class Checkpoints:
         Returns whether that checkpoint is still to be written. A syncer that is resumed from an
         older one would wait for the learner.
         """
-        is_saved = learner in self.saved_finished and self.saved_merges >= self.run.merges
+        is_saved = self.saved_merges >= self._merges_for(learner) and learner in self.saved_finished
         if not is_saved and not self.write.in_flight:
             self.request()
         return not is_saved
+
+    def _merges_for(self, learner: str) -> int:
+        """Return how many merges the checkpoint must hold for which a finished learner waits.
+
+        While others train on, those are the merges up to its own last one.
+        """
+        run = self.run
+        generation = run.members[learner].generation
+        if run.is_at_its_end or self._awaited.get(learner, (0, 0))[0] != generation:
+            self._awaited[learner] = (generation, run.merges)
+        return self._awaited[learner][1]
 
     def hand_out(self, now: float, *, merges_follow: bool = True) -> None:
         """Hand the jobs that are due to the driver.
@@ -184,7 +217,8 @@ class Checkpoints:
             self.copy.begin(now)
             if self._is_mirror_behind:
                 self._is_mirror_behind = False
-                self._copy_due_s = now + mirror_interval_s(run.config)
+                intervals = 1 if self._common is None else OVERDUE
+                self._copy_due_s = now + intervals * mirror_interval_s(run.config)
             run.actions.append(CopyToMirror())
         if self.write.in_flight or self.copy.in_flight:
             self._report_hanging(now)
@@ -208,10 +242,18 @@ class Checkpoints:
         self._is_disk_full = False
         self._saved_tokens = state.get("tokens_merged", self._saved_tokens)
         self._is_mirror_behind = True
-        if "snapshot" in state:
+        live = {one.learner for one in run.live}
+        self._awaited = {name: one for name, one in self._awaited.items() if name in live}
+        if "snapshot" in state or self._is_mirrored_by_all(state):
             self.request_copy()
         self._plan_next(now)
         run.end_problem(DISK, "checkpoints are written again")
+
+    def _is_mirrored_by_all(self, state: dict[str, Any]) -> bool:
+        """Return whether this checkpoint is of a step at which all syncers update their mirrors."""
+        if self._common is None:
+            return False
+        return not state["progress"] % self._common.stride(mirror_interval_s(self.run.config))
 
     def not_written(self, reason: str, now: float, is_disk_full: bool = False) -> None:
         """Report that a checkpoint could not be written, and schedule another try.

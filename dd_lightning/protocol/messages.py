@@ -433,6 +433,8 @@ class Welcome(Message):
     pace: int = 1  # as in `Pull`, until one comes
     rollbacks: int | None = None  # that the run has had; None: the syncer has lost its records
     compare: bool = False  # its first download waits for `Progress.digests`
+    # of one of several syncers: the `SavedStep` that it was resumed from, until training goes on
+    resumed_from: tuple[int, int, bool, str] | None = None
 
 
 class Refused(Message):
@@ -545,6 +547,18 @@ class ClockTaken(OfGeneration):
 
     step: Count
     clock: Clock
+
+
+class SnapshotTaken(OfGeneration):
+    """The first of several syncers keeps a snapshot of this step of the run."""
+
+    step: Count
+
+
+class TakeSnapshot(OfGeneration):
+    """Learner to the other syncers: it passes `SnapshotTaken` on."""
+
+    step: Count
 
 
 class RoomUpTo(OfGeneration):
@@ -738,6 +752,7 @@ TO_SYNCER = (
     | Remark
     | FilesPart
     | UnsavedBuffers
+    | TakeSnapshot
     | ClockTaken
     | Finish
     | Inner
@@ -762,6 +777,7 @@ TO_LEARNER = (
     | Closed
     | Clock
     | FinishNow
+    | SnapshotTaken
     | RoomUpTo
     | Stay
     | Released

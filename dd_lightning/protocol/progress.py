@@ -5,6 +5,9 @@ syncer derives one figure from all learners' steps, or from the merged share of 
 Where a position strays from it, the syncer sends a `Clock`: where the run was at one of that
 learner's steps, and how far it moves with each further one. So a learner needs neither a wall clock
 nor a connection to follow, and learners that keep pace are never corrected.
+
+Of several syncers only the first sends clocks. The others take the run's step from the positions
+that learners report, so a restart or a rollback cannot leave them with a count of their own.
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ class RunProgress:
         self._bunch = 0  # by so many steps the reports may be behind
         self._clocks = 0  # sent in this epoch
         self._undone: set[str] = set()  # learners that reload, and are then put at the run's step
+        self._not_back: set[str] = set()  # undone ones, until the first syncer has moved them back
         self._held_at: int | None = None  # the step of a rollback that this start ends for
 
     @property
@@ -161,6 +165,10 @@ class RunProgress:
                 run.progress = max(run.progress, pace.lead)
         else:
             pace.lead += steps
+        if pace.position <= pace.lead + 3 * self.slack:
+            self._not_back.discard(member.learner)
+        if run.config.part[0] and member.learner not in self._not_back:
+            pace.lead = pace.position
         if steps:
             pace.bunch = steps - 1
             self._advance(member, now)
@@ -201,13 +209,19 @@ class RunProgress:
             return
         self._bunch = max(one.pace.bunch for one in voters)
         self.run.step_s = -_reached_by_most(voters, lambda one: -one.pace.step_s)
-        if run.config.budget_tokens is not None and self.follows(voters[0]):
+        index, count = run.config.part
+        if count > 1 and not self.follows(voters[0]):  # a median could differ between syncers
+            run.progress = max(run.progress, member.pace.position)
+            return
+        if run.config.budget_tokens is not None and self.follows(voters[0]) and not index:
             run.progress = self.target(voters[0])
             return
         reached = int(_reached_by_most(voters, lambda one: one.pace.lead or 0))
         if not self.follows(voters[0]):  # a straggler's last steps do not lengthen the run
             reached = min(reached, max(one.pace.position for one in run.members.values()))
         run.progress = max(run.progress, reached)
+        if index:
+            return
         # should it come to set the pace, it goes on from where the run is
         least, most = run.progress - self.slack, run.progress + self.slack + self._bunch
         member.pace.lead = min(max(member.pace.lead or 0, least), most)
@@ -219,7 +233,7 @@ class RunProgress:
 
     def _correct(self, member: Member, message: Progress, now: float) -> None:
         run, pace = self.run, member.pace
-        if self.ends(member) or run.has_met_budget:
+        if self.ends(member) or run.has_met_budget or run.config.part[0]:
             return
         is_on_its_way = pace.sent is not None and pace.sent != message.clock
         if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
@@ -306,6 +320,7 @@ class RunProgress:
             return True
         elif self.run.config.part[0]:
             pace.lead = self.run.progress  # the first of several syncers takes it back
+            self._not_back.add(member.learner)
         elif pace.sent_back is None or (message.clock or (0, 0)) < pace.sent_back:
             # Any of the repeats will do: over a long round trip, a newer one is always on its way.
             if pace.sent_back is None or now >= pace.sent_s + self.run.config.timeouts.pull_least:
@@ -334,6 +349,7 @@ class RunProgress:
         if member.learner in self._undone and position > run.progress + self.slack:
             remedy = "When the run has ended, roll its folder back and resume it"
             self._name_missing_steps(member, "had made its last step already", remedy)
+        self._not_back.discard(member.learner)
         if not run.config.algorithm.shares_clock or self.ends(member):
             return
         if run.config.budget_tokens is not None and not run.has_met_budget:

@@ -18,7 +18,11 @@ GO_ON = ("generations", "slots", "positions", "accounts", "past", "training", "h
 
 
 def rolled_back(
-    target: Mapping[str, Any], newest: Mapping[str, Any], epoch: int, number: int
+    target: Mapping[str, Any],
+    newest: Mapping[str, Any],
+    epoch: int,
+    number: int,
+    step: int | None = None,
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the core's state after the rollback, and the tape's `lost` rows for what it undoes.
 
@@ -28,12 +32,15 @@ def rolled_back(
         target, newest: the core's states in two checkpoints.
         epoch: a start number above all that the run has had.
         number: the number of this rollback, the same at all syncers of the run.
+        step: the step at which all syncers go on; None: that of `target`.
     """
     state = deepcopy({"past": {}, **target, **{key: newest[key] for key in GO_ON if key in newest}})
-    for mark in ("cut", "snapshot"):  # of the older file alone
+    for mark in ("cut", "snapshot", "is_mixed"):  # of the older file alone
         state.pop(mark, None)
     state |= {"epoch": epoch, "finished": [], "plan_done": False}
     state |= {"rollbacks": number, "is_rollback": True}
+    if step is not None:
+        state["progress"] = step
     undone, lost, zeros = _merged(newest), [], [0] * len(state["versions"])
     undone.subtract(_merged(target))
     for (learner, fragment), tokens in sorted(undone.items()):

@@ -16,6 +16,7 @@ from typing import Any
 from dd_lightning.protocol.actions import Action, Merge, MergeResult, SetInitial
 from dd_lightning.protocol.admission import REVOKED, Admission
 from dd_lightning.protocol.checkpoints import Checkpoints
+from dd_lightning.protocol.common_steps import CommonSteps
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.fates import FateReport
@@ -44,6 +45,7 @@ from dd_lightning.protocol.messages import (
     Received,
     Rejoin,
     Stay,
+    TakeSnapshot,
     TensorInfo,
 )
 from dd_lightning.protocol.model_files import FilesCollector
@@ -93,7 +95,8 @@ class SyncerCore:
         self.progress = RunProgress(self.run)
         self.admission = Admission(self.run, self.rounds, self.progress)
         self.schedule = Schedule(self.run, self.rounds)
-        self.checkpoints = Checkpoints(self.run, self.rounds)
+        common = [CommonSteps(self.run, restored)] if config.part[1] > 1 else []
+        self.checkpoints = Checkpoints(self.run, self.rounds, *common)
         self.ending = RunEnding(
             self.run, self.rounds, self.schedule, self.checkpoints, self.progress
         )
@@ -111,13 +114,14 @@ class SyncerCore:
             Checkpointed: self._checkpointed,
             FirstBatches: self._first_batches,
             Finish: self._finish,
+            TakeSnapshot: lambda *_: None,  # only one of several syncers follows it
             ClockTaken: self.progress.taken,
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
         self.fates = FateReport()
         self.first_download = FirstDownload()
         own = (self.fates, self.first_download, self.ending.last, FilesCollector(), Remarks())
-        for plugin in (*plugins, *own):
+        for plugin in (*plugins, *own, *common):
             self.run.plugins.append(plugin)
             plugin.attach(self)
             self._handlers |= plugin.handlers

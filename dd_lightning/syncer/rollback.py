@@ -12,7 +12,7 @@ import os
 import shutil
 import zipfile
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -21,15 +21,18 @@ import torch
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
+from dd_lightning.protocol.common_steps import SavedStep
 from dd_lightning.protocol.rollback import rolled_back
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.syncer.folder import RunLock, list_checkpoints, number_of, read_started
 from dd_lightning.syncer.history import UNDONE, checkpoint_at, read_core, read_history
+from dd_lightning.syncer.parts import saved_steps
 from dd_lightning.theta import FORMAT, STATE_KEY
 
 log = logging.getLogger(__name__)
 DAMAGED = "{path} is damaged; go back to another checkpoint."
-BRANCHED = ("config.yaml", "syncer.yaml", TAPE)  # files of a run that a branch begins with
+SETTINGS = ("config.yaml", "syncer.yaml")
+BRANCHED = (*SETTINGS, TAPE)  # files of a run that a branch begins with
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -37,6 +40,7 @@ class Order(msgspec.Struct, frozen=True):
 
     to: int | str  # a step, or a checkpoint's name
     number: int = 0  # of this rollback, the same at all syncers
+    step: int | None = None  # at which all syncers go on
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +52,14 @@ class Plan:
         rollbacks: the number of rollbacks that the run has had so far.
         unfrozen: the names of tensors that the checkpoint lacks, because their training began
             after it was written.
+        history: of one of several syncers, this checkpoint and all others, newest first.
     """
 
     file: str
     step: int
     rollbacks: int
     unfrozen: list[str]
+    history: dict[str, SavedStep] = field(default_factory=dict)
 
 
 def plan(folder: Path, to: int | str, progress: int = 0) -> Plan:
@@ -75,7 +81,10 @@ def plan(folder: Path, to: int | str, progress: int = 0) -> Plan:
         raise SettingError(f"--to-checkpoint is {to!r}; the run's checkpoints: {allowed}.")
     newest, target = _load(folder / history[0].file), _load(_path(folder, name))
     unfrozen = sorted(newest["state_dict"].keys() - target["state_dict"].keys())
-    return Plan(name, steps[name], newest[STATE_KEY]["core"].get("rollbacks", 0), unfrozen)
+    core, saved = newest[STATE_KEY]["core"], {}
+    if core["config"].get("shard"):
+        saved = saved_steps(folder) | {name: SavedStep.of(target[STATE_KEY]["core"])}
+    return Plan(name, steps[name], core.get("rollbacks", 0), unfrozen, saved)
 
 
 class LiveRollback:
@@ -83,7 +92,7 @@ class LiveRollback:
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
-        self._order: tuple[str, int] | None = None
+        self._order: tuple[str, int, int | None] | None = None
         self._result: dict[str, Any] | str = "it was restarted meanwhile; see `dd-lightning status`"
 
     @property
@@ -91,12 +100,12 @@ class LiveRollback:
         """Whether a rollback is still to be carried out."""
         return self._order is not None
 
-    def order(self, to: int | str, number: int) -> int:
+    def order(self, to: int | str, number: int, step: int | None = None) -> int:
         """Take the order, and return the step that it leads to. Raises SettingError or OSError."""
         found = plan(self._run_dir / "syncer", to)
         _protect(self._run_dir / "syncer", found.file)
-        self._order, self._result = (found.file, number), {}
-        return found.step
+        self._order, self._result = (found.file, number, step), {}
+        return found.step if step is None else step
 
     def carry_out(self) -> None:
         """Roll the folder back, if that is ordered. If it fails, the run goes on as it was."""
@@ -128,8 +137,11 @@ def _protect(folder: Path, name: str) -> None:
             shutil.copyfile(folder / name, kept)
 
 
-def roll_back(run_dir: Path, name: str, number: int) -> dict[str, Any]:
+def roll_back(run_dir: Path, name: str, number: int, step: int | None = None) -> dict[str, Any]:
     """Go back to a checkpoint, and move the later ones to `undone/`. Returns the tape's row.
+
+    Args:
+        step: the step at which all syncers go on; None: that of the checkpoint.
 
     Raises:
         RunLocked: the syncer is running.
@@ -138,7 +150,7 @@ def roll_back(run_dir: Path, name: str, number: int) -> dict[str, Any]:
     folder, lock = run_dir / "syncer", RunLock(run_dir / "syncer", claim=False)
     try:
         later = [one for one in list_checkpoints(folder) if number_of(one) > number_of(Path(name))]
-        row = _write(folder, name, run_dir, number, lock.epoch, {})
+        row = _write(folder, name, run_dir, number, lock.epoch, {}, step)
         (folder / UNDONE).mkdir(exist_ok=True)
         for path in later:
             path.replace(folder / UNDONE / path.name)
@@ -150,7 +162,14 @@ def roll_back(run_dir: Path, name: str, number: int) -> dict[str, Any]:
         lock.release()
 
 
-def branch(run_dir: Path, name: str, number: int, into: Path, ids: Mapping[str, str]) -> None:
+def branch(
+    run_dir: Path,
+    name: str,
+    number: int,
+    into: Path,
+    ids: Mapping[str, str],
+    step: int | None = None,
+) -> None:
     """Begin a new run from a checkpoint; the old run is only read.
 
     Args:
@@ -164,19 +183,33 @@ def branch(run_dir: Path, name: str, number: int, into: Path, ids: Mapping[str, 
         settings = {key: value for key, value in started.settings.items() if key != "run_id"}
         changes = {"run_id": ids["run_id"], "is_mirrored": False, "settings": settings}
         msgspec.structs.replace(started, **changes).write(into / "syncer")
-    _write(run_dir / "syncer", name, into, number, started.epoch + 1 if started else 1, ids)
+    _write(run_dir / "syncer", name, into, number, started.epoch + 1 if started else 1, ids, step)
+
+
+def copy_settings(run: Path, into: Path) -> None:
+    """Give a branch the settings of a launched run, which all of its syncers share."""
+    for file in SETTINGS:
+        if (run / file).exists():
+            shutil.copy(run / file, into / file)
 
 
 def _write(
-    folder: Path, name: str, into: Path, number: int, least_epoch: int, ids: Mapping[str, str]
+    folder: Path,
+    name: str,
+    into: Path,
+    number: int,
+    least_epoch: int,
+    ids: Mapping[str, str],
+    step: int | None,
 ) -> dict[str, Any]:
     """Write the checkpoint that the run in `into` goes on from, then the rows of its tape."""
     source, newest = _path(folder, name), read_history(folder)[0]
     checksums = _tensor_checksums(source)
-    row = {"from_step": newest.step, "to_step": plan(folder, name).step, "left": newest.file}
+    step = plan(folder, name).step if step is None else step
+    row = {"from_step": newest.step, "to_step": step, "left": newest.file}
     checkpoint, epoch = _load(source), max(least_epoch, newest.number[0] + 1)
     state = checkpoint[STATE_KEY]
-    core, lost = rolled_back(state["core"], read_core(folder / newest.file), epoch, number)
+    core, lost = rolled_back(state["core"], read_core(folder / newest.file), epoch, number, step)
     core |= ids
     core["config"]["run_id"] = core["run_id"]
     state.pop("held", None)  # of a cut

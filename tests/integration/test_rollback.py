@@ -14,7 +14,8 @@ import torch
 from dd_lightning.cli import main
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
-from dd_lightning.syncer.history import checkpoint_at, read_core, read_history
+from dd_lightning.syncer.history import read_core, read_history
+from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import read_checkpoint
 from dd_lightning.transport import each_syncer
 from tests.loops import LOOPS, Net, Rows
@@ -81,8 +82,8 @@ def test_a_live_run_goes_back_and_its_learner_follows(tmp_path, start, loop, par
 
     def operator():
         until(lambda: len(seen) > 100)
-        for folder in folders:
-            wanted.update(read_checkpoint(checkpoint_at(folder / "syncer", 40)).values)
+        for file in common_files(run, 40):
+            wanted.update(read_checkpoint(file).values)
         assert main(["rollback", address, "--to-checkpoint", *["step-9-9.ckpt"] * parts]) == 1
         assert main(["rollback", address, "--to-step", "40"]) == 0
         is_back.set()

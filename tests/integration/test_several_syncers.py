@@ -316,7 +316,7 @@ def test_stop_and_export_say_that_a_syncer_is_away(tmp_path, capsys):
         for one in learners:
             one.kill()
     assert export.main([str(roles.run), "--format", "state_dict"]) == 0
-    assert "warning: the part of syncer 1/2 is of step" in capsys.readouterr().err
+    assert "the newest that all syncers have saved" in capsys.readouterr().err
 
 
 @pytest.mark.slow

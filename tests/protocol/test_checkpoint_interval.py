@@ -60,3 +60,14 @@ def test_a_resumed_run_saves_once_every_fragment_has_been_merged():
     run = core_of(124e6).run
     resumed = SyncerCore(run.config, run_id="r", epoch=2, restored=run.state())
     assert play(resumed, lambda _: 0, 100, tick_s=1) == [len(run.versions) - 1]
+
+
+def test_a_finished_learner_does_not_wait_for_the_merges_of_others():
+    core = ScriptedCore(2).started("0", "1").core
+    core.run.finished_learners.add("0")
+    assert core.checkpoints.request_for("0")
+    core.checkpoints.hand_out(5.0)
+    (job,) = [one for one in core.take() if isinstance(one, WriteCheckpoint)]
+    core.run.merges += 1  # while it is written
+    core.checkpoints.written(job.state, 6.0)
+    assert not core.checkpoints.request_for("0")
