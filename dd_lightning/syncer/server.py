@@ -512,7 +512,8 @@ class SyncerServer:
         order = msgspec.convert(query.body, Order)
         if query.what == "rollback_plan":
             return asdict(plan(self._folder, order.to, self._core.run.progress))
-        self._core.progress.roll_back(self.rollback.order(order.to, order.number), self._clock())
+        step = self.rollback.order(order.to, order.number, order.step)
+        self._core.progress.roll_back(step, self._clock())
         self._asked_to_end = (MOVED, "an operator's rollback")
         return {}
 
