@@ -3,6 +3,8 @@ from .data_account import Account as Account
 from .data_account import read_account as read_account
 from .live import plain_line as plain_line
 from .live import render as render
+from .lives import Lives as Lives
+from .lives import times as times
 from .loggers import LOGGER_KINDS as LOGGER_KINDS
 from .loggers import STATES as STATES
 from .loggers import RunLog as RunLog
@@ -13,13 +15,10 @@ from .points import describe_fault as describe_fault
 from .running_summary import RunningSummary as RunningSummary
 from .summary import BYTES_PER_PARAMETER as BYTES_PER_PARAMETER
 from .summary import FORMULA as FORMULA
-from .summary import Lives as Lives
 from .summary import RunReader as RunReader
-from .summary import Tokens as Tokens
 from .summary import compare_bytes as compare_bytes
 from .summary import format_bytes as format_bytes
 from .summary import summarize as summarize
-from .summary import times as times
 from .summary import write_summary as write_summary
 from .tape import EVALUATIONS as EVALUATIONS
 from .tape import FIELDS as FIELDS
@@ -40,4 +39,5 @@ from .tape import read_evaluations as read_evaluations
 from .tape import read_events as read_events
 from .tape import read_tape as read_tape
 from .tape import runs_in as runs_in
+from .tokens import Tokens as Tokens
 from .utilization import write_mfu as write_mfu

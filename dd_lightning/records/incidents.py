@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from dd_lightning.records.follower import savable
 from dd_lightning.records.tape import Event, Observer, finite
 
 
+@savable
 class Incidents(Observer):
     """Collects the summary's fields `ruined`, `guard` and `rollbacks`."""
 
     def __init__(self) -> None:
+        self.forgotten_reloads = 0
         self._ruined = ""
         self._guard: dict[str, dict[str, Any]] = {}
         self._rollbacks: list[dict[str, Any]] = []
@@ -25,6 +28,9 @@ class Incidents(Observer):
         row = self._guard.setdefault(event["learner"], {"reloads": 0})
         row["reloads"] += not event["kept_out"]
         row["kept_out"] = event["kept_out"]
+
+    def on_forgotten(self, event: Event) -> None:
+        self.forgotten_reloads += self._guard.pop(event["learner"], {}).get("reloads", 0)
 
     def on_rollback(self, event: Event) -> None:
         self._rollbacks.append({name: event[name] for name in ("t_s", "from_step", "to_step")})

@@ -1,25 +1,27 @@
 """Loggers that show a run while it lasts: Aim, TensorBoard, Weights & Biases.
 
-The syncer gives every event of the tape to a `RunLog` for each logger. Its thread turns events into
-points and notes (`points.py`) and writes them with one of the writers at the end of this file. So a
-dashboard can neither hold up a run nor end it.
+Each logger has a `RunLog`, whose thread follows the tape, turns events into points and notes
+(`points.py`), and writes them with one of the writers at the end of this file. So a dashboard can
+neither hold up a run nor end it, and a slow one falls behind without losing anything.
 
 To add a logger, write such a writer and name it in `LOGGER_KINDS`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import importlib.util
 import json
 import logging
+import math
 import os
 import tempfile
 import threading
 import time
 import uuid
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar
@@ -30,6 +32,8 @@ from dd_lightning.errors import SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.files import write_atomically
 from dd_lightning.masking import mask
+from dd_lightning.records.bounded import drop_oldest
+from dd_lightning.records.follower import Follower
 from dd_lightning.records.points import (
     Context,
     Point,
@@ -39,15 +43,20 @@ from dd_lightning.records.points import (
     site_of,
     tags_of,
 )
-from dd_lightning.records.tape import EVALUATIONS, Event, read_evaluations
+from dd_lightning.records.running_summary import saved_record
+from dd_lightning.records.tape import EVALUATIONS, TAPE, Event, occasion_of
+from dd_lightning.records.tape_parts import read_lines, uncompressed
 from dd_lightning.records.utilization import read_mfu
 
 log = logging.getLogger(__name__)
 
 STATES = "loggers"  # folder in the run's: what each logger needs to go on with the run
 EXPERIMENT = "dd_lightning"  # name of the experiment where none is given
-MOST_QUEUED = 10_000  # events; a run at full speed makes some hundred a second
-EVALUATIONS_EVERY_S = 2.0  # how often the evaluator's file is read while the run lasts
+MOST_QUEUED = 10_000  # events that were given to `RunLog.event`
+LOOK_EVERY_S = 0.5  # at the tape and at the evaluator's file
+SAVE_EVERY_S = 10.0  # after a kill, the points of so many seconds may be written again
+MOST_REMEMBERED = 4096  # notes, curves and waiting evaluations
+RESULTS = ("evaluation", "fault", "run_end")  # events that even a logger in a hurry gets
 RUN_STEP = "run_step"  # the x axis of every curve in Aim, which calls it "Steps"
 
 # --- Opening and closing --------------------------------------------------------------------------
@@ -94,9 +103,32 @@ def open_logs(
     ]
 
 
+def follow_tape(
+    loggers: Mapping[str, Mapping[str, Any]],
+    run_id: str,
+    folder: Path,
+    config: Mapping[str, Any],
+    began_wall_s: float,
+    from_start: bool = False,
+) -> list[RunLog]:
+    """Like `open_logs`, but each log reads the run's tape, from where it stopped the last time.
+
+    Args:
+        from_start: a logger that is new to the run gets the whole tape, not only its future rows.
+    """
+    logs, end = [], uncompressed(folder / TAPE).stop
+    for name, own in loggers.items():
+        info = RunInfo(run_id, folder, began_wall_s, mask(config), own)
+        gets_all = from_start and not (folder / STATES / f"{name}.json").is_file()
+        logs.append(RunLog(name, LOGGER_KINDS[name], info, offset=0 if gets_all else end))
+    return logs
+
+
 def close_logs(logs: Iterable[RunLog], timeout_s: float, **last: Any) -> None:
     """Close all of them within `timeout_s` together; `last` as of `RunLog.close`."""
-    until = time.monotonic() + timeout_s
+    logs, until = list(logs), time.monotonic() + timeout_s
+    for one in logs:
+        one.begin_closing(timeout_s, **last)
     for one in logs:
         one.close(max(0.0, until - time.monotonic()), **last)
 
@@ -146,19 +178,19 @@ class RunInfo:
 class RunLog:
     """Writes a run to one logger, in a thread of its own.
 
-    `event()` puts an event into a queue and returns at once. The syncer closes its logs when it
-    exits; a syncer that is started again goes on with the same run in each logger, and so does the
-    launcher at the very end, to add the last evaluations, the summary and the figures.
+    It reads the run's tape, or takes events from `event()`. The syncer closes its logs when it
+    exits; a syncer that is started again goes on with the same run in each logger, from the same
+    row, and so does the launcher at the very end, to add evaluations, summary and figures.
 
     What is lost:
-        - the queue is full: its oldest event, which is counted;
-        - the logger raises: everything from then on;
-        - the process is killed: what was queued;
-        - the logger hangs: what is left when `close` gives up.
+        - the logger raises: that event. The later ones wait for the next start;
+        - the run has finished and the logger is far behind: what is left but `RESULTS`, counted;
+        - the queue of `event()` is full: its oldest event, which is counted.
 
     Args:
         make_writer: called in the thread, so that a slow import does not hold up the run either.
         past: events of earlier starts. They are not written again, but counters go on from them.
+        offset: where to begin on the tape, unless an earlier start says. None: it is not read.
     """
 
     def __init__(
@@ -167,6 +199,7 @@ class RunLog:
         make_writer: Callable[[RunInfo, str | None], Any],
         info: RunInfo,
         past: Iterable[Event] = (),
+        offset: int | None = None,
     ) -> None:
         self.name = name
         self.dropped = 0  # events
@@ -175,10 +208,13 @@ class RunLog:
         self._make_writer, self._info, self._past = make_writer, info, past
         self._state_file = info.folder / STATES / f"{name}.json"
         self._evaluated: set[tuple[Any, ...]] = set()  # evaluations that the logger has
-        self._points = Points()
-        self._checkpoints: dict[str, dict[str, Any]] = {}  # time and tokens merged, by file
-        self._looked_s = 0.0  # at the evaluator's file
-        self._seen = (0, 0)  # then: its bytes, and the number of checkpoints
+        self._written = offset  # the logger has the tape's events up to here
+        counters = info.folder / STATES / f"{name}-counters.json"
+        self._tape = Follower(info.folder / TAPE, counters, Points())
+        self._evaluations_offset = 0  # in the evaluator's file
+        self._waiting: dict[tuple[Any, ...], Event] = {}  # its rows, until their checkpoint's comes
+        self._saved_s = time.monotonic()
+        self._hurry_s = self._give_up_s = math.inf
         self._queue: deque[Event] = deque(maxlen=MOST_QUEUED)
         self._wake = threading.Condition()
         self._closing = False
@@ -188,10 +224,25 @@ class RunLog:
         self._thread.start()
 
     def event(self, record: Event) -> None:
-        """Take an event of the tape; never waits for the logger."""
+        """Take an event that is not read from the tape; never waits for the logger."""
         with self._wake:
             self.dropped += len(self._queue) == self._queue.maxlen
             self._queue.append(record)
+            self._wake.notify()
+
+    def begin_closing(
+        self,
+        timeout_s: float,
+        summary: Mapping[str, Any] | None = None,
+        figures: Sequence[Path] = (),
+    ) -> None:
+        """Do what `close` does, without waiting for it."""
+        with self._wake:
+            if not self._closing:
+                if summary is not None and summary["status"] == "finished":
+                    self._hurry_s = time.monotonic() + 0.5 * timeout_s  # no later start will come
+                self._give_up_s = time.monotonic() + 0.8 * timeout_s  # the rest is for closing
+                self._last, self._closing = (summary, figures), True
             self._wake.notify()
 
     def close(
@@ -200,13 +251,11 @@ class RunLog:
         summary: Mapping[str, Any] | None = None,
         figures: Sequence[Path] = (),
     ) -> None:
-        """Write what is queued, then summary and figures, if any; give up after `timeout_s`.
+        """Write what is left, then summary and figures, if any; give up after `timeout_s`.
 
         Warns of what the logger does not have.
         """
-        with self._wake:
-            self._last, self._closing = (summary, figures), True
-            self._wake.notify()
+        self.begin_closing(timeout_s, summary, figures)
         self._thread.join(timeout_s)
         if self._thread.is_alive():
             text = "logger %s has not taken everything within %g s; the rest is given up"
@@ -220,18 +269,20 @@ class RunLog:
     def _main(self) -> None:
         writer: Any = None
         try:
-            if self._state_file.is_file():
-                state = json.loads(self._state_file.read_text())
-                self.key = state["key"]
-                self._evaluated = {tuple(one) for one in state["evaluations"]}
-            for event in self._past:
-                self._points_of(event)
+            self._load_state()
             writer = self._make_writer(self._info, self.key)
             self.key = writer.key
             self._save_state()
-            while (event := self._next_event()) is not None:
-                self._write(writer, event)
+            is_last = False
+            while not is_last:
+                with self._wake:
+                    self._wake.wait_for(lambda: self._queue or self._closing, LOOK_EVERY_S)
+                    is_last = self._closing
+                while self._queue:
+                    self._write(writer, self._queue.popleft())
+                self._write_new_rows(writer)
                 self._write_new_evaluations(writer)
+                is_last = is_last or time.monotonic() >= self._give_up_s
             summary, figures = self._last
             if summary is not None:
                 writer.finish(summary, figures)
@@ -240,36 +291,61 @@ class RunLog:
             log.warning("logger %s failed and gets nothing more: %s", self.name, self.failure)
         try:
             if writer is not None:
+                self._save_progress(writer)
                 writer.close()
         except Exception as error:
             self.failure = self.failure or f"{type(error).__name__}: {error}"
 
-    def _next_event(self) -> Event | None:
-        """The oldest event of the queue; None once it is empty and the log is being closed."""
-        with self._wake:
-            self._wake.wait_for(lambda: self._queue or self._closing)
-            return self._queue.popleft() if self._queue else None
+    def _load_state(self) -> None:
+        state = json.loads(self._state_file.read_text()) if self._state_file.is_file() else {}
+        self.key = state.get("key")
+        self._evaluated = {tuple(one) for one in state.get("evaluations", ())}
+        for event in self._past:
+            self._tape.state.of(event)
+        if self._written is None:
+            return
+        if state.get("offset") is not None:  # a tape from a mirror or a backup may be shorter
+            self._written = min(self._written, state["offset"])
+        if not self._tape.load():  # the run's own record has the counters too
+            saved = saved_record(self._info.folder)
+            if saved.position.offset <= self._written:
+                reader, series = saved.state.reader, saved.state.series
+                planned, num_faults = reader.config.get("learners"), len(series.faults.happened())
+                self._tape.state = Points(reader.lives, series.run_steps, planned, num_faults)
+                self._tape.position = saved.position
 
-    def _points_of(self, event: Event) -> list[Point]:
-        if event["event"] == "checkpoint":
-            known = {"checkpoint_t_s": event["t_s"], "tokens_merged": event["tokens_merged"]}
-            self._checkpoints[event["file"]] = known
-        return self._points.of(event)
+    def _write_new_rows(self, writer: Any) -> None:
+        if self._written is None:
+            return
+        for event in self._new_events():
+            offset, now_s = self._tape.position.offset, time.monotonic()
+            is_new, self._written = offset > self._written, max(offset, self._written)
+            if is_new and (now_s < self._hurry_s or event["event"] in RESULTS):
+                self._write(writer, event)
+            else:
+                self._tape.state.of(event)
+                self.dropped += is_new
+            if now_s >= self._give_up_s:
+                log.warning("logger %s is behind the tape; a resumed run catches up", self.name)
+                return
+            if now_s - self._saved_s >= SAVE_EVERY_S:
+                self._write_new_evaluations(writer)
+                self._save_progress(writer)
+
+    def _new_events(self) -> Iterator[Event]:
+        with contextlib.suppress(OSError):  # the folder is away; the next look finds these rows
+            yield from self._tape.events()
 
     def _write(self, writer: Any, event: Event) -> None:
-        evaluation = None
         if event["event"] == "evaluation":  # comes from the evaluator's file and from the tape
-            evaluation = event["file"], bool(event.get("initial")), bool(event.get("final"))
-            if evaluation in self._evaluated:
+            if occasion_of(event) in self._evaluated:
                 return
-        if points := self._points_of(event):
+            self._evaluated.add(occasion_of(event))
+        if points := self._tape.state.of(event):
             points += self._mfu_beside(points)
             writer.write_points(points, event.get("checkpoint_t_s") or event["t_s"])
         if text := describe(event):
             writer.write_note(event["event"], event["t_s"], f"{event['t_s']:.1f} s: {text}")
-        if evaluation is not None:
-            self._evaluated.add(evaluation)
-            self._save_state()
 
     def _mfu_beside(self, points: Sequence[Point]) -> list[Point]:
         """With each learner's speed its newest MFU, if it has its folder in the run's."""
@@ -282,22 +358,28 @@ class RunLog:
 
     def _write_new_evaluations(self, writer: Any) -> None:
         """Show evaluations while the run lasts; they get onto the tape only when it has ended."""
-        if time.monotonic() - self._looked_s < EVALUATIONS_EVERY_S:
-            return
-        self._looked_s = time.monotonic()
-        file = self._info.folder / EVALUATIONS
-        seen = (file.stat().st_size if file.exists() else 0, len(self._checkpoints))
-        if seen == self._seen:
-            return
-        self._seen = seen
-        for row in read_evaluations(self._info.folder):
-            if row["file"] in self._checkpoints:  # others are taken from the tape at the end
-                known = {"t_s": self._points.now_s, **self._checkpoints[row["file"]]}
-                self._write(writer, {**row, **known})
+        file, points = self._info.folder / EVALUATIONS, self._tape.state
+        for line in read_lines(file, self._evaluations_offset) if file.exists() else ():
+            self._evaluations_offset += len(line)
+            row = {"metrics": {}, **json.loads(line), "event": "evaluation"}
+            if occasion_of(row) not in self._evaluated:
+                self._waiting[occasion_of(row)] = row
+        drop_oldest(self._waiting, MOST_REMEMBERED)
+        for occasion, waiting in list(self._waiting.items()):
+            if known := points.checkpoints.get(waiting["file"]):  # others come from the tape
+                self._write(writer, {**self._waiting.pop(occasion), **known, "t_s": points.now_s})
+
+    def _save_progress(self, writer: Any) -> None:
+        self._saved_s = time.monotonic()
+        with contextlib.suppress(OSError):  # a full disk: the next start repeats some points
+            if hasattr(writer, "flush"):
+                writer.flush()
+            self._save_state()
+            self._tape.save()
 
     def _save_state(self) -> None:
         self._state_file.parent.mkdir(exist_ok=True)
-        state = {"key": self.key, "evaluations": sorted(self._evaluated)}
+        state = {"key": self.key, "offset": self._written, "evaluations": sorted(self._evaluated)}
         write_atomically(self._state_file, json.dumps(state))
 
 
@@ -306,7 +388,8 @@ class RunLog:
 # They are made and used by the thread of their `RunLog`, and may raise anything. Each is made with
 # the run's `RunInfo` and the `key` of an earlier start (None for a new run), by which a later start
 # goes on with the same run. Then come the points of each event, notes, and at the end of the run
-# `finish` with its summary and figures. `settings` has the defaults of `logger.NAME.*`.
+# `finish` with its summary and figures. `settings` has the defaults of `logger.NAME.*`. A writer
+# that buffers has `flush`.
 #
 # They call the vendors' packages directly, since Lightning's loggers cannot do what we need: date a
 # point by the run's clock (TensorBoard), tell learners apart by contexts (Aim), and write several
@@ -325,7 +408,7 @@ class AimWriter:
     def __init__(self, info: RunInfo, key: str | None) -> None:
         self._run = run = self.open(info, key)
         self.key: str = run.hash
-        self._noted: set[tuple[str, int]] = set()  # kind and step of texts
+        self._noted: dict[tuple[str, int], None] = {}  # kind and step of texts
         self._config = info.config
         # A run that 0.3 or earlier began goes on with its own axes and contexts.
         self._is_older = "axis" not in run.get("run", {"axis": RUN_STEP})
@@ -384,7 +467,8 @@ class AimWriter:
         kind, step = "fault" if event == "fault" else "course", int(1000 * at_s)
         while (kind, step) in self._noted:  # Aim keeps one text a step: take the next free one
             step += 1
-        self._noted.add((kind, step))
+        self._noted[kind, step] = None
+        drop_oldest(self._noted, MOST_REMEMBERED)
         self._run.track(Text(text), name="events", step=step, context={"kind": kind})
 
     def finish(self, summary: Mapping[str, Any], figures: Sequence[Path]) -> None:
@@ -440,6 +524,9 @@ class TensorBoardWriter:
         code = "".join(f"    {line}\n" for line in text.splitlines())  # as Markdown has it
         self._writer.add_text(name, code, int(at_s), self._began_wall_s + at_s)
 
+    def flush(self) -> None:
+        self._writer.flush()
+
     def close(self) -> None:
         self._writer.close()
 
@@ -458,7 +545,7 @@ class WandbWriter:
         import wandb
 
         self.key = key or uuid.uuid4().hex[:8]
-        self._axes: set[tuple[str, str]] = set()  # curves whose axis W&B knows
+        self._axes: dict[tuple[str, str], None] = {}  # curves whose axis W&B knows
         self._run = wandb.init(
             project=info.settings["project"],
             id=self.key,
@@ -486,7 +573,8 @@ class WandbWriter:
         for point in points:
             name = flat_name(point.name, point.context)
             if (name, point.axis) not in self._axes:
-                self._axes.add((name, point.axis))
+                self._axes[name, point.axis] = None
+                drop_oldest(self._axes, MOST_REMEMBERED)
                 self._run.define_metric(name, step_metric=f"axis/{point.axis}")
             rows[point.axis, point.step][name] = point.value
         for (axis, step), row in rows.items():

@@ -10,14 +10,17 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
+from dd_lightning.records.bounded import drop_oldest
+from dd_lightning.records.follower import savable
+from dd_lightning.records.lives import Lives, times
 from dd_lightning.records.run_steps import RunSteps
-from dd_lightning.records.summary import Lives, times
 from dd_lightning.records.tape import Event, Observer, finite
 
 # What the steps of a curve count
 INNER_STEP, ROUND, SECOND, TOKENS = "inner_step", "round", "second", "tokens_merged"
 
 LEAST_INTERVAL_S = 2.0
+MOST_CHECKPOINTS = 256  # whose evaluations can still be shown while the run lasts
 TOGETHER_S = 0.5  # the syncer writes the figures of all learners within this time
 
 Context = Mapping[str, str | int]  # tells curves of one name apart: {"learner": "0"}
@@ -37,30 +40,38 @@ class Point:
     run_step: int = 0  # for a logger whose charts all have the same x axis
 
 
+@savable
 class Points(Observer):
     """Turns the events of a run, in their order, into points.
 
     A curve gets at most one point per `LEAST_INTERVAL_S` of the run's own time, so that a dashboard
     costs the same however fast rounds are. Evaluations and faults are always shown.
+
+    The arguments say what came before, if the first event is not the run's first.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        lives: Lives | None = None,
+        steps: RunSteps | None = None,
+        planned: int | None = None,
+        num_faults: int = 0,
+    ) -> None:
+        self.checkpoints: dict[str, dict[str, Any]] = {}  # time and tokens merged, by file
         self.now_s = 0.0  # time of the newest event
         self._found: list[Point] = []  # by the present event
         self._drawn_s: dict[tuple[Any, ...], float] = {}  # when a curve got its last point
         self._progress: dict[str, Event] = {}  # by learner: stats of its newest step
-        self._bytes: dict[tuple[str, int], Event] = {}  # newest stats by learner and generation
         self._training: set[str] = set()
-        self._num_faults = 0
+        self._num_faults = num_faults
         self._stats_s = -inf
-        self._lives, self._steps = Lives(), RunSteps()
+        self._lives, self._steps = lives or Lives(), steps or RunSteps()
         self._run_step = 0  # of the present event
-        self._planned: int | None = None  # number of learners
+        self._planned = planned  # number of learners
 
     def of(self, event: Event) -> list[Point]:
         """The points that `event` adds."""
         self.now_s = max(self.now_s, event["t_s"])
-        self._found = []
         if event["event"] == "learner_stats":
             self._before_stats(event["t_s"])
         self._lives.feed(event)
@@ -68,7 +79,8 @@ class Points(Observer):
         self._run_step = self._steps.of(event)
         self.feed(event)
         is_shown = event["event"] in ("evaluation", "fault", "run_end")
-        return [point for point in self._found if is_shown or self._is_due(point)]
+        found, self._found = self._found, []
+        return [point for point in found if is_shown or self._is_due(point)]
 
     def _is_due(self, point: Point) -> bool:
         curve = (point.name, *point.context.items())
@@ -120,12 +132,22 @@ class Points(Observer):
                 step_seconds=event.get("step_seconds_p50"),
                 version_gap=event.get("version_gap"),
             )
-        self._bytes[learner, event["generation"]] = event
-        for name in ("bytes_up", "bytes_down"):
-            sent = [(who, one.get(name) or 0) for (who, _), one in self._bytes.items()]
-            own = sum(count for who, count in sent if who == learner)
-            self._add(SECOND, self.now_s, {"learner": learner}, **{name: own})
-            self._add(SECOND, self.now_s, SYNCER, **{name: sum(count for _, count in sent)})
+        for way, total in self._lives.wire_bytes.items():
+            own = self._lives.learners[learner].wire_bytes[way]
+            self._add(SECOND, self.now_s, {"learner": learner}, **{f"bytes_{way}": own})
+            self._add(SECOND, self.now_s, SYNCER, **{f"bytes_{way}": total})
+
+    def on_checkpoint(self, event: Event) -> None:
+        known = {"checkpoint_t_s": event["t_s"], "tokens_merged": event["tokens_merged"]}
+        self.checkpoints[event["file"]] = known
+        drop_oldest(self.checkpoints, MOST_CHECKPOINTS)
+
+    def on_forgotten(self, event: Event) -> None:
+        learner = event["learner"]
+        self._progress.pop(learner, None)
+        self._training.discard(learner)
+        for curve in [one for one in self._drawn_s if ("learner", learner) in one]:
+            del self._drawn_s[curve]
 
     def on_contribution(self, event: Event) -> None:
         if event["verdict"] == "accepted":

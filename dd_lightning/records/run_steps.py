@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
+from dd_lightning.records.bounded import Downsampled
+from dd_lightning.records.follower import savable
 from dd_lightning.records.tape import Event, Observer
 
-MOST_MARKS = 20_000  # beyond this every second one is dropped, so that memory stays bounded
+MOST_MARKS = 8192
 
 
+@savable
 class RunSteps(Observer):
     """Follows the run's step through its tape.
 
@@ -18,14 +21,16 @@ class RunSteps(Observer):
     def __init__(self) -> None:
         self.step = 0
         self._undone = 0
-        self._marks: list[tuple[float, int]] = [(0.0, 0)]  # when a step was first reported
+        # when a step was first reported
+        self._marks: Downsampled[tuple[float, int]] = Downsampled(MOST_MARKS, "last")
 
     def at(self, t_s: float) -> int:
         """Return the run's step at an earlier time, interpolated between two reports."""
-        index = max(1, bisect_right(self._marks, t_s, key=lambda mark: mark[0]))
+        index = bisect_right(self._marks, t_s, key=lambda mark: mark[0])
         if index == len(self._marks):
             return self.step
-        (before_s, before), (after_s, after) = self._marks[index - 1 : index + 1]
+        before_s, before = self._marks[index - 1] if index else (0.0, 0)
+        after_s, after = self._marks[index]
         return before + int((after - before) * (t_s - before_s) / (after_s - before_s))
 
     def of(self, event: Event) -> int:
@@ -54,6 +59,4 @@ class RunSteps(Observer):
     def _reach(self, event: Event, progress: int) -> None:
         if progress + self._undone > self.step:
             self.step = progress + self._undone
-            if len(self._marks) >= MOST_MARKS:
-                del self._marks[1::2]
-            self._marks.append((event["t_s"], self.step))
+            self._marks.add((event["t_s"], self.step))

@@ -1,145 +1,177 @@
-"""The summary of a run, kept up to date while the run lasts, so that its end reads no whole tape.
+"""Keeps all that a summary, a report and a launch's end need of a tape, while the run lasts.
 
-A thread follows the tape. What it has counted is saved in `syncer/summary_state.json`, from which
-the next start of the syncer goes on. That file is a cache: without it the tape is read again,
-beside the run.
+A thread of the syncer follows the tape, saves what it has collected in `syncer/summary_state.json`,
+and compresses the rows that this file covers. Every other reader starts from that file, and so
+reads only the tape's last rows.
 """
 
 from __future__ import annotations
 
-import contextlib
-import json
+import logging
 import threading
-import zlib
-from collections import Counter, defaultdict
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.files import write_atomically
-from dd_lightning.records import incidents, summary
-from dd_lightning.records.summary import RunReader, summarize
-from dd_lightning.records.tape import TAPE, read_tape
-from dd_lightning.version import __version__
+from dd_lightning.errors import SettingError
+from dd_lightning.records.follower import Follower, savable
+from dd_lightning.records.series import Series
+from dd_lightning.records.summary import RunReader
+from dd_lightning.records.tape import (
+    TAPE,
+    Event,
+    Observer,
+    TapeWriter,
+    occasion_of,
+    read_evaluations,
+    read_events,
+)
+from dd_lightning.records.tape_parts import TapeError
 
+log = logging.getLogger(__name__)
 STATE = "syncer/summary_state.json"
 EVERY_S = 30.0  # between two looks at the tape
-BATCH_BYTES = 64 << 10  # read at a time; then the other threads get the interpreter
-PAUSE_S = 0.005
-LEAST_SAVED_BYTES = 1 << 20  # a shorter tape is read again in no time
-TAIL_BYTES = 4096  # by which a state knows its tape
-_CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, dict, Counter)}
-_CLASSES: dict[str, Any] = {
-    name: kind
-    for name, kind in vars(summary).items()
-    if isinstance(kind, type) and kind.__module__ in (summary.__name__, incidents.__name__)
-}
+BATCH_EVENTS, PAUSE_S = 200, 0.005  # after so many events the other threads get the interpreter
+STOP_S = 5.0  # for the thread to save its state; a disk that hangs must not hold up a stop
+RECENT_CHECKPOINTS = 256  # that may still be evaluated
+
+
+@savable
+class RunRecord(Observer):
+    """What is kept of a run's tape. It grows neither with rounds nor with forgotten learners."""
+
+    def __init__(self) -> None:
+        self.reader, self.series = RunReader(keeps_merges=False), Series()
+        self.last_s = 0.0
+        self.end: Event | None = None  # the `run_end` row, unless the run was resumed after it
+        self.evaluated: set[tuple[str, bool, bool]] = set()  # as `occasion_of` names them
+        self.checkpoints: dict[str, tuple[float, float]] = {}  # time and tokens merged, by file
+        self._checkpoints_kept = 0
+
+    def feed(self, event: Event) -> None:
+        self.last_s = max(self.last_s, event["t_s"])
+        super().feed(event)
+        self.reader.feed(event)
+        self.series.feed(event)
+
+    def on_syncer_start(self, event: Event) -> None:
+        self.end = None
+
+    def on_run_end(self, event: Event) -> None:
+        self.end = event
+
+    def on_checkpoint(self, event: Event) -> None:
+        self.checkpoints[event["file"]] = event["t_s"], event["tokens_merged"]
+
+    def on_evaluation(self, event: Event) -> None:
+        self.evaluated.add(occasion_of(event))
+
+    def new_evaluations(self, run_dir: Path) -> list[Event]:
+        """Return the evaluator's rows that the tape lacks, with their checkpoints' positions."""
+        found: list[Event] = []
+        for row in read_evaluations(run_dir):
+            if occasion_of(row) not in self.evaluated:
+                at_s, tokens = self.checkpoints.get(row["file"], (None, None))
+                known = {"checkpoint_t_s": at_s, "tokens_merged": tokens}
+                found.append({**known, **row, "t_s": self.last_s})
+        return found
+
+    def drop_old_checkpoints(self, run_dir: Path) -> None:
+        """Keep only the recent checkpoints, and those that `new_evaluations` needs."""
+        if len(self.checkpoints) > self._checkpoints_kept + RECENT_CHECKPOINTS:
+            needed = {row["file"] for row in self.new_evaluations(run_dir)}
+            for file in set(list(self.checkpoints)[:-RECENT_CHECKPOINTS]) - needed:
+                del self.checkpoints[file]
+            self._checkpoints_kept = len(self.checkpoints)
+
+
+def saved_record(run_dir: Path) -> Follower[RunRecord]:
+    """Return the run's record as it was last saved, or an empty one."""
+    follower = Follower(run_dir / TAPE, run_dir / STATE, RunRecord())
+    follower.load()
+    return follower
+
+
+def read_record(run_dir: Path) -> RunRecord:
+    """Return the record of the whole tape, and save it for the next reader.
+
+    Raises:
+        SettingError, OSError: there is no tape, or it cannot be read.
+    """
+    if not (run_dir / TAPE).is_file():
+        raise SettingError(f"{run_dir} holds no {TAPE}; give the folder of a run.")
+    follower = saved_record(run_dir)
+    for event in follower.events():
+        follower.state.feed(event)
+    follower.save()
+    return follower.state
+
+
+def read_results(run_dir: Path) -> RunRecord:
+    """Like `read_record`, with the evaluations of a run that has not ended yet."""
+    record = read_record(run_dir)
+    if not (record.reader.tokens.is_exact or record.reader.has_all_ledgers):
+        record.reader = RunReader()  # a tape before format 5, which was rolled back a long way
+        for event in read_events(run_dir):
+            record.reader.feed(event)
+    if not record.evaluated:
+        for event in record.new_evaluations(run_dir):
+            record.feed(event)
+    return record
 
 
 class RunningSummary:
-    """Follows the tape in `run_dir` from now on."""
+    """Follows the tape in `run_dir` from now on, in a thread.
 
-    def __init__(self, run_dir: Path) -> None:
-        self._tape, self._state = run_dir / TAPE, run_dir / STATE
-        self._reader: RunReader | None = RunReader(keeps_merges=False)  # None: a line was no event
-        self._offset = 0
+    Args:
+        tape: its writer, if old rows are to be compressed.
+        check: raises if this process may no longer change the run's folder.
+    """
+
+    def __init__(
+        self,
+        run_dir: Path,
+        tape: TapeWriter | None = None,
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._run_dir, self._tape, self._check = run_dir, tape, check
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._follow, name="syncer-summary", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop following the tape, and save the counts."""
+        """Stop following the tape, and save what was collected."""
         self._stopped.set()
-        self._thread.join(EVERY_S)
+        self._thread.join(STOP_S)
 
     def finish(self) -> dict[str, Any]:
-        """Return the summary of the whole tape.
-
-        Raises TapeError or OSError if that cannot be read.
-        """
+        """Stop, and return the summary of the whole tape. Raises as `read_record` does."""
         self.stop()
-        if not self._thread.is_alive():
-            while self._read_batch():
-                pass
-            self._save()
-            if self._reader is not None and self._reader.has_all_ledgers:
-                return self._reader.summary()
-        return summarize(read_tape(self._tape))  # a syncer that has failed wrote no ledgers
+        return read_results(self._run_dir).reader.summary()
 
     def _follow(self) -> None:
-        self._load()
+        follower, has_warned = saved_record(self._run_dir), False
         while not self._stopped.is_set():
-            with contextlib.suppress(OSError):  # the folder may be away
-                while self._read_batch() and not self._stopped.wait(PAUSE_S):
-                    pass
-            self._save()
+            try:
+                self._catch_up(follower)
+                has_warned = False
+            except (OSError, TapeError) as error:  # a full disk, or a part is still being fetched
+                if not has_warned:
+                    log.warning("the tape is not summarized and compressed for now: %s", error)
+                has_warned = True
+            except Exception as error:  # the record may be half updated, and must not be saved
+                log.warning("the tape is no longer summarized and compressed: %r", error)
+                return
             self._stopped.wait(EVERY_S)
 
-    def _read_batch(self) -> bool:
-        """Count the tape's next lines, and return whether there was a complete one."""
-        with open(self._tape, "rb") as file:
-            file.seek(self._offset)
-            lines = [line for line in file.readlines(BATCH_BYTES) if line.endswith(b"\n")]
-        if self._reader is None or not lines:
-            return False
-        try:
-            for line in lines:
-                self._reader.feed(json.loads(line))
-        except (ValueError, KeyError, TypeError):  # `read_tape` will say what is wrong
-            self._reader = None
-        self._offset += sum(map(len, lines))
-        return True
-
-    def _identity(self, offset: int) -> list[Any]:
-        with open(self._tape, "rb") as file:
-            begin = file.seek(max(0, offset - TAIL_BYTES))
-            return [__version__, offset, zlib.crc32(file.read(offset - begin))]
-
-    def _save(self) -> None:
-        if self._reader is not None and self._offset >= LEAST_SAVED_BYTES:
-            with contextlib.suppress(OSError):  # the syncer warns of its disk
-                state = {"of": self._identity(self._offset), "reader": _to_json(self._reader)}
-                write_atomically(self._state, json.dumps(state))
-
-    def _load(self) -> None:
-        """Restore the saved counts, unless they are damaged or from another tape or release."""
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-            state = json.loads(self._state.read_bytes())
-            offset = state["of"][1]
-            if state["of"] == self._identity(offset):
-                self._reader, self._offset = _from_json(state["reader"]), offset
-
-
-def _to_json(value: Any) -> Any:
-    """Encode a value as [type, content]; numbers, strings and None stay as they are."""
-    if isinstance(value, str | int | float | None):
-        return value
-    name = type(value).__name__
-    if isinstance(value, dict):
-        items = [[_to_json(key), _to_json(item)] for key, item in value.items()]
-        made_by = getattr(value, "default_factory", None)
-        return [name, items] if made_by is None else [name, items, made_by.__name__]
-    if isinstance(value, list | tuple | set):
-        return [name, [_to_json(item) for item in value]]
-    return [name, {field: _to_json(getattr(value, field)) for field in _fields(value)}]
-
-
-def _from_json(value: Any) -> Any:
-    """Reverse `_to_json`. Only containers and the classes of `summary.py` can be created."""
-    if not isinstance(value, list):
-        return value
-    name, content, *made_by = value
-    if name in _CLASSES:
-        made = _CLASSES[name]()
-        for field in _fields(made):
-            setattr(made, field, _from_json(content[field]))
-        return made
-    if name in ("list", "tuple", "set"):
-        return _CONTAINERS[name](map(_from_json, content))
-    items = {_from_json(key): _from_json(item) for key, item in content}
-    if made_by:
-        return defaultdict((_CONTAINERS | _CLASSES)[made_by[0]], items)
-    return _CONTAINERS[name](items)
-
-
-def _fields(value: Any) -> list[str]:
-    return list(getattr(value, "__slots__", None) or vars(value))
+    def _catch_up(self, follower: Follower[RunRecord]) -> None:
+        if not follower.position.offset:
+            follower.load()  # the part that a saved record ends in may have been fetched meanwhile
+        for count, event in enumerate(follower.events(), start=1):
+            follower.state.feed(event)
+            if count % BATCH_EVENTS == 0 and self._stopped.wait(PAUSE_S):
+                break
+        follower.state.drop_old_checkpoints(self._run_dir)
+        follower.save()
+        if self._tape is not None:
+            self._tape.compress(follower.saved_offset, self._stopped.is_set, self._check)

@@ -2,22 +2,32 @@
 
 The syncer writes an event for everything that happens. Summary, loggers, report and replay are made
 from the tape alone. This file has the events with their fields, the writer, and the readers.
+`tape_parts.py` says how old rows are stored.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import mmap
 import os
-from collections.abc import Iterator, Mapping
+import shutil
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from io import FileIO
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
+
+import msgspec
 
 from dd_lightning import crash_points
 from dd_lightning.errors import SettingError
+from dd_lightning.files import replacing, sync_folder
 from dd_lightning.masking import mask, mask_text
+from dd_lightning.records import tape_parts
+from dd_lightning.records.tape_parts import TapeError as TapeError
 
 # Files in the folder of a run
 TAPE = "tape.jsonl"
@@ -28,6 +38,8 @@ FIGURES = "figures"  # a folder
 
 SCHEMA = 5  # version of the tape's format; a newer one is refused
 MOST_WAITING_BYTES = 16 << 20  # of events in memory while the disk is full: hours of a run
+PART_BYTES = 16 << 20  # of rows in a compressed part
+RECENT_BYTES = 4 << 20  # of the newest rows, which are never compressed
 
 # What each event must have beside `event` and `t_s` (seconds since the run's start). It may have
 # more.
@@ -79,10 +91,6 @@ FIELDS: dict[str, tuple[str, ...]] = {
 Event = Mapping[str, Any]  # a line of the tape
 
 
-class TapeError(SettingError):
-    """The tape cannot be read or written: where, and why."""
-
-
 # --- Writing --------------------------------------------------------------------------------------
 
 
@@ -102,6 +110,8 @@ class TapeWriter:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         self.error: OSError | None = None  # why events wait
         self._waiting = bytearray()  # rows, the first of them perhaps without its beginning
+        # `compress` replaces the file from another thread. Writing never waits for an fsync.
+        self._syncing, self._writing = threading.Lock(), threading.Lock()
         # Unbuffered: if the disk refuses a row, we have to know how much of it was written.
         self._file: FileIO = open(self.path, "ab+", buffering=0)  # noqa: SIM115 (held for the run)
         if self._file.seek(0, os.SEEK_END):
@@ -139,7 +149,8 @@ class TapeWriter:
         """Write the events that wait. Returns False if some of them still have to."""
         try:
             while self._waiting:
-                written = self._file.write(self._waiting)  # only a part, if the disk becomes full
+                with self._writing:
+                    written = self._file.write(self._waiting)  # a part, if the disk becomes full
                 del self._waiting[:written]
         except OSError as error:
             self.error = error
@@ -160,7 +171,66 @@ class TapeWriter:
         """
         if self.error is not None:
             raise OSError(self.error.errno, f"rows of the tape wait: {self.error.strerror}")
-        os.fsync(self._file.fileno())
+        with self._syncing:
+            os.fsync(self._file.fileno())
+
+    def compress(
+        self,
+        before: int,
+        is_stopped: Callable[[], bool] = lambda: False,
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Move old rows into compressed parts, while another thread may go on writing.
+
+        A failure or a crash at any point leaves the tape whole.
+
+        Args:
+            before: an offset. Rows stay in `tape.jsonl` from `RECENT_BYTES` before it.
+            is_stopped: asked before each part. If it is true, the tape stays as it was.
+            check: raises if this process may no longer change the tape.
+
+        Raises:
+            OSError: the disk refuses.
+        """
+        with open(self.path, "rb") as old:
+            first_line, header = old.readline(), tape_parts.read_header(old)
+            offset, latest = header.offset, before - RECENT_BYTES - PART_BYTES
+            if offset > latest:
+                return
+            check()
+            tape_parts.remove_uncommitted(self.path)
+            old.seek(header.length)
+            try:
+                while offset <= latest and not is_stopped():
+                    lines = old.read(PART_BYTES) + old.readline()
+                    tape_parts.write_part(self.path, offset, lines)
+                    offset += len(lines)
+                if not is_stopped():
+                    self._replace_file(tape_parts.make_header(first_line, offset), old, check)
+            finally:
+                check()
+                tape_parts.remove_uncommitted(self.path)
+
+    def _replace_file(self, header: bytes, rest: IO[bytes], check: Callable[[], None]) -> None:
+        """Go on in a new `tape.jsonl` that holds `header` and what is left to read of `rest`."""
+        with self._syncing:
+            with contextlib.ExitStack() as locked, contextlib.ExitStack() as on_failure:
+                with replacing(self.path) as new:
+                    shutil.copymode(self.path, new.name)
+                    new.write(header)
+                    shutil.copyfileobj(rest, new)
+                    new.flush()
+                    os.fsync(new.fileno())
+                    check()
+                    successor = on_failure.enter_context(open(new.name, "ab+", buffering=0))
+                    locked.enter_context(self._writing)
+                    if self._file.closed:
+                        raise OSError(f"{self.path} was closed while it was being compressed")
+                    shutil.copyfileobj(rest, new)  # rows that came during the fsync
+                on_failure.pop_all()
+                replaced, self._file = self._file, successor
+            replaced.close()
+            sync_folder(self.path.parent)
 
     def close(self) -> None:
         """Write what waits and close the file.
@@ -170,9 +240,11 @@ class TapeWriter:
         """
         if self._file.closed:
             return
-        if self.flush():
-            os.fsync(self._file.fileno())
-        self._file.close()
+        is_written = self.flush()
+        with self._writing:
+            if is_written:
+                os.fsync(self._file.fileno())
+            self._file.close()
         if lost := self.num_waiting:
             raise TapeError(f"{self.path} lacks its last {lost} rows: {self.error}. Free space.")
 
@@ -221,23 +293,42 @@ def runs_in(folder: str | os.PathLike[str]) -> list[Path]:
 
 
 def read_tape(path: str | os.PathLike[str]) -> Iterator[dict[str, Any]]:
-    """All events in their order. Half a line at the end, left by a crash, is ignored.
+    """All events in their order, also those in the compressed parts beside the file.
+
+    Half a line at the end, left by a crash, is ignored.
 
     Raises:
-        TapeError: a line is no event, or the tape's format is newer than this version.
+        TapeError: a line is no event, a part is missing or damaged, or the tape's format is newer
+            than this version.
     """
-    for number, record in enumerate(_read_lines(path), start=1):
-        if not isinstance(record, dict) or not {"event", "t_s"} <= record.keys():
-            raise TapeError(
-                f"{path}, line {number} is no event of a tape: it lacks event or t_s. Give the "
-                "tape.jsonl of a run."
-            )
-        if record["event"] == "run" and record.get("schema", 0) > SCHEMA:
-            raise TapeError(
-                f"{path} has tape schema {record['schema']}; this version reads up to {SCHEMA}. "
-                "Read it with the dd_lightning that wrote it."
-            )
-        yield record
+    for number, line in enumerate(tape_parts.read_lines(Path(path)), start=1):
+        yield parse_event(line, path, number)
+
+
+def read_recent(path: Path) -> Iterator[dict[str, Any]]:
+    """Yield the events in the tape's last `RECENT_BYTES`."""
+    offsets = tape_parts.uncompressed(path)
+    begin = max(offsets.start, offsets.stop - RECENT_BYTES)
+    lines = tape_parts.read_lines(path, begin)
+    if begin > offsets.start:
+        next(lines)  # it lacks its beginning
+    yield from map(json.loads, lines)
+
+
+def parse_event(line: bytes, path: str | os.PathLike[str], number: int) -> dict[str, Any]:
+    """Return the event in a tape's line of that number. Raises TapeError."""
+    record = _parse(line, path, number)
+    if not isinstance(record, dict) or "event" not in record or "t_s" not in record:
+        raise TapeError(
+            f"{path}, line {number} is no event of a tape: it lacks event or t_s. Give the "
+            "tape.jsonl of a run."
+        )
+    if record["event"] == "run" and record.get("schema", 0) > SCHEMA:
+        raise TapeError(
+            f"{path} has tape schema {record['schema']}; this version reads up to {SCHEMA}. "
+            "Read it with the dd_lightning that wrote it."
+        )
+    return record
 
 
 def last_second(path: str | os.PathLike[str]) -> float:
@@ -253,8 +344,14 @@ def last_second(path: str | os.PathLike[str]) -> float:
 def read_evaluations(folder: Path) -> list[Event]:
     """What the evaluator of the run in `folder` has written so far, as `evaluation` events."""
     path = folder / EVALUATIONS
-    rows = _read_lines(path) if path.is_file() else ()
+    lines = tape_parts.read_lines(path) if path.is_file() else ()
+    rows = (_parse(line, path, number) for number, line in enumerate(lines, start=1))
     return [{"t_s": 0.0, "metrics": {}, **row, "event": "evaluation"} for row in rows]
+
+
+def occasion_of(evaluation: Event) -> tuple[str, bool, bool]:
+    """Return what tells an evaluation from all others of its run."""
+    return evaluation["file"], bool(evaluation.get("initial")), bool(evaluation.get("final"))
 
 
 def read_events(folder: Path) -> Iterator[Event]:
@@ -269,16 +366,18 @@ def read_events(folder: Path) -> Iterator[Event]:
         yield from read_evaluations(folder)
 
 
-def _read_lines(path: str | os.PathLike[str]) -> Iterator[Any]:
-    """The values in a file of JSON lines, without half a line at the end."""
-    with open(path, "rb") as file:
-        for number, line in enumerate(file, start=1):
-            if not line.endswith(b"\n"):
-                return
-            try:
-                yield json.loads(line)
-            except ValueError as error:
-                raise TapeError(f"{path}, line {number} is not JSON: {error}") from error
+def _parse(line: bytes, path: str | os.PathLike[str], number: int) -> Any:
+    try:
+        return msgspec.json.decode(line)
+    except (msgspec.DecodeError, ValueError):
+        pass  # the slower parser also takes NaN, and the escapes of a name that is not UTF-8
+    try:
+        return json.loads(line)
+    except ValueError as error:
+        raise TapeError(f"{path}, line {number} is not JSON: {error}") from error
+
+
+_HANDLERS = {event: sys.intern(f"on_{event}") for event in FIELDS}  # faster to look up
 
 
 class Observer:
@@ -286,13 +385,14 @@ class Observer:
 
     def feed(self, event: Event) -> None:
         """Take the next event."""
-        handler = getattr(self, f"on_{event['event']}", None)
+        kind = event["event"]
+        handler = getattr(self, _HANDLERS.get(kind) or f"on_{kind}", None)
         if handler is not None:
             handler(event)
 
 
 def finite(value: Any) -> float | None:
     """`value` as a float; None if it is null, NaN, infinite or no number."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
     return float(value) if math.isfinite(value) else None

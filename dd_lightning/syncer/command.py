@@ -21,9 +21,10 @@ from msgspec.structs import replace
 
 from dd_lightning.cores import usable_cores
 from dd_lightning.crash_points import reach
-from dd_lightning.errors import ExitCode, OutageError, report_error
+from dd_lightning.errors import ExitCode, OutageError, SettingError, report_error
 from dd_lightning.protocol import AUTO, MOVED
-from dd_lightning.records import RunningSummary, TapeError, write_summary
+from dd_lightning.records import write_summary
+from dd_lightning.records.running_summary import read_results
 from dd_lightning.syncer.machine import free_cores
 from dd_lightning.syncer.mirror import Replaced
 from dd_lightning.syncer.rebuilding import ask_learners
@@ -74,7 +75,6 @@ class _Process:
         self._run_dir = settings.run_dir
         self._rollback = LiveRollback(settings.run_dir)
         self._monitor: Monitor | None = None
-        self._summary: RunningSummary | None = None
         self._said: dict[str, Any] | None = {}  # for the one line on stdout; None: it is printed
         if settings.metrics is not None:
             from dd_lightning.syncer import metrics
@@ -104,8 +104,6 @@ class _Process:
             if self._monitor is not None:
                 run.publish_to(self._monitor.publish)
                 close.callback(self._monitor.publish, None)
-            if self._summary is None and "DD_LAUNCHED" not in os.environ:
-                self._summary = RunningSummary(self._run_dir)  # the launcher makes its own
             log.info("threads of each merge: %d (merge_threads)", run.config.threads)
             resumed = run.resumed()
             if resumed and not settings.weights_from:
@@ -133,14 +131,11 @@ class _Process:
 
     def summarize(self, status: str) -> None:
         """Write summary.json, unless the run goes on."""
-        if self._summary is None:
-            return
-        if status == MOVED:
-            self._summary.stop()
+        if status == MOVED or "DD_LAUNCHED" in os.environ:  # a launcher makes its own
             return
         try:
-            write_summary(self._run_dir, self._summary.finish())
-        except (OSError, TapeError) as error:  # the run has ended, whatever becomes of this
+            write_summary(self._run_dir, read_results(self._run_dir).reader.summary())
+        except (OSError, SettingError) as error:  # the run has ended, whatever becomes of this
             log.error(
                 "summary.json cannot be written (%s): free space, then `dd-lightning report %s`",
                 error,

@@ -1,6 +1,6 @@
 """A copy of the syncer's folder in any fsspec store, from which a run resumes on an empty machine.
 
-    files/DIGEST-NAME    checkpoints, cuts, and the tape in parts; never changed once written
+    files/DIGEST-NAME    checkpoints, cuts, the tape in parts and its summary; never changed
     copies/START-N.json  lists the files of one whole copy, and is written after them
     starts/START.json    a start of the syncer, with the run's settings; it claims the mirror
 
@@ -11,6 +11,7 @@ was cut off is never taken, and the next copy removes it. `protocol/checkpoints.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import logging
 import os
 import re
@@ -26,7 +27,8 @@ import xxhash
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.files import replacing
-from dd_lightning.records import TAPE
+from dd_lightning.records import TAPE, tape_parts
+from dd_lightning.records.running_summary import STATE
 from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file, read_config
 from dd_lightning.syncer.folder import Started
 from dd_lightning.syncer.history import UNDONE, CheckpointInfo, read_history, thinned
@@ -35,10 +37,14 @@ from dd_lightning.syncer.mirror_store import Store, blocks_of
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 FILES, COPIES, STARTS = "files", "copies", "starts"
-TAPE_PART_BYTES = 2 << 20  # only the last part changes, and is uploaded again
+TAPE_PART_BYTES = 2 << 20  # of `tape.jsonl`: only its last part changes, and is uploaded again
+COMPRESSED = f"{tape_parts.parts_folder(Path(TAPE))}/"  # how the paths of its older rows begin
 LEAST_COPIES = 2
 # a store is not trusted with where its files go
-_PATH = re.compile(r"tape\.jsonl|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))")
+_PATH = re.compile(
+    rf"tape\.jsonl|{re.escape(COMPRESSED)}{tape_parts.PART_NAME}|{re.escape(STATE)}"
+    r"|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))"
+)
 _NAMES = {
     FILES: r"[0-9a-f]{32}-[\w.-]+",
     COPIES: r"\d{15}-\d{9}\.json",
@@ -235,10 +241,10 @@ class Mirror:
         # an older snapshot never changes, and is not read again after a restart
         new = [checkpoints[0], *(one for one in checkpoints[1:] if f"syncer/{one}" not in files)]
         used: set[tuple[Any, ...]] = set()
-        # the tape comes last, so that it is not behind the checkpoint
-        for path in [*map(folder.joinpath, new), *filter(Path.exists, others), run_dir / TAPE]:
+
+        def upload(path: Path, opened: IO[bytes] | None = None) -> None:
             parts = files[path.relative_to(run_dir).as_posix()] = []
-            with open(path, "rb") as file:  # from here on it may be removed
+            with opened or open(path, "rb") as file:  # from here on it may be removed
                 for identity, name, begin, end in _spans(file, path.name):
                     if identity not in self._digests:
                         self._digests[identity] = _digest(blocks_of(file, begin, end))
@@ -246,6 +252,20 @@ class Mirror:
                     parts.append(f"{self._digests[identity]}-{name}")
                     if parts[-1] not in there:
                         self._store.upload(FILES, parts[-1], file, begin, end)
+
+        for path in [*map(folder.joinpath, new), *filter(Path.exists, [*others, run_dir / STATE])]:
+            upload(path)
+        # the tape comes last, so that it is behind neither the checkpoint nor its summary
+        with open(run_dir / TAPE, "rb") as tape:
+            offset = tape_parts.read_header(tape).offset
+            upload(run_dir / TAPE, tape)
+        local = tape_parts.list_parts(run_dir / TAPE, offset)
+        for begin, name in _compressed(files).items():
+            if begin >= offset or local.get(begin, run_dir / name) != run_dir / name:
+                del files[name]  # of a tape that this one has replaced
+        for path in local.values():
+            if COMPRESSED + path.name not in files:  # its name has the checksum of its rows
+                upload(path)
         self._digests = {identity: self._digests[identity] for identity in used}
         return files
 
@@ -262,7 +282,7 @@ class Mirror:
 
     def fetch(self, contents: Contents, run_dir: Path) -> None:
         """Put the newest whole copy into the run's folder, its checkpoint last. A tape that is
-        there is set aside.
+        there is set aside. The old parts of the new one are left to `fetch_history`.
 
         Raises:
             MirrorError: the store does not answer.
@@ -274,9 +294,10 @@ class Mirror:
             if not contents.copies:
                 return
             newest = contents.copies[0]
-            self._fetch_tape(newest.files[TAPE], run_dir)
-            with contextlib.suppress(KeyError, _Damaged):  # there was no cut
-                self._fetch_file(newest, f"syncer/{LAST_CUT}", run_dir)
+            self._fetch_tape(newest, run_dir)
+            for path in (STATE, f"syncer/{LAST_CUT}", *[*_compressed(newest.files).values()][-1:]):
+                with contextlib.suppress(KeyError, _Damaged):  # a run resumes without these
+                    self._fetch_file(newest, path, run_dir)
             candidates = {copy.checkpoint: copy for copy in contents.copies}
             candidates |= {f"syncer/{one.file}": newest for one in newest.history}
             for path, copy in candidates.items():
@@ -288,7 +309,7 @@ class Mirror:
         raise refuse("--mirror", self.url, "a mirror with a whole checkpoint", fix)
 
     def fetch_history(self, copy: Copy, run_dir: Path, keep: int, older: int) -> None:
-        """Download the older checkpoints that the folder would have, had it not been lost."""
+        """Download the older checkpoints and rows that the folder would have, were it not lost."""
         local = {one.file: one for one in read_history(run_dir / "syncer")}
         lacking = [one for one in _not_undone([copy], run_dir) if one.file not in local]
         for one in thinned([*local.values(), *lacking], keep, older)[1:]:
@@ -298,6 +319,15 @@ class Mirror:
                         self._fetch_file(copy, f"syncer/{one.file}", run_dir)
                 except (MirrorError, _Damaged) as error:
                     log.warning("the checkpoint of step %d is not fetched: %s", one.step, error)
+        offset = tape_parts.uncompressed(run_dir / TAPE).start
+        present = tape_parts.list_parts(run_dir / TAPE, offset)
+        for begin, path in _compressed(copy.files).items():
+            if begin < offset and begin not in present:
+                try:
+                    with self._errors():
+                        self._fetch_file(copy, path, run_dir)
+                except (MirrorError, _Damaged) as error:
+                    log.warning("%s is not fetched, which a replay needs: %s", path, error)
 
     def fetch_cut(self, copy: Copy, cut: str, run_dir: Path) -> None:
         """Download the syncer's part of a cut. Raises the same errors as `fetch`."""
@@ -314,17 +344,24 @@ class Mirror:
             with open(file.name, "rb") as fetched:
                 self._check(part, blocks_of(fetched, 0, os.path.getsize(file.name)))
 
-    def _fetch_tape(self, parts: list[str], run_dir: Path) -> None:
-        """Download the tape up to its first damaged part, which must not prevent a resume."""
+    def _fetch_tape(self, copy: Copy, run_dir: Path) -> None:
+        """Download `tape.jsonl` up to its first damaged part, which must not prevent a resume."""
         set_tape_aside(run_dir)
         with replacing(run_dir / TAPE, fsync=True) as file:
-            for part in parts:
+            for part in copy.files[TAPE]:
                 whole = file.tell()
                 try:
                     file.write(self._read_part(part))
                 except _Damaged as error:
                     log.warning("%s; the tape lacks all after its first %d bytes", error, whole)
                     break
+            if not file.tell() and (paths := [*_compressed(copy.files).values()]):
+                with contextlib.suppress(_Damaged):  # go on from the last compressed part
+                    first, last = (self._read_part(*copy.files[paths[index]]) for index in (0, -1))
+                    if offset := tape_parts.offset_of(paths[-1]):
+                        run_row = gzip.decompress(first).partition(b"\n")[0]
+                        file.write(tape_parts.make_header(run_row, offset))
+                    file.write(gzip.decompress(last))
 
     def _read_part(self, part: str) -> bytes:
         with self._missing(part):
@@ -381,9 +418,13 @@ class Mirror:
 
 def set_tape_aside(run_dir: Path) -> None:
     """Keep the folder's tape under another name, as another one takes its place."""
-    if (run_dir / TAPE).exists():
-        number = len(list(run_dir.glob(f"{TAPE}.*.old")))
-        (run_dir / TAPE).rename(run_dir / f"{TAPE}.{number + 1}.old")
+    earlier = {path.name.removesuffix(".parts") for path in run_dir.glob(f"{TAPE}.*.old*")}
+    tape_parts.move_tape(run_dir / TAPE, run_dir / f"{TAPE}.{len(earlier) + 1}.old")
+
+
+def _compressed(paths: Iterable[str]) -> dict[int, str]:
+    """Return the paths of the tape's compressed parts, by their offsets and in order."""
+    return {tape_parts.offset_of(one): one for one in sorted(paths) if one.startswith(COMPRESSED)}
 
 
 def _is_sound(copy: Copy) -> bool:
@@ -411,9 +452,10 @@ def _spans(file: IO[bytes], name: str) -> Iterator[tuple[tuple[Any, ...], str, i
     if name != TAPE:
         yield (name, stat.st_ino, stat.st_mtime_ns, stat.st_size), name, 0, stat.st_size
         return
+    header = tape_parts.read_header(file)  # a new file may get the inode of an earlier one
     for index, begin in enumerate(range(0, stat.st_size, TAPE_PART_BYTES)):
         end = min(begin + TAPE_PART_BYTES, stat.st_size)  # it is only ever appended to
-        yield (name, stat.st_ino, begin, end), f"tape-{index:06d}.jsonl", begin, end
+        yield (name, stat.st_ino, header, begin, end), f"tape-{index:06d}.jsonl", begin, end
 
 
 def _digest(blocks: Iterable[bytes]) -> str:

@@ -13,7 +13,7 @@ import signal
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -37,7 +37,8 @@ from dd_lightning.protocol import (
     SyncerPlugin,
     Warn,
 )
-from dd_lightning.records import SCHEMA, TAPE, TapeError, TapeWriter, last_second, read_tape
+from dd_lightning.records import SCHEMA, TAPE, TapeError, TapeWriter, last_second
+from dd_lightning.records.running_summary import RunningSummary
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.syncer.checkpoints import (
     BackgroundCheckpointIO,
@@ -68,7 +69,7 @@ if TYPE_CHECKING:
     from dd_lightning.records import RunLog
 
 log = logging.getLogger(__name__)
-CLOSE_LOGS_S = 15.0  # at the end of a run, for all loggers together to write what is queued
+CLOSE_LOGS_S = 15.0  # at the end of a run, for all loggers together to write what is left
 CLOSE_LOGS_STOPPED_S = 1.0  # when the run was told to end: within `timeouts.shutdown`
 LOOK_S = 0.05  # a merge that waits for the disk looks so often whether it still must
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -507,11 +508,12 @@ class SyncerRun:
 
     def _open_tape(self, close: contextlib.ExitStack) -> TapeFeed:
         described = self._described()
-        self._logs = self._open_logs(described)
-        close.callback(self._close_logs)
         tape = TapeWriter(self._settings.run_dir / TAPE)
         close.callback(_close, tape)
-        feed = TapeFeed(tape, [one.event for one in self._logs])
+        self._logs = self._open_logs(described)
+        close.callback(self._close_logs)
+        close.callback(RunningSummary(self._settings.run_dir, tape, self._lock.check).stop)
+        feed = TapeFeed(tape)
         if tape.is_new:
             fields = {"schema": SCHEMA, "config": described, "seed": self.config.seed}
             feed.write("run", 0.0, fields | {"versions": package_versions()})
@@ -521,22 +523,14 @@ class SyncerRun:
     def _open_logs(self, described: Mapping[str, Any]) -> list[RunLog]:
         if not self._settings.loggers:
             return []
-        from dd_lightning.records import open_logs
+        from dd_lightning.records.loggers import follow_tape
 
-        tape, began_s = self._settings.run_dir / TAPE, self._clock()
-
-        def past() -> Iterator[Mapping[str, Any]]:
-            """What earlier starts wrote; those of this start go to the logs as they are made."""
-            if self._settings.resume and tape.exists():
-                yield from (event for event in read_tape(tape) if event["t_s"] < began_s)
-
-        return open_logs(
+        return follow_tape(
             self._settings.loggers,
             self.config.run_id,
             self._settings.run_dir,
             described,
             self._began.wall_s,
-            past,
         )
 
     def _close_logs(self) -> None:

@@ -146,7 +146,7 @@ def test_a_ruined_run_leads_with_verdict_loss_and_warnings() -> None:
         read_series(small_tape()),
     )
     summary["loss"] |= {"initial": None, "validation": None, "train_last": 1589.0}
-    series.evaluated, series.train_losses = [], {"0": [(1.0, 0.675), (9.0, 1589.0)]}
+    series.evaluated, series.first_train_loss = [], (1.0, 0.675)
     series.warnings.update(f"trouble {index}" for index in range(7))
     top, rest = render_run(summary, series, [Path("loss_time.png")]).split('<div class="tiles">')
     said = Page(top).text

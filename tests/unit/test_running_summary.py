@@ -23,7 +23,7 @@ def append(folder: Path, events: list[dict], more: str = "") -> None:
 
 @pytest.fixture(autouse=True)
 def always_saved(monkeypatch) -> None:
-    monkeypatch.setattr(running_summary, "LEAST_SAVED_BYTES", 0)
+    monkeypatch.setattr("dd_lightning.records.follower.LEAST_SAVED_BYTES", 0)
 
 
 def test_a_later_start_reads_only_what_is_new(tmp_path, monkeypatch) -> None:

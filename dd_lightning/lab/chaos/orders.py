@@ -4,6 +4,7 @@ each other by files."""
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import signal
@@ -12,6 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from dd_lightning.records.tape_parts import read_lines
 
 # --- Stopping a process for a while ---------------------------------------------------------------
 
@@ -54,7 +57,7 @@ def append(path: Path, row: Mapping[str, Any]) -> None:
 
 @dataclass(slots=True)
 class NewRows:
-    """Reads the lines that were added to a file since the last call.
+    """Reads the lines that were added to a file, or to a tape, since the last call.
 
     Args:
         offset: bytes to skip.
@@ -67,14 +70,12 @@ class NewRows:
 
     def read(self) -> list[dict[str, Any]]:
         """New whole lines; none where there is no file (yet)."""
+        lines = []
         try:
-            if os.stat(self.path).st_size <= self.offset:
-                return []
-        except FileNotFoundError:
-            return []
-        with open(self.path, "rb") as file:
-            file.seek(self.offset)
-            content = file.read()
-        whole = content[: content.rfind(b"\n") + 1]
-        self.offset += len(whole)
-        return [json.loads(line) for line in whole.splitlines() if line.startswith(self.wanted)]
+            for line in read_lines(self.path, self.offset):
+                self.offset += len(line)
+                lines += [line] if line.startswith(self.wanted) else []
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE):  # on NFS: it was just replaced
+                raise
+        return [json.loads(line) for line in lines]

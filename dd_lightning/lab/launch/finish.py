@@ -18,18 +18,14 @@ from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.report import report_run
 from dd_lightning.records import (
     FIGURES,
-    STATES,
     SUMMARY,
     TAPE,
     TapeWriter,
     close_logs,
-    open_logs,
-    read_evaluations,
-    read_tape,
-    summarize,
     write_summary,
 )
-from dd_lightning.records.run_steps import RunSteps
+from dd_lightning.records.loggers import follow_tape
+from dd_lightning.records.running_summary import read_record, read_results
 from dd_lightning.syncer import read_started, without_paths
 
 log = logging.getLogger(__name__)
@@ -59,42 +55,18 @@ def finish_run(
         except ImportError as error:  # the summary is written by then
             log.warning("no figures and no report.html: %s", error)
     else:
-        write_summary(folder, summarize(read_tape(folder / TAPE)))
+        write_summary(folder, read_results(folder).reader.summary())
     if loggers:
         _finish_loggers(folder, loggers)
 
 
 def _complete_tape(folder: Path, status: str, events: Sequence[Mapping[str, Any]]) -> None:
     """Append `events`, new evaluations, and the run's end if it is missing or was worse."""
-
-    def occasion(evaluation: Mapping[str, Any]) -> tuple[Any, ...]:
-        return tuple(evaluation.get(name) for name in ("file", "initial", "final"))
-
-    checkpoints: dict[str, Any] = {}
-    evaluated = set()  # by an earlier start of the run
-    end: dict[str, Any] | None = None
-    last_s = 0.0
-    for event in read_tape(folder / TAPE):
-        last_s = max(last_s, event["t_s"])
-        if event["event"] == "checkpoint":
-            checkpoints[event["file"]] = event
-        elif event["event"] == "evaluation":
-            evaluated.add(occasion(event))
-        elif event["event"] == "run_end":
-            end = event
-        elif event["event"] == "syncer_start":
-            end = None  # the run was continued
+    record = read_record(folder)
+    end, last_s = record.end, record.last_s
     tape = TapeWriter(folder / TAPE)
-    for event in events:
+    for event in (*events, *record.new_evaluations(folder)):
         tape.write(**event)
-    for evaluation in read_evaluations(folder):
-        if occasion(evaluation) not in evaluated:
-            checkpoint = checkpoints.get(evaluation["file"], {})
-            known = {
-                "checkpoint_t_s": checkpoint.get("t_s"),
-                "tokens_merged": checkpoint.get("tokens_merged"),
-            }
-            tape.write(**{**known, **evaluation, "t_s": last_s})
     if end is None or (status != "finished" and end["status"] != status):
         end = end or {}
         digest, seconds = end.get("parameters_sha256"), end.get("seconds", last_s)
@@ -103,7 +75,7 @@ def _complete_tape(folder: Path, status: str, events: Sequence[Mapping[str, Any]
 
 
 def _finish_loggers(folder: Path, loggers: Mapping[str, Mapping[str, Any]]) -> None:
-    """Add faults, evaluations, summary and figures.
+    """Add the rest of the tape, with faults and evaluations, and then summary and figures.
 
     A logger that the syncer's process has never begun gets the whole tape: a data-parallel run has
     no syncer.
@@ -112,13 +84,6 @@ def _finish_loggers(folder: Path, loggers: Mapping[str, Mapping[str, Any]]) -> N
     began = read_started(folder / "syncer")
     wall_s = began.wall_s if began is not None else (folder / CONFIG).stat().st_mtime
     run_id = began.run_id if began is not None else f"{config['mode']}-{config['seed']}"
-    logs = open_logs(loggers, run_id, folder, config, wall_s)
-    for one in logs:
-        has_begun = (folder / STATES / f"{one.name}.json").is_file()
-        steps = RunSteps()
-        for event in read_tape(folder / TAPE):
-            steps.feed(event)
-            if not has_begun or event["event"] in ("fault", "evaluation"):
-                one.event({**event, "run_step": steps.of(event)})
+    logs = follow_tape(loggers, run_id, folder, config, wall_s, from_start=True)
     summary = json.loads((folder / SUMMARY).read_text())
     close_logs(logs, LOGGERS_S, summary=summary, figures=sorted((folder / FIGURES).glob("*.png")))

@@ -39,7 +39,8 @@ from dd_lightning.lab.launch.supervision import (
 )
 from dd_lightning.lab.launch.sweep import put_aside
 from dd_lightning.lab.launch.view import View
-from dd_lightning.records import TAPE, read_account, read_tape
+from dd_lightning.records import TAPE, read_account
+from dd_lightning.records.tape import read_recent
 from dd_lightning.syncer import read_started
 
 WATCH_S = 0.1
@@ -217,7 +218,7 @@ class Run:
         """Return the syncer's warning if it has just stopped for lack of a quorum, or else ""."""
         tape, reason = self._folder / TAPE, ""
         if self._settings.syncer.algorithm.on_lost_quorum == "wait" and tape.exists():
-            for row in read_tape(tape):
+            for row in read_recent(tape):
                 if row["event"] == "syncer_start":
                     reason = ""
                 elif row["event"] == "warning" and row["text"].startswith(NO_QUORUM):

@@ -22,6 +22,7 @@ from dd_lightning.lab.launch.restarts import GIVE_UP, RESTART, Restarts
 from dd_lightning.lab.launch.restarts import LEFT as LEFT
 from dd_lightning.lab.launch.restarts import MOST_BACK_OFF_S as MOST_BACK_OFF_S
 from dd_lightning.protocol.health import KEPT_OUT
+from dd_lightning.records.tape_parts import uncompressed
 
 SYNCER, PROXY, EVALUATOR = "syncer", "proxy", "evaluator"
 LEARNER_PREFIX = "learner "
@@ -214,8 +215,7 @@ class SupervisedProcesses:
         self.children: dict[str, Child] = {}  # running ones, by role
         self.supervisor = supervisor
         self._start, self._say, self._clock = start, say, clock
-        from_before = tape.stat().st_size if tape.exists() else 0
-        self._tape = NewRows(tape, from_before, FOLLOWED_LINES)
+        self._tape = NewRows(tape, uncompressed(tape).stop, FOLLOWED_LINES)
         self._nice: set[str] = set()  # roles whose process has a lower priority
         self._told_nice = False
 

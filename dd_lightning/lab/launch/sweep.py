@@ -356,8 +356,8 @@ def empty_folder(folder: Path, keep: Collection[str]) -> None:
         moving = folder / f".{earlier}"  # a move that is cut short is finished the next time
         moving.mkdir(exist_ok=True)
         for path in set(left) - {moving}:
-            name = f"unfinished-{TAPE}" if path.name == TAPE else path.name  # no run of the sweep
-            path.rename(moving / name)
+            prefix = "unfinished-" if path.name.startswith(TAPE) else ""  # no run of the sweep
+            path.rename(moving / (prefix + path.name))
         moving.rename(folder / earlier)
         if left:
             print(f"what {earlier} left of this job is kept in {folder / earlier}", flush=True)

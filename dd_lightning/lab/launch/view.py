@@ -20,9 +20,19 @@ from rich.live import Live
 
 from dd_lightning.lab.chaos import NewRows
 from dd_lightning.lab.launch.starter import CONFIG
-from dd_lightning.records import PAGE, STATES, SUMMARY, TAPE, plain_line, read_evaluations, render
+from dd_lightning.records import (
+    EVALUATIONS,
+    PAGE,
+    STATES,
+    SUMMARY,
+    TAPE,
+    plain_line,
+    render,
+)
 from dd_lightning.records.overview import TimeLeft, overview
 from dd_lightning.records.points import site_of
+from dd_lightning.records.summary import total_of
+from dd_lightning.records.tape_parts import uncompressed
 from dd_lightning.yaml_files import read_stored
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
@@ -48,8 +58,8 @@ def result_lines(folder: Path) -> list[str]:
         return []
     summary = msgspec.json.decode((folder / SUMMARY).read_bytes(), type=dict[str, Any])
     lines = list((summary.get("data") or {}).get("lines", ()))
-    if learners := summary.get("per_learner", {}).values():
-        merged, trained = (sum(one[key] for one in learners) for key in ("tokens_merged", "tokens"))
+    if summary.get("per_learner"):
+        merged, trained = (total_of(summary, key) for key in ("tokens_merged", "tokens"))
         lines += [f"tokens merged: {merged:,.0f} of {trained:,.0f} trained on"]
     loss = summary.get("loss") or {}
     if loss.get("validation") is not None:
@@ -102,7 +112,8 @@ def last_line(folder: Path, status: str, planned: Sequence[str] = ()) -> str:
     line = f"{status}: {folder}"
     if ruined := summary.get("ruined"):
         line += f", but {ruined}"
-    if absent := [name for name in planned if name not in summary.get("per_learner", planned)]:
+    absent = [name for name in planned if name not in summary.get("per_learner", planned)]
+    if absent and "forgotten" not in summary:  # the names of those are not kept
         line += f"; never came: {', '.join(absent)}"
     return line
 
@@ -118,8 +129,10 @@ class View:
         self._written_ns = 0  # when the syncer wrote what was shown last
         self.told: set[str] = set()  # the syncer's notes and warnings: each is shown once
         tape = folder / TAPE
-        self._tape = NewRows(tape, tape.stat().st_size if tape.exists() else 0, TOLD)
+        self._tape = NewRows(tape, uncompressed(tape).stop, TOLD)
         self._all_reduces = NewRows(tape, self._tape.offset, ALL_REDUCE)
+        self._evaluations = NewRows(folder / EVALUATIONS)
+        self._validated: dict[str, Any] = {}
         self._time_left = TimeLeft()
         self._consoles: list[logging.Handler] = []
 
@@ -156,8 +169,9 @@ class View:
         if time.monotonic() < self._due_s or (status := self._new_status()) is None:
             return
         self._due_s = time.monotonic() + self.every_s
-        for evaluation in read_evaluations(self._folder):
-            status["validation_loss"] = evaluation["loss"]
+        for evaluation in self._evaluations.read():
+            self._validated = {"validation_loss": evaluation["loss"]}
+        status |= self._validated
         for name, learner in (status.get("learners") or {}).items():
             learner["site"] = site_of(self._config, name)
         self._tell_news(status)

@@ -10,10 +10,10 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.lab.report import style
-from dd_lightning.lab.report.series import AWAY, HANDING_IN, PAUSED, STEPPING, Merge, Series, Span
 from dd_lightning.lab.report.style import draw_empty, engineering, new_figure, time_axis
 from dd_lightning.records import Tokens
 from dd_lightning.records.points import site_of
+from dd_lightning.records.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -118,6 +118,10 @@ def draw_train_loss(series: Series) -> Figure:
         for name, site in sites.items()
     ]
     labels += [f"{len(others)} others"] if others else []
+    if series.has_forgotten:  # their own curves are gone, and with them the run's beginning
+        mean = sorted([*_means(series.mean_train_loss, MOST_POINTS), *_breaks(series)])
+        lines[:0] = axes.plot(*zip(*mean, strict=True), color=style.INK, linewidth=2, zorder=4)
+        labels.insert(0, "mean of all")
     place = {"loc": "center left", "bbox_to_anchor": (1.0, 0.5)}
     axes.legend(lines[: len(labels)], labels, title="highest losses" if others else None, **place)
     low, high = axes.dataLim.intervaly
@@ -159,7 +163,7 @@ def draw_agreement(series: Series) -> Figure:
     if not series.agreements:
         draw_empty(axes, "no merge had two contributions")
         return figure
-    points = list(zip(series.agreed_s, series.agreements, strict=True))
+    points = series.agreements
     dots = points[:: -(-len(points) // (2 * MOST_POINTS))]
     look = {"color": style.GREY, "markersize": 5, "alpha": 0.5, "label": "one merge"}
     axes.plot(*zip(*dots, strict=True), "o", **look)
@@ -201,14 +205,14 @@ def draw_contributors(series: Series, num_learners: int) -> Figure:
     figure, (axes,) = new_figure()
     time_axis(axes)
     axes.set_ylabel("contributors of a merge")
-    if not series.merges:
+    if not series.contributors:
         draw_empty(axes, "no merge on the tape")
         return figure
-    times, counts = zip(*((one.at_s, one.contributors) for one in series.merges), strict=True)
-    thin = max(1, len(times) // 2000)
-    label = "one merge" if thin == 1 else f"one merge ({thin}th part shown)"
+    times, counts = zip(*series.contributors, strict=True)
+    thin = series.contributors.stride
+    label = "one merge" if thin == 1 else f"one merge (1 in {thin} shown)"
     dots = {"color": style.GREY, "markersize": 5, "alpha": 0.5, "label": label}
-    axes.plot(times[::thin], counts[::thin], "o", **dots)
+    axes.plot(times, counts, "o", **dots)
     width = max(1, len(times) // 20)
     mean = np.convolve(counts, np.full(width, 1 / width), mode="valid")
     axes.plot(times[width - 1 :], mean, color=style.BLUE, linewidth=2.5, label=f"mean of {width}")
@@ -228,7 +232,7 @@ LANE_COLOURS = {
     AWAY: style.RED,
 }
 MOST_LANES = 48  # learners that are named; with more, the lanes get thinner
-MOST_MARKS = 120  # rounds or faults that are marked one by one; more would be a grey bar
+MOST_MARKS = 120  # faults that are marked one by one; more would be a grey bar
 MOST_BARS = 600  # merges whose duration is drawn
 
 
@@ -243,12 +247,12 @@ def draw_timeline(series: Series) -> Figure:
     _draw_lanes(top, lanes, series)
     middle.set_ylabel("step (s)" if series.is_data_parallel else "round (s)")
     bottom.set_ylabel("steps" if series.is_data_parallel else "global version")
-    if series.merges:
+    if series.durations:
         parts = ("opening to quorum", "grace")
         if series.is_data_parallel:
             parts = ("slowest member computes", "all-reduce")
-        _draw_durations(middle, series.merges, *parts)
-        _draw_versions(bottom, series.merges)
+        _draw_durations(middle, series.durations, *parts)
+        _draw_versions(bottom, series.versions)
     else:
         draw_empty(middle, "no merge")
         draw_empty(bottom, "version 0")
@@ -263,7 +267,7 @@ def _draw_lanes(axes: Axes, lanes: Mapping[str, Sequence[Span]], series: Series)
     if not lanes:
         draw_empty(axes, "no learner came")
         return
-    every = max(1, -(-len(series.merges) // MOST_MARKS))
+    every = series.marked_every
     for row, (learner, lane) in enumerate(lanes.items()):
         for state, colour in LANE_COLOURS.items():
             thinnest = series.end_s / 250 if state == AWAY else 0.0  # short absences must be seen
@@ -273,7 +277,7 @@ def _draw_lanes(axes: Axes, lanes: Mapping[str, Sequence[Span]], series: Series)
                 if one.state == state
             ]
             axes.broken_barh(spans, (row - 0.36, 0.72), color=colour, linewidth=0)
-        times = [at_s for at_s, number in series.contributed[learner] if number % every == 0]
+        times = [at_s for at_s, _ in series.contributed[learner]]
         axes.vlines(times, row - 0.22, row + 0.22, color=style.INK, linewidth=1.2)
     for state in {one.state: None for lane in lanes.values() for one in lane}:
         axes.broken_barh([], (0, 0), color=LANE_COLOURS[state], label=state)
@@ -310,32 +314,29 @@ def _draw_faults(axes: Axes, learners: Sequence[str], series: Series) -> None:
         axes.axvspan(*stop, color=style.PALE, zorder=0, label=None if index else "run stopped")
 
 
-def _draw_durations(axes: Axes, merges: Sequence[Merge], first: str, second: str) -> None:
+def _draw_durations(
+    axes: Axes, merges: Sequence[tuple[float, ...]], first: str, second: str
+) -> None:
     """The two parts of each merge's duration on top of each other.
 
     Of more than `MOST_BARS` the longest one of each of as many groups.
     """
     size = -(-len(merges) // MOST_BARS)
     groups = (merges[start : start + size] for start in range(0, len(merges), size))
-    shown = [max(group, key=lambda one: one.first_s + one.second_s) for group in groups]
-    times, below = [one.at_s for one in shown], [one.first_s for one in shown]
-    total = [one.first_s + one.second_s for one in shown]
+    shown = [max(group, key=lambda one: sum(one[1:])) for group in groups]
+    times, below, _ = zip(*shown, strict=True)
+    total = [first_s + second_s for _, first_s, second_s in shown]
     axes.vlines(times, 0, below, color=style.BLUE, linewidth=1.5, label=first)
     axes.vlines(times, below, total, color=style.ORANGE, linewidth=1.5, label=second)
     axes.set_ylim(0, 1.45 * max(*total, 1e-3))
     axes.legend(loc="upper right", ncols=2)
 
 
-def _draw_versions(axes: Axes, merges: Sequence[Merge]) -> None:
+def _draw_versions(axes: Axes, versions: Sequence[tuple[float, int, int]]) -> None:
     """Highest and lowest version among the fragments."""
-    versions = dict.fromkeys((merge.fragment for merge in merges), 0)
-    points = [(0.0, 0, 0)]
-    for merge in merges:
-        versions[merge.fragment] = merge.version
-        points.append((merge.at_s, min(versions.values()), max(versions.values())))
-    times, low, high = zip(*points, strict=True)
+    times, low, high = zip((0.0, 0, 0), *versions, strict=True)
     axes.step(times, high, where="post", color=style.BLUE, label="newest fragment")
-    if len(versions) > 1:
+    if low != high:
         axes.step(times, low, where="post", color=style.ORANGE, label="oldest fragment")
         axes.legend(loc="upper left", ncols=2)
     axes.set_ylim(0, 1.5 * max(high))  # room for the legend
@@ -389,6 +390,8 @@ def token_parts(name: str, learner: Mapping[str, Any], tokens: Tokens) -> dict[s
     """Percent of a learner's tokens for each of `PART_COLOURS`; `learner` is of the summary."""
     causes = tokens.lost_by_cause.get(name, {})
     lost = {cause: causes.get(cause, 0) / tokens.scale for cause in CAUSE_COLOURS}
+    if (told := sum(lost.values())) > learner["tokens_lost"]:  # a restart has undone some losses
+        lost = {cause: count * learner["tokens_lost"] / told for cause, count in lost.items()}
     lost["other"] = max(0.0, learner["tokens_lost"] - sum(lost.values()))
     counts = {"merged": learner["tokens_merged"], "pending": learner["tokens_pending"], **lost}
     return {kind: 100.0 * count / learner["tokens"] for kind, count in counts.items()}

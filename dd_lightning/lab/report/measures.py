@@ -18,9 +18,11 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.report.series import STEPPING, Series
+from dd_lightning.lab.report.series import Series
 from dd_lightning.protocol import did_you_mean, read_struct
-from dd_lightning.records import SUMMARY, finite, read_events
+from dd_lightning.records import SUMMARY, finite
+from dd_lightning.records.running_summary import read_results
+from dd_lightning.records.summary import total_of
 
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
 LOSS = "validation_loss"
@@ -133,9 +135,7 @@ class StudyRun:
     @classmethod
     def read(cls, folder: Path, config: Mapping[str, Any], **given: Any) -> StudyRun:
         """The run in a folder that has a summary."""
-        series = Series()
-        for event in read_events(folder):
-            series.feed(event)
+        series = read_results(folder).series
         plan = read_struct(StudyPlan, config.get("study"), "study.")
         summary = json.loads((folder / SUMMARY).read_text())
         return cls(summary, series, plan, folder=folder, config=config, **given)
@@ -215,7 +215,7 @@ def _largest_fragment(run: StudyRun) -> float | None:
 
 def _link_needed(run: StudyRun) -> float | None:
     """Mbit/s by which the largest fragment (float32) is sent before the next round opens."""
-    gaps = [after - before for before, after in itertools.pairwise(run.series.opened_s)]
+    gaps = [gap_s for _, gap_s in run.series.round_gaps]
     gap_s = statistics.median(gaps) if gaps else 0.0
     return 32 * max(run.series.elements, default=0) / gap_s / 1e6 if gap_s > 0 else None
 
@@ -230,14 +230,13 @@ def _least_weight_share(run: StudyRun) -> float | None:
 
 
 def _agreement(run: StudyRun) -> float | None:
-    return statistics.fmean(run.series.agreements) if run.series.agreements else None
+    return run.series.mean_agreement
 
 
 def _training_seconds(run: StudyRun) -> float | None:
     """From the first step to the run's end: without the start-up, but with the last merges."""
-    lanes = run.series.lanes().values()
-    began = [span.began_s for lane in lanes for span in lane if span.state == STEPPING]
-    return run.summary["seconds"] - min(began) if began else None
+    began_s = run.series.first_step_s
+    return None if began_s is None else run.summary["seconds"] - began_s
 
 
 def _faults(run: StudyRun) -> float:
@@ -270,7 +269,7 @@ class Measure:
         part, _, name = self.source.partition(".")
         found = run.summary[part]
         if part == "per_learner":
-            return float(sum(one[name] for one in found.values()))
+            return float(total_of(run.summary, name))
         if self.source == "bytes":
             return float(sum(found.values()))
         return finite(found.get(name) if name else found)

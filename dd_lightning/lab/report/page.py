@@ -12,26 +12,25 @@ import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import jinja2
 
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.report.figures import TITLES, write_figures
-from dd_lightning.lab.report.series import Series
 from dd_lightning.records import (
     FIGURES,
     FORMULA,
     PAGE,
-    RunReader,
     compare_bytes,
     format_bytes,
-    read_events,
     write_summary,
 )
 from dd_lightning.records.overview import link_in_words
 from dd_lightning.records.points import site_of
+from dd_lightning.records.running_summary import read_results
+from dd_lightning.records.series import Series
+from dd_lightning.records.summary import total_of
 
 
 def report_run(run_dir: str | os.PathLike[str]) -> Path:
@@ -42,10 +41,8 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
         ImportError: matplotlib is missing. The summary is written before.
     """
     folder = Path(run_dir)
-    reader, series = RunReader(), Series()
-    for event in read_events(folder):
-        reader.feed(event)
-        series.feed(event)
+    record = read_results(folder)
+    reader, series = record.reader, record.series
     summary = reader.summary()
     summary = json.loads(write_summary(folder, summary).read_text())  # now with the data's account
     figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
@@ -104,9 +101,9 @@ def _about_loss(summary: Summary, series: Series) -> str:
 def _about_train_loss(summary: Summary, series: Series) -> str:
     """Begin a sentence with the first training loss and the last."""
     last = summary["loss"]["train_last"]
-    if last is None or not series.train_losses:
+    if last is None or series.first_train_loss is None:
         return ""
-    _, first = min(curve[0] for curve in series.train_losses.values())
+    _, first = series.first_train_loss
     if first == last:
         return f"The training loss was {last:.4g} while "
     verb = "fell" if last < first else "rose"
@@ -127,8 +124,8 @@ def _about_time(summary: Summary, series: Series) -> str:
         f"{summary['goodput']:.1%} of the time allocated to them was computing (goodput) and "
         f"{summary['tokens_merged_share']:.1%} of their tokens were merged"
     )
-    if series.merges and not series.is_data_parallel:
-        longest_s = max(one.first_s + one.second_s for one in series.merges)
+    if series.durations and not series.is_data_parallel:
+        longest_s = max(quorum_s + grace_s for _, quorum_s, grace_s in series.durations)
         text += f"; no round took longer than {format_seconds(longest_s)}"
     return text
 
@@ -138,9 +135,7 @@ def _about_faults(summary: Summary, series: Series) -> str:
     if not fired:
         return ""
     kinds = ", ".join(f"{count} {kind}" for kind, count in fired.items())
-    learners = summary["per_learner"].values()
-    lost = sum(one["tokens_lost"] for one in learners)
-    share = lost / (sum(one["tokens"] for one in learners) or 1)
+    share = total_of(summary, "tokens_lost") / (total_of(summary, "tokens") or 1)
     return (
         f"With {_counted(fired.total(), 'fault')} ({kinds}) {share:.1%} of the tokens "
         "were lost, whatever the cause; somebody trained "
@@ -220,10 +215,12 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
         ]
     parts = [
         _list("Data", (summary.get("data") or {}).get("lines", ()), 100),
-        {"title": "Learners", "rows": work, "note": "" if work else "No learner joined."},
+        {"title": "Learners", "rows": work, "note": _about_other_learners(summary)},
         {"title": "Steps and connections", "rows": links} if links else {},
         _list("Faults and what followed", [one.text for one in series.faults.list()], 200),
-        _list("More warnings", warnings[FIRST_WARNINGS:], 50 - FIRST_WARNINGS),
+        _list(
+            "More warnings", warnings[FIRST_WARNINGS:], 50 - FIRST_WARNINGS, series.more_warnings
+        ),
         _list("Rollbacks", list(map(_rollback, summary.get("rollbacks", ()))), 50),
         {"title": "Bytes compared", "note": compared},
         {"title": "SHA-256 of the global weights", "note": summary["parameters_sha256"] or "none"},
@@ -276,7 +273,7 @@ def _tiles(summary: Mapping[str, Any], series: Series) -> dict[str, str]:
         "goodput": f"{summary['goodput']:.1%}",
         "uptime": f"{summary['uptime']:.1%}",
         "tokens merged": f"{summary['tokens_merged_share']:.1%}",
-        "agreement": _number(fmean(series.agreements) if series.agreements else None, form=".2f"),
+        "agreement": _number(series.mean_agreement, form=".2f"),
         "rounds merged": f"{summary['rounds']:,}",
         "merges per fragment": _number(summary["merges_per_fragment"]["mean"]),
         "contributors per merge": _number(summary["contributors"]["mean"]),
@@ -311,6 +308,15 @@ def _learner(name: str, one: Mapping[str, Any]) -> tuple[dict[str, str], dict[st
     }
 
 
+def _about_other_learners(summary: Summary) -> str:
+    if (gone := summary.get("forgotten")) is None:
+        return "" if summary["per_learner"] else "No learner joined."
+    return (
+        f"Gone for good, and counted only in the totals: {_counted(gone['learners'], 'learner')} "
+        f"with {gone['tokens']:,.0f} tokens, of which {gone['tokens_merged']:,.0f} were merged."
+    )
+
+
 def _step_time(seconds: float | None) -> str:
     if seconds is None or round(seconds, 3) < 1:
         return _number(seconds, 1000, ".3g", " ms")
@@ -321,11 +327,11 @@ def _rollback(one: Mapping[str, Any]) -> str:
     return f"{format_seconds(one['t_s'])}: from step {one['from_step']} to {one['to_step']}"
 
 
-def _list(title: str, texts: Sequence[str], most: int) -> dict[str, Any]:
+def _list(title: str, texts: Sequence[str], most: int, not_kept: int = 0) -> dict[str, Any]:
     """At most so many texts; the tape has all."""
     if not texts:
         return {}
-    left = len(texts) - most
+    left = len(texts) + not_kept - most
     note = f"{left} more are on the tape." if left > 0 else ""
     return {"title": title, "texts": texts[:most], "note": note}
 
