@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 STATE = "syncer/summary_state.json"
 EVERY_S = 30.0  # between two looks at the tape
 BATCH_EVENTS, PAUSE_S = 200, 0.005  # after so many events the other threads get the interpreter
+MOST_UNSAVED_EVENTS = 1_000_000  # while a long tape is read for the first time
 STOP_S = 5.0  # for the thread to save its state; a disk that hangs must not hold up a stop
 RECENT_CHECKPOINTS = 256  # that may still be evaluated
 
@@ -103,6 +104,7 @@ def read_record(run_dir: Path) -> RunRecord:
     follower = saved_record(run_dir)
     for event in follower.events():
         follower.state.feed(event)
+    follower.state.drop_old_checkpoints(run_dir)
     follower.save()
     return follower.state
 
@@ -171,6 +173,8 @@ class RunningSummary:
             follower.state.feed(event)
             if count % BATCH_EVENTS == 0 and self._stopped.wait(PAUSE_S):
                 break
+            if count % MOST_UNSAVED_EVENTS == 0:
+                follower.save()
         follower.state.drop_old_checkpoints(self._run_dir)
         follower.save()
         if self._tape is not None:

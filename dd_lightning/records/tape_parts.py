@@ -24,6 +24,7 @@ from typing import IO, NamedTuple
 from dd_lightning.errors import SettingError
 from dd_lightning.files import sync_folder, write_atomically
 
+SINCE_SCHEMA = 5  # a header says at least this, so that older releases refuse the tape
 PART_NAME = r"\d{15}-[0-9a-f]{8}\.jsonl\.gz"
 _HEADER = re.compile(rb'\{"event":"run","offset":(\d+),')
 
@@ -53,8 +54,9 @@ def read_header(file: IO[bytes]) -> Header:
 
 def make_header(first_line: bytes, offset: int) -> bytes:
     """Return the header for `offset`, given the tape's `run` row or an earlier header."""
-    own = {"event": "run", "offset": offset}
-    return json.dumps(own | json.loads(first_line) | own, separators=(",", ":")).encode() + b"\n"
+    row = json.loads(first_line)
+    own = {"event": "run", "offset": offset, "schema": max(SINCE_SCHEMA, row.get("schema", 0))}
+    return json.dumps(own | row | own, separators=(",", ":")).encode() + b"\n"
 
 
 def uncompressed(tape: Path) -> range:
