@@ -20,17 +20,22 @@ from torch import Tensor
 
 from dd_lightning.algorithm.codecs import Bytes, Int4Codec, Opened
 from dd_lightning.algorithm.rounding import LEAST_SCALE, ROW
-from dd_lightning.algorithm.sums import PIECE, pieces
+from dd_lightning.algorithm.sums import PIECE, each_piece, pieces
 
 MODULUS = 16
 REACH = 7  # steps that a copy may be off; rounding adds half a step, and 8 would be ambiguous
 FINEST = 2.0**-16  # of a row's greatest value: finer steps would drown in float32's own rounding
 
 
-def row_distances(tensor: Tensor, other: Tensor) -> np.ndarray:
-    """Return the greatest difference between two tensors in each row of `ROW` elements."""
-    pairs = zip(pieces(tensor), pieces(other), strict=True)
-    return np.concatenate([np.abs(_rows((a - b).numpy())).max(1) for a, b in pairs])
+def row_distances(tensor: Tensor, other: Tensor | None = None, threads: int = 1) -> np.ndarray:
+    """Return the greatest difference from `other`, or from zero, in each row of `ROW` elements."""
+    own, others = pieces(tensor), None if other is None else pieces(other)
+
+    def of_piece(index: int) -> np.ndarray:
+        difference = own[index] if others is None else own[index] - others[index]
+        return np.asarray(np.abs(_rows(difference.numpy())).max(1))
+
+    return np.concatenate([np.empty(0, np.float32), *each_piece(tensor.numel(), of_piece, threads)])
 
 
 class Keyframe(Opened):
@@ -41,14 +46,19 @@ class Keyframe(Opened):
         raw, end = np.frombuffer(buffer, np.uint8), 4 * math.ceil(self.shape.numel() / ROW)
         self._steps, self._codes = raw[:end].view(np.float32)[:, None], raw[end:]
 
-    def encode(self, target: Tensor, distances: np.ndarray) -> None:
+    def encode(self, target: Tensor, distances: np.ndarray, threads: int = 1) -> None:
         """Fill the bytes, for receivers whose rows are within `distances` of the target's."""
-        for index, piece in enumerate(pieces(target)):
-            rows, (steps, codes) = _rows(piece.numpy()), self._piece(index)
+        own = pieces(target)
+
+        def write(index: int) -> None:
+            rows, (steps, codes) = _rows(own[index].numpy()), self._piece(index)
             finest = np.maximum(FINEST * np.abs(rows).max(1), LEAST_SCALE)
             steps[:, 0] = np.maximum(distances[index * PIECE // ROW :][: len(rows)] / REACH, finest)
             remainders = (np.rint(rows / steps).astype(np.int32) & MODULUS - 1).ravel()
             codes[:] = (remainders[0::2] | remainders[1::2] << 4)[: len(codes)]
+
+        for _ in each_piece(target.numel(), write, threads):
+            pass
 
     @np.errstate(all="ignore")  # damaged steps make values that fail their checksum
     def add(self, index: int, base: Tensor, out: Tensor) -> None:

@@ -16,6 +16,7 @@ from dd_lightning.protocol.messages import (
 )
 
 MAIN = ""  # the name of the copy of the global weights that learners with good links hold
+ROUNDED = "rounded"  # the name of the main copy rounded to 8 bits, which joiners get
 CopyId = tuple[int, str]
 """A copy of one fragment (`downloads.py`): the number of its version, and its name."""
 
@@ -23,7 +24,7 @@ CopyId = tuple[int, str]
 @dataclass(frozen=True, slots=True)
 class CoarseCopy:
     """A new version for these `learners`, who hold `sources`: a change of so many `bits` from their
-    one source, or with 0 bits a keyframe."""
+    one source, or with 0 bits a keyframe. A keyframe named `MAIN` becomes the main copy."""
 
     name: str
     bits: int
@@ -40,6 +41,7 @@ class DownloadPlan:
     traced: tuple[CopyId, ...] = ()  # older copies whose distance to the main one stays known
     skipped: tuple[str, ...] = ()  # learners that do not get this version
     keeping: tuple[str, ...] = ()  # learners that keep their unmerged work when they apply it
+    floor: int = 0  # as in `Fragment`
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +67,7 @@ class SendFragment:
     round: RoundKey
     merged_upto: RoundKey | None
     since: Version | None = None
-    copy: str = MAIN  # or the name of a `CoarseCopy`
+    copy: str = MAIN  # or `ROUNDED`, or the name of a `CoarseCopy`
     keep: bool = False  # as in `Fragment`
     is_held: bool = False  # the learner has these values, so the header alone is sent
 

@@ -31,6 +31,7 @@ from dd_lightning.protocol.messages import (
     ContributionHeader,
     Fragment,
     Nothing,
+    Payload,
     Pull,
     RoundKey,
     Verdict,
@@ -44,6 +45,11 @@ NO_ROUND: RoundKey = (-1, -1)
 Tensors = Mapping[str, Tensor]
 Outgoing = Contribution | Nothing | Applied
 """What a boundary hands out; generation 0 in its headers, the link fills in the current one."""
+
+
+def is_rounded(payload: Payload) -> bool:
+    """Whether a download holds the global weights rounded to 8 bits, as a joiner gets them."""
+    return (payload.codec, payload.kind) == ("int8", "values")
 
 
 class Values(Protocol):
@@ -118,6 +124,7 @@ class FragmentState:
     awaited: tuple[RoundKey, int] | None = None  # wait=overlap: a round, our step at its snapshot
     reload: bool = False  # the next fragment replaces everything, whatever the apply mode
     has_kept: bool = False  # its last apply was told to keep its work: it uploads only that work
+    is_rounded: bool = False  # `version` came in 8 bits
 
     @property
     def has_work(self) -> bool:
@@ -505,9 +512,12 @@ class LearnerCore:
             # The steps between a merged upload and its prompt result would only be stale later.
             is_prompt = state.steps <= PROMPT_SHARE * self.algorithm.sync_every
             mode = "overwrite" if settled == message.round and is_prompt else "rebase"
-        elif message.coarse and not self._keeps_base:
+        elif (message.coarse or state.version[1] < message.floor) and not self._keeps_base:
             # Our values are stale. Mixed in, they would make the next upload undo the run's work.
             mode = "overwrite"
+        elif state.is_rounded and mode == "mix":
+            mode = "overwrite"  # the next upload would pass the rounding error off as work
+        state.is_rounded = is_rounded(message.payload)
         self._write(index, state, arrived, "overwrite" if fresh else mode)
         state.version, state.merged_round, state.reload = message.version, None, False
         state.applied_round = message.round

@@ -62,6 +62,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
         "learner_checkpoint": "learner generation step",
         "clock": "learner generation step clock",  # from that step on its schedule follows this
         "link": "learner up_bits up_share down_bits down_share",
+        "rounded": "learner generation fragment version",  # it was sent that version in 8 bits
         "learner_stats": "learner generation step odometer",
         "round_open": "epoch round fragment roster quorum",
         "round_cancelled": "epoch round fragment",

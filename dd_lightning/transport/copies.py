@@ -13,10 +13,11 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from dd_lightning.algorithm.keyframes import row_distances
-from dd_lightning.protocol.actions import MAIN, CoarseCopy, CopyId, DownloadPlan
+from dd_lightning.protocol.actions import MAIN, ROUNDED, CoarseCopy, CopyId, DownloadPlan
 from dd_lightning.transport.payload import Encoded, PayloadCodec
 
 Distances = Mapping[str, np.ndarray]  # of each row, by tensor
+ROUNDING = 1 / 250  # of a row's greatest magnitude: more than rounding to 8 bits moves a value
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +43,8 @@ class Copies:
         moved: Distances,
         threads: int = 1,
     ) -> Copies:
-        """Return the copies of version `number`.
+        """Return the copies of version `number`. They include a new main copy, if the plan asks
+        for a keyframe of it.
 
         Args:
             before, main: the main copy before and after the merge.
@@ -50,11 +52,20 @@ class Copies:
         """
         old = {**self.values, (number - 1, MAIN): before}
         distances = {
-            copy: {name: rows + moved[name] for name, rows in self.distances[copy].items()}
+            copy: _further(self.distances[copy], moved)
             for copy in plan.traced
             if copy in self.distances
         }
         distances[number - 1, MAIN] = dict(moved)
+        sources = {copy for order in plan.copies for copy in order.sources}
+        if rounded := [n for n, name in sources if name == ROUNDED and (n, MAIN) in distances]:
+            target = codec.tensors(main)
+            sizes = {name: row_distances(target[name], threads=threads) for name in moved}
+            for version in rounded:
+                distances[version, ROUNDED] = {
+                    name: rows + ROUNDING * (sizes[name] + rows)
+                    for name, rows in distances[version, MAIN].items()
+                }
         values, changes = {copy: old[copy] for copy in plan.kept if copy in old}, {}
         for order in plan.copies:
             made = main
@@ -62,8 +73,18 @@ class Copies:
                 changes[order.name], made = found
             values[number, order.name] = made
             own, target = codec.tensors(made), codec.tensors(main)
-            distances[number, order.name] = {n: row_distances(own[n], target[n]) for n in moved}
+            apart = {name: row_distances(own[name], target[name], threads) for name in moved}
+            if order.name == MAIN:
+                main = made
+                distances = {copy: _further(one, apart) for copy, one in distances.items()}
+            else:
+                distances[number, order.name] = apart
         return Copies(values, distances, changes)
+
+
+def _further(distances: Distances, moved: Distances) -> dict[str, np.ndarray]:
+    """Return a copy's distances to the main one, after that has moved."""
+    return {name: rows + moved[name] for name, rows in distances.items()}
 
 
 def _advance(

@@ -27,6 +27,7 @@ from dd_lightning.algorithm import (
     Codec,
     Difference,
     InPieces,
+    Int8Codec,
     NoCodec,
     Opened,
     as_source,
@@ -50,6 +51,7 @@ from dd_lightning.protocol import (
     TensorPart,
     checksum,
 )
+from dd_lightning.protocol.learner_core import is_rounded
 from dd_lightning.transport.extra import check_extra
 
 BYTE_COUNT = "byte count"
@@ -61,7 +63,7 @@ CHANGE = "change"  # kind of a payload: from one version of Θ to the next
 
 WIDEST_BYTES = 8  # of an element: float64
 
-_RAW = NoCodec()
+_RAW, _ROUNDED = NoCodec(), Int8Codec()
 Steps = Mapping[str, Callable[[int], None]]
 """For tensors that are still to move, by name: what moves the piece with a given index."""
 
@@ -351,13 +353,37 @@ class PayloadCodec:
         for (name, tensor), chunk in zip(values.items(), chunks, strict=True):
             if name in distances:
                 frame = codec.open(memoryview(chunk), tensor.shape, torch.float32)
-                frame.encode(tensor, distances[name])
+                frame.encode(tensor, distances[name], threads)
                 makers[name] = _adding(tensor, [frame])
             else:
                 _copy_bytes(tensor, chunk)
                 makers[name] = _copying(tensor)
         whole = _made(values, makers, None, threads)
         return described(codec.name, CHANGE, parts, data, unfrozen=unfrozen), whole
+
+    def rounded(self, whole: Encoded, threads: int = 1) -> Encoded:
+        """Return a fragment's values in 8 bits. Buffers, and what was frozen, stay as they are."""
+        parts = whole.payload.parts
+        data, chunks = self._room_for(parts, _ROUNDED, ())
+        for (name, tensor), chunk in zip(self.tensors(whole).items(), chunks, strict=True):
+            if name in self._optional:
+                _copy_bytes(tensor, chunk)
+                continue
+            opened = _ROUNDED.open(memoryview(chunk), tensor.shape, torch.float32)
+            for _ in each_piece(tensor.numel(), opened.writer(as_source(tensor)), threads):
+                pass
+        return described(_ROUNDED.name, "values", parts, data)
+
+    def downloaded(self, fragment: int, payload: Payload, data: memoryview | None) -> Encoded:
+        """Return the float32 values of a whole fragment from the syncer, exact or `rounded`.
+
+        Raises:
+            PayloadError: nothing of the payload may be used.
+        """
+        if not is_rounded(payload):
+            return encode_values(self.decode(fragment, payload, data, whole=True))
+        (found,) = self._opened(_ROUNDED, fragment, payload, data, whole=True)
+        return _made(found, {name: as_source(one).put for name, one in found.items()})
 
     def changed(
         self,

@@ -11,13 +11,14 @@ Of older versions the syncer keeps only the changes: those that were sent, or el
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 import torch
 from torch import Tensor
 
 from dd_lightning.algorithm import Opened, Source, as_source, pieces
+from dd_lightning.algorithm.keyframes import KeyframeCodec
 from dd_lightning.protocol import (
     KEPT_VERSIONS,
     NOTHING_HELD,
@@ -28,7 +29,7 @@ from dd_lightning.protocol import (
     SendFragment,
     Version,
 )
-from dd_lightning.protocol.actions import DownloadPlan
+from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan
 from dd_lightning.transport.copies import Copies
 from dd_lightning.transport.own_weights import without_bytes
 from dd_lightning.transport.payload import (
@@ -69,6 +70,9 @@ class Published:
         older: versions before it, oldest first, each with the change that followed.
         extra: the records of tensors outside the layout that came with this fragment, by name.
         copies: what learners with thin downlinks hold in its place.
+        keyframed: the last version that a keyframe made. No changes lead across it.
+        floor: as in `Fragment`.
+        threads: that encode it.
     """
 
     codec: PayloadCodec
@@ -78,6 +82,10 @@ class Published:
     older: tuple[tuple[Version, Encoded], ...] = ()
     extra: Mapping[str, Extra] = field(default_factory=dict)
     copies: Copies = field(default_factory=Copies)
+    keyframed: Version = NOTHING_HELD
+    floor: int = 0
+    threads: int = 1
+    _rounded: Encoded | None = field(default=None, init=False)  # once a learner has needed it
 
     @property
     def values(self) -> dict[str, Tensor]:
@@ -100,25 +108,34 @@ class Published:
             steps: that `theta` is still to make. Each piece is encoded as soon as it has moved.
             plan: the coarse copies to make and to keep.
         """
-        if not keep and not self.codec.makes_up:
-            whole = encode_values(theta, steps, threads)
-            return Published(self.codec, self.fragment, version, whole, extra=self.extra)
+        plan = plan or DownloadPlan()
+        made = replace(
+            self, version=version, older=(), copies=Copies(), floor=plan.floor, threads=threads
+        )
+        skips_versions = version[1] > self.version[1] + 1  # as a re-anchor may
+        if skips_versions or not (keep or self.codec.makes_up):
+            made.whole = encode_values(theta, steps, threads)
+            return made
         follows, whole = self.codec.change(self.whole, theta, steps, threads)
         worthwhile = whole.data.nbytes // max(1, follows.data.nbytes)
         keep = min(keep, max(worthwhile, KEPT_VERSIONS - 1))
         older = (*self.older, (self.version, follows))
-        older = older[max(0, len(older) - keep) :]
-        made = Published(self.codec, self.fragment, version, whole, older, self.extra)
-        if plan is not None and plan.traced:
+        made.whole, made.older = whole, older[max(0, len(older) - keep) :]
+        if plan.traced:
             (change,) = self.codec.open_changes(self.fragment, follows.payload, follows.data)
             moved = {n: c.greatest_magnitudes for n, c in change.items() if isinstance(c, Opened)}
             made.copies = self.copies.next(
                 self.codec, plan, version[1], self.whole, whole, moved, threads
             )
+            if (version[1], MAIN) in made.copies.values:
+                made.whole, made.keyframed = made.copy(MAIN), version
         return made
 
     def copy(self, name: str) -> Encoded:
-        """The values of the coarse copy with that name; without such a one, of the main copy."""
+        """The coarse copy with that name as it travels whole; without such a one, the main copy."""
+        if name == ROUNDED:
+            self._rounded = self._rounded or self.codec.rounded(self.whole, self.threads)
+            return self._rounded
         return self.copies.values.get((self.version[1], name), self.whole)
 
     def forget(self, before: Version) -> None:
@@ -129,7 +146,8 @@ class Published:
         """The parameters of a version; None where it is not kept, or too old to build on.
 
         Changes are taken back piece by piece where a value is needed, the newest first. The last
-        bit may differ from what the version had; of changes in 16 bits, their rounding.
+        bit may differ from what the version had; of changes in 16 bits and of keyframes, their
+        rounding.
         """
         if version == self.version:
             return self.values
@@ -155,7 +173,7 @@ class Published:
             for one in self.extra.values()
             if action.since in (None, NOTHING_HELD) or (one.fate == Fate.AVERAGED and one.data)
         )
-        if action.copy and action.since != self.version:
+        if (action.copy or self.keyframed == self.version) and action.since != self.version:
             is_source = action.since is not None and action.since[0] == self.version[0]
             changes = self.copies.changes.get(action.copy) if is_source else None
         else:
@@ -173,6 +191,7 @@ class Published:
             makes="" if changes is None else whole.payload.digest,
             coarse=bool(action.copy),
             keep=action.keep,
+            floor=self.floor,
         )
         return without_bytes(message) if action.is_held else (message, sent)
 
@@ -186,6 +205,8 @@ class Published:
     def _changes(self, version: Version | None) -> Encoded | None:
         if version == self.version:
             return Encoded(NO_CHANGE, memoryview(b""))
+        if version is None or version < self.keyframed:
+            return None
         changes = self._since(version)
         # the parts differ once somebody trains what was frozen
         if len({(one.payload.parts, one.payload.unfrozen) for one in changes}) != 1:
@@ -216,8 +237,7 @@ class ReceivedVersions:
         if not codec.makes_up:
             return codec.decode(message.fragment, message.payload, data, whole=True)
         if message.since is None:
-            values = codec.decode(message.fragment, message.payload, data, whole=True)
-            found = encode_values(values)
+            found = codec.downloaded(message.fragment, message.payload, data)
         else:
             found = self._changed(codec, message, data)
         held = self._held.get(message.fragment)
@@ -233,7 +253,7 @@ class ReceivedVersions:
             raise PayloadError(UNKNOWN_VERSION, detail)
         if version < message.version:  # it may have come further than the syncer has heard
             count, known = message.version[1] - since[1], version[1] - since[1]
-            if message.coarse:
+            if message.coarse or message.payload.codec == KeyframeCodec.name:
                 count, known = 1, 0
             found = codec.changed(
                 message.fragment, found, message.payload, data, count=count, known=known

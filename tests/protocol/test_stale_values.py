@@ -24,3 +24,20 @@ def test_a_coarse_copy_is_never_mixed_with_stale_values(coarse, keep, expected):
     core.on_fragment(replace(message, coarse=coarse, keep=keep), tensors)
     core.boundary(1.0)
     assert values.read(0)["p0"].item() == expected
+
+
+@pytest.mark.parametrize(
+    ("codec", "floor", "expected"), [("none", 0, 51), ("int8", 0, 100), ("none", 1, 100)]
+)
+def test_rounded_weights_and_weights_below_the_floor_are_not_mixed_in(codec, floor, expected):
+    algorithm = SyncerConfig.load({"algorithm": {"apply": "mix"}}).algorithm
+    core = LearnerCore(values := Scalars(1), 1, algorithm, deltas=True)
+    message, tensors = fragment()
+    core.on_fragment(replace(message, payload=replace(message.payload, codec=codec)), tensors)
+    core.boundary(0.0)
+    core.stepped(1)
+    values.move(2)
+    message, tensors = fragment(version=(1, 2), round_=(1, 2), value=100.0)
+    core.on_fragment(replace(message, floor=floor), tensors)
+    core.boundary(1.0)
+    assert values.read(0)["p0"].item() == expected

@@ -75,6 +75,7 @@ class LifeScript:
     clocks: dict[Clock, int] = field(default_factory=dict)  # from which step on it followed each
     reloads: dict[int, list[TapedApply]] = field(default_factory=dict)  # all of Θ, by step
     poisons: list[Event] = field(default_factory=list)  # faults of a chaos plan
+    rounded: set[tuple[int, Version]] = field(default_factory=set)  # fragments that came in 8 bits
 
     @property
     def waits_for_state(self) -> bool:
@@ -269,6 +270,12 @@ class Script:
             self._applied.add(key)
             apply = TapedApply(event["generation"], event["step"], fragment, version)
             life.applies.append(apply)
+
+    def _on_rounded(self, event: Event) -> None:
+        # A join that still waited for a peer's state when its syncer died is not on the tape.
+        key = (str(event["learner"]), self._epoch, event["generation"])
+        if life := self._by_generation.get(key):
+            life.rounded.add((event["fragment"], tuple(event["version"])))
 
     def _on_clock(self, event: Event) -> None:
         self._life(event).clocks[Clock(**event["clock"])] = event["step"]

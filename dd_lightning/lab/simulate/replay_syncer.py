@@ -36,7 +36,7 @@ from dd_lightning.protocol import (
     Welcome,
     build_layout,
 )
-from dd_lightning.protocol.actions import MAIN, DownloadPlan, WarmUp
+from dd_lightning.protocol.actions import MAIN, ROUNDED, DownloadPlan, WarmUp
 from dd_lightning.syncer import Merger, Theta
 from dd_lightning.theta import parameters_sha256
 from dd_lightning.transport import PayloadCodec, Published, encode_values
@@ -126,7 +126,8 @@ class ReplaySyncer:
             return None
         version, plan, merged = self._published[place]
         names = (one.name for one in plan.copies if script.learner in one.learners)
-        published = version.copy(name := next(names, MAIN))
+        name = ROUNDED if place in script.rounded else next(names, MAIN)
+        published = version.copy(name)
         self._applies[place] -= 1
         if not self._applies[place]:
             del self._published[place]
@@ -139,7 +140,10 @@ class ReplaySyncer:
             payload=published.payload,
             coarse=name != MAIN,
             keep=script.learner in plan.keeping,
+            floor=plan.floor,
         )
+        if name == ROUNDED:
+            published = self.codec.downloaded(apply.fragment, published.payload, published.data)
         return message, published.tensors(self._layout.shapes)
 
     def pull(self, taped: TapedContribution) -> Pull:
