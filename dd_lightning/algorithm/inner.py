@@ -8,32 +8,41 @@ from __future__ import annotations
 
 import functools
 import re
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed import ProcessGroup
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import AdamW, Muon, Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.algorithm.checks import DEFAULT_AVERAGE_PATTERN
 from dd_lightning.algorithm.fragments import canonical_name, embedding_names
+from dd_lightning.algorithm.owners import as_matrices, on_owners
 from dd_lightning.algorithm.structure import blocks_of, head_names, hidden_matrices, matrix_shape
 from dd_lightning.errors import SettingError
+
+ALIGNED = 8  # divides the sides of batched matrices; others would be rounded differently than alone
 
 
 class WideMuon(Muon):
     """torch's Muon, in float32 on a CPU: it takes 16 bits, in which most CPUs are 4 to 40 times
     slower. Its state is the same.
 
-    It also steps parameters that FSDP2 shards, which torch's refuses: every rank gathers a matrix,
-    computes the same step, and takes its own rows of it. And it takes weights of three dimensions
-    as a stack of matrices (experts), and those of four as a convolution's flattened kernels.
+    It also steps parameters that FSDP2 shards, which torch's refuses. Each matrix is orthogonalized
+    by one rank (`owners.py`), while its momentum stays where the parameter is. And it takes weights
+    of three dimensions as a stack of matrices (experts), and those of four as a convolution's
+    flattened kernels.
     """
 
     def __init__(self, params: Iterable[Any], *args: Any, **options: Any) -> None:
         super().__init__([torch.empty(0, 0, dtype=torch.float32)], *args, **options)
         self.param_groups = []  # torch's constructor refuses more than two dimensions
+        self.replicas: OrderedDict[int, dict[Tensor, ProcessGroup]] = OrderedDict()  # by handle
         given = list(params)
         for group in given if given and isinstance(given[0], dict) else [{"params": given}]:
             self.add_param_group(group)
@@ -41,60 +50,57 @@ class WideMuon(Muon):
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
         """One step."""
-        parameters = [p for group in self.param_groups for p in group["params"]]
-        if all(p.device.type != "cpu" and p.ndim == 2 and not _is_sharded(p) for p in parameters):
-            super().step()
-            return
+        replicas = dict(chain(*(shared.items() for shared in self.replicas.values())))
         for group in self.param_groups:
-            lr, momentum = float(group["lr"]), group["momentum"]
-            for parameter in group["params"]:
-                if (gradient := parameter.grad) is None:
-                    continue
-                state = self.state[parameter]
-                if "momentum_buffer" not in state:
-                    state["momentum_buffer"] = torch.zeros_like(gradient)
-                buffer = state["momentum_buffer"].lerp_(gradient, 1 - momentum)
-                move = gradient.lerp(buffer, momentum) if group["nesterov"] else buffer
-                whole = move.full_tensor() if _is_sharded(move) else move
-                whole = whole.to(torch.float32 if whole.device.type == "cpu" else torch.bfloat16)
-                whole = whole.flatten(1) if whole.ndim > 3 else whole
-                length = 0.2 * max(whole.shape[-2:]) ** 0.5  # adjust_lr_fn="match_rms_adamw"
-                each = _orthogonal
-                if whole.ndim == 3:
-                    each = torch.vmap(_orthogonal, in_dims=(0, None, None, None))
-                whole = each(
-                    whole, tuple(group["ns_coefficients"]), group["ns_steps"], group["eps"]
-                )
-                whole = whole.reshape(parameter.shape)
-                move = _sharded_as(parameter, whole) if _is_sharded(parameter) else whole
+            lr = float(group["lr"])
+            trained = [one for one in group["params"] if one.grad is not None]
+            direction = functools.partial(self._direction, group)
+            orthogonalize = functools.partial(_orthogonalize, group)
+            for parameter, move in on_owners(trained, direction, orthogonalize, replicas):
+                _, *sides = as_matrices(parameter.shape)
+                length = 0.2 * max(sides) ** 0.5  # adjust_lr_fn="match_rms_adamw"
                 parameter.mul_(1 - lr * group["weight_decay"]).add_(move, alpha=-lr * length)
 
+    def _direction(self, group: dict[str, Any], parameter: Any) -> Tensor:
+        """Update a parameter's momentum, and return what is to be orthogonalized."""
+        state, gradient, momentum = self.state[parameter], parameter.grad, group["momentum"]
+        if "momentum_buffer" not in state:
+            state["momentum_buffer"] = torch.zeros_like(gradient)
+        buffer = state["momentum_buffer"].lerp_(gradient, 1 - momentum)
+        move: Tensor = gradient.lerp(buffer, momentum) if group["nesterov"] else buffer
+        return move.to(torch.float32 if move.device.type == "cpu" else torch.bfloat16)
 
-def _is_sharded(tensor: Tensor) -> bool:
-    return hasattr(tensor, "placements")  # of a DTensor, whose import takes time
 
+def _orthogonalize(group: dict[str, Any], stack: Tensor) -> Tensor:
+    """Orthogonalize a stack of weights of one shape, with the settings of a parameter group."""
 
-def _sharded_as(parameter: Any, whole: Tensor) -> Tensor:
-    """A tensor that every rank has whole, in the shards of the parameter."""
-    from torch.distributed.tensor import DTensor, Replicate
+    def iterate(matrices: Tensor) -> Tensor:
+        return _orthogonal(matrices, group["ns_coefficients"], group["ns_steps"], group["eps"])
 
-    mesh = parameter.device_mesh
-    everywhere = DTensor.from_local(whole, mesh, [Replicate()] * mesh.ndim, run_check=False)
-    return everywhere.redistribute(placements=parameter.placements)
+    _, *sides = as_matrices(stack.shape[1:])
+    are_experts = stack.ndim == 4
+    each = torch.vmap(iterate) if are_experts else iterate
+    if all(side % ALIGNED == 0 for side in sides):
+        found: Tensor = each(stack.reshape(-1, *sides))
+    else:
+        found = torch.stack([each(one if are_experts else one.flatten(1)) for one in stack])
+    return found.reshape(stack.shape)
 
 
 def _orthogonal(
     matrix: Tensor, coefficients: tuple[float, float, float], steps: int, eps: float
 ) -> Tensor:
-    """All singular values near 1, by Newton-Schulz iterations."""
+    """Bring the singular values of a matrix, or of a batch, near 1 by Newton-Schulz iterations."""
     a, b, c = coefficients
-    found = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
-    found = found / found.norm().clamp(min=eps)
+    add_product = torch.addmm if matrix.ndim == 2 else torch.baddbmm
+    is_tall = matrix.shape[-2] > matrix.shape[-1]
+    found: Tensor = matrix / matrix.norm(dim=(-2, -1), keepdim=True).clamp(min=eps)
+    found = found.mT if is_tall else found
     for _ in range(steps):
-        products = found @ found.T
-        change = torch.addmm(products, products, products, beta=b, alpha=c)
-        found = torch.addmm(found, change, found, beta=a)
-    return found.T if matrix.shape[0] > matrix.shape[1] else found
+        products = found @ found.mT
+        change = add_product(products, products, products, beta=b, alpha=c)
+        found = add_product(found, change, found, beta=a)
+    return found.mT if is_tall else found
 
 
 class MuonWithAdamW(Optimizer):
@@ -139,6 +145,16 @@ class MuonWithAdamW(Optimizer):
         defaults = {} if "ns_steps" in group else self._adamw.defaults
         super().add_param_group(defaults | group)
 
+    def share_among(self, ranks: ProcessGroup, parameters: Iterable[Tensor]) -> RemovableHandle:
+        """Divide Muon's work on these parameters among ranks that have the same gradients of them.
+
+        All of these ranks must then step together, until the handle is removed. A learner calls
+        this itself, and so does `muon` for a model in DDP. Shards of FSDP2 need no call.
+        """
+        handle = RemovableHandle(self._muon.replicas)
+        self._muon.replicas[handle.id] = dict.fromkeys(parameters, ranks)
+        return handle
+
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """One step of both."""
@@ -177,6 +193,11 @@ def muon(
             "use torch.optim.AdamW."
         )
     optimizer = MuonWithAdamW(matrices, _adamw_groups(module, matrices), **options)
+    for ddp in module.modules():
+        if isinstance(ddp, DistributedDataParallel):
+            named = ddp.module.named_parameters()
+            averaged = (one for name, one in named if name not in ddp.parameters_to_ignore)
+            optimizer.share_among(ddp.process_group, averaged)
     earlier = [
         [chosen, *(group["params"] for group in _adamw_groups(module, chosen))]
         for chosen in _earlier_choices(module)

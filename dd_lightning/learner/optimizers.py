@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import threading
 import weakref
 from collections.abc import Iterable
@@ -12,7 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
 
+from dd_lightning.algorithm import MuonWithAdamW, canonical_name
 from dd_lightning.learner.shards import is_dtensor
 
 # entries that Adam, SGD, Muon, RMSprop, Adagrad, Adafactor and their relatives begin at zero
@@ -26,6 +29,23 @@ _last = threading.local()  # `optimizer`: a weak reference to the last one that 
 def parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the `id` of each tensor that an optimizer trains."""
     return {id(one) for group in optimizer.param_groups for one in group["params"]}
+
+
+def share_muon(
+    module: nn.Module, optimizers: Iterable[Optimizer], local_tensors: str | None
+) -> list[RemovableHandle]:
+    """Divide Muon's work among the ranks of a learner, until the handles are removed.
+
+    The ranks train the same values of all parameters, except those that `local_tensors` names.
+    """
+    ranks = torch.distributed.group.WORLD
+    assert ranks is not None  # the learner has several
+    common = [
+        parameter
+        for name, parameter in module.named_parameters()
+        if not (local_tensors and re.search(local_tensors, canonical_name(name)))
+    ]
+    return [one.share_among(ranks, common) for one in optimizers if isinstance(one, MuonWithAdamW)]
 
 
 def as_number(rate: Any) -> float | None:
