@@ -21,6 +21,7 @@ defaults:
 
 mode: processes  # processes | simulate: a simulated run in virtual time
 learners: 4  # independent learners, each a process or a group of them
+syncers: 1  # that share the model; each needs its part of the memory and of the traffic
 seed: 1  # of the data's order, initial values and all that is drawn
 budget: {tokens: null}  # schedule and end follow the merged share of so many; null: the steps
 syncer: {}  # any setting of `dd-lightning syncer`, as syncer.advertise=HOST

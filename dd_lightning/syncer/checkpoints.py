@@ -16,7 +16,6 @@ import json
 import logging
 import os
 import re
-import shutil
 import struct
 import threading
 import zipfile
@@ -39,9 +38,15 @@ from torch.utils import serialization
 from dd_lightning.algorithm import refuse
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
-from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
+from dd_lightning.files import PARTIAL, replacing, write_atomically
 from dd_lightning.protocol import CutDone, WriteCheckpoint
-from dd_lightning.syncer.folder import Disk, list_checkpoints, newest_checkpoint, number_of
+from dd_lightning.syncer.folder import (
+    Disk,
+    link_checkpoint,
+    list_checkpoints,
+    newest_checkpoint,
+    number_of,
+)
 from dd_lightning.syncer.history import CheckpointInfo, read_core, read_history, thinned
 from dd_lightning.theta import SyncerCheckpoint, read_checkpoint
 
@@ -353,13 +358,7 @@ def read_cut(folder: Path, cut: str) -> SyncerCheckpoint:
 def adopt(folder: Path, restored: SyncerCheckpoint, epoch: int) -> None:
     """From now on `--resume` goes on from the cut, not from what was there after it."""
     target = folder / f"step-{epoch}-{restored.state['core']['merges']}.ckpt"
-    partial = target.with_name(target.name + PARTIAL)
-    try:
-        os.link(restored.path, partial)
-    except OSError:  # a file system without hard links
-        shutil.copyfile(restored.path, partial)
-    os.replace(partial, target)
-    sync_folder(folder)
+    link_checkpoint(restored.path, target)
 
 
 def write_manifest(folder: Path, done: CutDone) -> dict[str, Any]:

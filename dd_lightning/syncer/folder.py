@@ -17,7 +17,7 @@ import msgspec
 
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
-from dd_lightning.files import replacing, write_atomically
+from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
 
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
 _NAME = re.compile(r"step-(\d+)-(\d+)\.ckpt")
@@ -73,6 +73,17 @@ def number_of(path: Path) -> tuple[int, int]:
     match = _NAME.fullmatch(path.name)
     assert match is not None  # `list_checkpoints` returns no others
     return int(match[1]), int(match[2])
+
+
+def link_checkpoint(source: Path, target: Path) -> None:
+    """Give a checkpoint a second name, in one rename. Raises OSError."""
+    partial = target.with_name(target.name + PARTIAL)
+    try:
+        os.link(source, partial)
+    except OSError:  # a file system without hard links
+        shutil.copyfile(source, partial)
+    os.replace(partial, target)
+    sync_folder(target.parent)
 
 
 class Disk:

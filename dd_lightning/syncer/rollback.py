@@ -24,6 +24,8 @@ from dd_lightning.files import replacing
 from dd_lightning.protocol.common_steps import SavedStep
 from dd_lightning.protocol.rollback import rolled_back
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
+from dd_lightning.records.running_summary import STATE
+from dd_lightning.records.tape_parts import copy_tape
 from dd_lightning.syncer.folder import RunLock, list_checkpoints, number_of, read_started
 from dd_lightning.syncer.history import UNDONE, checkpoint_at, read_core, read_history
 from dd_lightning.syncer.parts import saved_steps
@@ -31,8 +33,7 @@ from dd_lightning.theta import FORMAT, STATE_KEY
 
 log = logging.getLogger(__name__)
 DAMAGED = "{path} is damaged; go back to another checkpoint."
-SETTINGS = ("config.yaml", "syncer.yaml")
-BRANCHED = (*SETTINGS, TAPE)  # files of a run that a branch begins with
+BRANCHED = ("config.yaml", "syncer.yaml", STATE)  # files of a run that a branch begins with
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -179,18 +180,13 @@ def branch(
     for file in BRANCHED:
         if (run_dir / file).exists():
             shutil.copy(run_dir / file, into / file)  # with its mode: config.yaml is private
+    if (run_dir / TAPE).exists():
+        copy_tape(run_dir / TAPE, into / TAPE)
     if started := read_started(run_dir / "syncer"):
         settings = {key: value for key, value in started.settings.items() if key != "run_id"}
         changes = {"run_id": ids["run_id"], "is_mirrored": False, "settings": settings}
         msgspec.structs.replace(started, **changes).write(into / "syncer")
     _write(run_dir / "syncer", name, into, number, started.epoch + 1 if started else 1, ids, step)
-
-
-def copy_settings(run: Path, into: Path) -> None:
-    """Give a branch the settings of a launched run, which all of its syncers share."""
-    for file in SETTINGS:
-        if (run / file).exists():
-            shutil.copy(run / file, into / file)
 
 
 def _write(

@@ -32,6 +32,7 @@ from dd_lightning.transport import (
     part_folder,
     parts_in,
 )
+from dd_lightning.transport.addresses import part_name
 from dd_lightning.yaml_files import parse_yaml, read_yaml
 
 STAY_S = 365 * 86400  # timeouts.stay with --stay
@@ -79,7 +80,7 @@ def parse(argv: list[str]) -> SyncerSettings:
     _check_count(whole_run, count)
     mirror = None
     if arguments.mirror is not None:
-        mirror = Mirror(arguments.mirror, run_dir.name if count > 1 else "")
+        mirror = Mirror(arguments.mirror, part_name(index, count) if count > 1 else "")
     past = _find_past(arguments, run_dir, mirror)
     resume = arguments.resume or (arguments.auto_resume and bool(past.started or past.config))
     if resume:

@@ -22,6 +22,7 @@ EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # to what is dialled on the 
 PAIR_TRIES = 20
 # Below the ports that the kernel gives to outgoing connections (from 32768 on Linux): one of those
 # could take a syncer's port while it restarts, and holds it for a minute after it is closed.
+PORTS_A_SYNCER = 2  # the one that learners dial, and the next
 PAIR_PORTS = range(20_000, 29_000, 2)
 
 
@@ -76,9 +77,42 @@ class Ports(msgspec.Struct, frozen=True):
             raise FileNotFoundError(f"{folder / PORTS} is not whole: {error}") from error
 
 
+def part_name(index: int, count: int) -> str:
+    """Return the name of the folder of one of several syncers."""
+    return f"shard-{index}-of-{count}"
+
+
 def part_folder(run: Path, index: int, count: int) -> Path:
-    """Where in a run's folder one of several syncers has its own; of one it is the folder."""
-    return run if count == 1 else run / f"shard-{index}-of-{count}"
+    """Return a syncer's own folder. That is the run's for a single syncer, and for the first of
+    several if a launcher has made `syncer/` there."""
+    own = run / part_name(index, count)
+    is_first_of_launch = index == 0 and not own.is_dir() and (run / "syncer").is_dir()
+    return run if count == 1 or is_first_of_launch else own
+
+
+def with_later_port(address: str, later: int) -> str:
+    """Return the address with a port that is so much higher. Port 0, for any free one, stays."""
+    before, _, port = address.rpartition(":")
+    return f"{before}:{int(port) + later}" if port.isdecimal() and int(port) else address
+
+
+def all_addresses(given: str, count: int) -> str:
+    """Return the addresses of so many syncers, with commas between them. Raises SettingError.
+
+    Args:
+        given: all addresses, or only the first, if the others have the ports that follow its own.
+    """
+    addresses = [one.strip() for one in given.split(",")]
+    if len(addresses) == 1:
+        addresses = [with_later_port(given, PORTS_A_SYNCER * index) for index in range(count)]
+    if len(addresses) != count:
+        raise SettingError(
+            f"address is {given!r}; allowed: that of the first syncer, or those of all {count} "
+            "with commas between them."
+        )
+    for one in addresses:
+        parse_address(one)
+    return ",".join(addresses)
 
 
 def parts_in(run: Path) -> int:

@@ -107,7 +107,7 @@ def test_a_run_that_was_interrupted_while_its_syncer_was_away_goes_on(launch, te
     launcher.send_signal(signal.SIGINT)
     assert launcher.wait(timeout=30) == 130
     assert psutil.wait_procs(family, timeout=0)[1] == []  # no orphan
-    assert "did not end within" not in said.read_text()
+    assert "did not end" not in said.read_text()
     assert json.loads((folder / "summary.json").read_text())["status"] == "interrupted"
     merged = len(events(folder, "merge"))
 

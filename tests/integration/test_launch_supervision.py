@@ -271,4 +271,4 @@ def test_who_does_not_end_is_killed(execute, interrupt):
     bounds += [f"timeouts.{name}=2" for name in ("lease", "reanchor", "round", "flush")]
     outcome, _, _ = execute(dict.fromkeys(ROLES, stubborn + UNTIL_ENDED), *bounds)
     assert outcome.status == "interrupted"
-    assert "the syncer did not end within 3 s and was killed" in outcome.problems[-1]
+    assert "the syncer did not end, and was killed after 3 s" in outcome.problems[-1]

@@ -23,10 +23,12 @@ from dd_lightning.errors import report_error
 from dd_lightning.files import local_path
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.launch.site_settings import parse_entry
+from dd_lightning.lab.launch.syncers import make_folders
 from dd_lightning.lab.sites import background
 from dd_lightning.lab.sites.runner import SiteRunner, rank_in_job
 from dd_lightning.lab.sites.site_file import SiteFile
 from dd_lightning.masking import mask_output
+from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport import Ports
 from dd_lightning.transport.keys import make_private_folder
 
@@ -50,7 +52,9 @@ def main(argv: list[str]) -> int:
         raise refuse(f"site {file.name}: --folder", str(parent), "a writable one", fix) from error
     if given.tunnel is not None:  # a learner that is given a folder reads the port at every dial
         (folder / "syncer").mkdir(exist_ok=True)
-        Ports(f"tcp://127.0.0.1:{given.tunnel}").write(folder / "syncer")
+        make_folders(folder, file.settings.get("syncers", 1))
+        for index, own in enumerate(syncer_folders(folder)):
+            Ports(f"tcp://127.0.0.1:{given.tunnel + index}").write(own)
         file = msgspec.structs.replace(file, address=str(folder), proxy="")
     wait_s = file.settings["timeouts"]["connect"] if given.wait is None else given.wait
     with Interrupt() as interrupt:

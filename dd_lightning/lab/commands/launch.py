@@ -58,6 +58,7 @@ from dd_lightning.lab.launch.command_line import with_open_keys
 from dd_lightning.lab.launch.refusals import check_flags, check_headers, one_line
 from dd_lightning.lab.launch.settings import with_order
 from dd_lightning.lab.launch.site_settings import SITES, with_sites
+from dd_lightning.lab.launch.syncers import make_folders
 from dd_lightning.lab.launch.view import (
     SHOWS_DETAILS,
     View,
@@ -71,6 +72,7 @@ from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import TAPE
 from dd_lightning.records.loggers import archive_aim_run
+from dd_lightning.syncer.parts import resume_from_one_step
 from dd_lightning.yaml_files import read_stored
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
@@ -315,6 +317,9 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
             "launcher.resume=last to go on with that run."
         )
     if settings.resume is not None and settings.experiment.mode != "simulate":
+        make_folders(folder, settings.experiment.syncers)
+        if settings.cut is None and (sentence := resume_from_one_step(folder)):
+            print(f"warning: {sentence}", file=sys.stderr, flush=True)
         store_changes(settings, folder, changes)
     if not is_data_parallel(values):
         for sentence in settings.syncer.cautions():

@@ -31,6 +31,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, CannotReplay, read_outer, read_set
 from dd_lightning.masking import is_record_of
 from dd_lightning.records import read_tape
+from dd_lightning.transport import parts_in
 from dd_lightning.version import __version__
 from dd_lightning.yaml_files import read_stored
 
@@ -48,6 +49,10 @@ def main(argv: list[str] | None = None) -> int:
     if not tape.is_file():
         raise SettingError(
             f"tape is {str(arguments.tape)!r}; allowed: a tape.jsonl, or a run folder."
+        )
+    if parts_in(tape.parent) > 1:
+        raise SettingError(
+            f"{tape} covers one part of the model; allowed: the tape of a run with one syncer."
         )
     sets = [read_set(text) for text in arguments.set]
     sets += [(MERGE, arguments.merge)] if arguments.merge else []

@@ -1,8 +1,8 @@
 """One run on a cluster: an engine places, restarts and logs its processes; here is what they are.
 
 A run has a head job (the syncer, and all that belongs to the run as a whole) and a job for each
-learner. They meet in the run folder, which all machines share. So the run goes on without the
-launcher, and the same command finds it again.
+further syncer and each learner. They meet in the run folder, which all machines share. So the run
+goes on without the launcher, and the same command finds it again.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from dd_lightning.lab.launch.starter import ProcessStarter, write_configs
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 from dd_lightning.lab.launch.sweep import read_status
 from dd_lightning.lab.launch.syncer_job import about_syncer_job
+from dd_lightning.lab.launch.syncers import saving_s
 from dd_lightning.lab.launch.view import View
 from dd_lightning.records import SUMMARY, TAPE
 
@@ -166,7 +167,7 @@ def _end(folder: Path, engine: Engine, jobs: Jobs) -> None:
     try:
         with Asker(str(folder)) as asker:
             asker.ask("stop")
-        deadline = time.monotonic() + STOP_S
+        deadline = time.monotonic() + STOP_S + saving_s(folder)
         while not jobs.is_over() and time.monotonic() < deadline:
             time.sleep(WATCH_S)
     except (OSError, ValueError):

@@ -11,18 +11,19 @@ from typing import Protocol
 from dd_lightning.lab.launch.learner_command import learner_command, learner_identity
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
-from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE
+from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, SYNCER
+from dd_lightning.lab.launch.syncers import syncer_arguments
 from dd_lightning.transport import LEARNER
 
 DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each
-JOBS = "jobs"  # folder of the run: each learner's job has a file, with its exit code at the end
+JOBS = "jobs"  # folder of the run: each job but the head's has a file for its last exit code
 
 
 def ended_jobs(folder: Path, learners: Collection[str]) -> list[int] | None:
     """Exit codes of the jobs of these learners, and of any that came besides; None while one of
     them may still start or go on."""
     files = {learner_job(folder, learner) for learner in learners}
-    files.update((folder / JOBS).glob("*"))
+    files.update((folder / JOBS).glob(f"{LEARNER}-*"))
     said = [file.read_text().strip() if file.exists() else "" for file in files]
     return [int(code) for code in said] if all(said) else None
 
@@ -39,6 +40,11 @@ def learner_job(folder: Path, learner: str) -> Path:
     return folder / JOBS / f"{LEARNER}-{learner}"
 
 
+def syncer_job(folder: Path, index: int) -> Path:
+    """The same file for the job of a syncer after the first."""
+    return folder / JOBS / f"{SYNCER}-{index}"
+
+
 @dataclass(frozen=True, slots=True)
 class RunProcesses:
     """What an engine starts.
@@ -48,6 +54,7 @@ class RunProcesses:
         learner: command of every rank of every learner; which one it is, its environment says.
         environment: more for the learners.
         has_keys: the run's folder has a key for each learner.
+        syncers: commands of the syncers after the first, by their numbers. Each is a job.
     """
 
     folder: Path
@@ -55,13 +62,24 @@ class RunProcesses:
     learner: Sequence[str]
     environment: Mapping[str, str] = field(default_factory=dict)
     has_keys: bool = True
+    syncers: Mapping[int, Sequence[str]] = field(default_factory=dict)
 
     @classmethod
     def of_experiment(cls, settings: Settings, folder: Path) -> RunProcesses:
         """Of an experiment that `write_configs` has written there."""
         head = (sys.executable, "-m", "dd_lightning.lab.launch.head", str(folder))
         command, environment = learner_command(settings.experiment, folder / CONFIG)
-        return cls(folder, head, command, environment, settings.launcher.keys)
+        # the syncers' jobs may be queued, or may fetch and load their checkpoints for long
+        environment = {**environment, "DD_CONNECT_TIMEOUT": f"{settings.launcher.queue_s:g}"}
+        syncer = (sys.executable, "-m", "dd_lightning.cli", "syncer")
+        syncers = {
+            index: (
+                *syncer,
+                *syncer_arguments(settings, folder, index, settings.resume is not None),
+            )
+            for index in range(1, settings.experiment.syncers)
+        }
+        return cls(folder, head, command, environment, settings.launcher.keys, syncers)
 
     def learner_environment(self, learner: str) -> dict[str, str]:
         """What makes any process that trains with our strategy this learner of the run.

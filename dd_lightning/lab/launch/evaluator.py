@@ -13,7 +13,7 @@ import os
 import select
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +31,8 @@ from dd_lightning.lab.launch.task import (
 from dd_lightning.masking import mask_output
 from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.syncer import list_checkpoints
-from dd_lightning.theta import load_parameters, load_theta
+from dd_lightning.syncer.parts import common_files, syncer_folders
+from dd_lightning.theta import load_theta, put_together, read_checkpoint
 
 log = logging.getLogger(__name__)
 INITIAL = "-0.ckpt"  # how the name of the initial values' checkpoint ends
@@ -49,23 +50,39 @@ def main(config: Path) -> None:
     due, is_last = 0.0, False
     while not is_last:  # once more after the end: the run may have been over before we began
         is_last = _stdin_closes(POLL_S)
-        found = list_checkpoints(folder / "syncer")
-        if not found:
+        if time.monotonic() < due:
             continue
-        newest, oldest = found[0], found[-1]
-        is_first = done is None and oldest.name.endswith(INITIAL)
-        checkpoint = oldest if is_first else newest
-        if checkpoint == done or (not is_first and time.monotonic() < due):
+        initial = [] if done else _initial_files(folder)
+        files = initial or _newest_files(folder)
+        if not files or files[0] == done:
             continue
         try:
-            evaluator.evaluate(checkpoint, initial=is_first, final=False)
+            evaluator.evaluate(files[0], initial=bool(initial), final=False, others=files[1:])
         except ValueError:
-            if checkpoint.exists():
+            if all(map(Path.exists, files)):
                 raise
             continue  # removed for newer ones since it was listed
-        done, due = checkpoint, time.monotonic() + values["evaluate"]["every_s"]
-    if found := list_checkpoints(folder / "syncer"):
-        evaluator.evaluate(found[0], initial=False, final=True)
+        done, due = files[0], time.monotonic() + values["evaluate"]["every_s"]
+    if list_checkpoints(folder / "syncer"):
+        first, *others = _newest_files(folder) or common_files(folder)  # which says what is missing
+        evaluator.evaluate(first, initial=False, final=True, others=others)
+
+
+def _initial_files(run: Path) -> list[Path]:
+    """Return each syncer's checkpoint of the initial values; none unless all have one."""
+    oldest = [list_checkpoints(folder)[-1:] for folder in syncer_folders(run)]
+    is_whole = all(one and one[0].name.endswith(INITIAL) for one in oldest)
+    return [one[0] for one in oldest] if is_whole else []
+
+
+def _newest_files(run: Path) -> list[Path]:
+    """Return each syncer's part of the newest common checkpoint, if there is one yet."""
+    if len(syncer_folders(run)) == 1:
+        return list_checkpoints(run / "syncer")[:1]
+    try:
+        return common_files(run)
+    except SettingError:
+        return []
 
 
 class Evaluator:
@@ -78,9 +95,16 @@ class Evaluator:
         self._data = build_data(values)
         self._trainer = validation_trainer(values)
 
-    def evaluate(self, checkpoint: Path, initial: bool, final: bool) -> dict[str, Any]:
-        """Append the loss and metrics of one checkpoint to `evaluations.jsonl`; return them."""
-        return self.evaluate_theta(load_parameters(checkpoint), checkpoint.name, initial, final)
+    def evaluate(
+        self, checkpoint: Path, initial: bool, final: bool, others: Sequence[Path] = ()
+    ) -> dict[str, Any]:
+        """Append the loss and metrics of one checkpoint to `evaluations.jsonl`; return them.
+
+        Args:
+            others: the parts of the other syncers, if the run has several.
+        """
+        theta = put_together([read_checkpoint(file) for file in (checkpoint, *others)])
+        return self.evaluate_theta(theta.whole, checkpoint.name, initial, final)
 
     def evaluate_theta(
         self, theta: Mapping[str, Tensor], name: str, initial: bool, final: bool, **position: Any

@@ -26,6 +26,7 @@ from dd_lightning.records import (
 )
 from dd_lightning.records.loggers import follow_tape
 from dd_lightning.records.running_summary import read_record, read_results
+from dd_lightning.records.whole_run import other_syncers, whole_summary
 from dd_lightning.syncer import read_started, without_paths
 
 log = logging.getLogger(__name__)
@@ -55,7 +56,9 @@ def finish_run(
         except ImportError as error:  # the summary is written by then
             log.warning("no figures and no report.html: %s", error)
     else:
-        write_summary(folder, read_results(folder).reader.summary())
+        folders = (folder, *other_syncers(folder))
+        first, *others = (read_results(one).reader.summary() for one in folders)
+        write_summary(folder, whole_summary(first, others))
     if loggers:
         _finish_loggers(folder, loggers)
 

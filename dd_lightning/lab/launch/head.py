@@ -3,6 +3,7 @@
 `python -m dd_lightning.lab.launch.head RUN` plays the run of that folder with syncer and evaluator
 as processes of this machine, and writes summary and report at its end. The learners are jobs of
 their own, which find the syncer by the folder. Started again, it goes on from the last checkpoint.
+Of several syncers this job has the first; the others are jobs of their own too.
 
 Exit codes: 0; 1: the run failed; 2: a wrong setting; 130: the run was ended; 75: this start was
 (SIGTERM), and the run is to go on with another one.
@@ -13,21 +14,22 @@ from __future__ import annotations
 import logging
 import signal
 import sys
+from functools import cached_property
 from pathlib import Path
 
 import yaml
 
 from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.lab.launch.engine import ended_jobs
+from dd_lightning.lab.launch.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.processes import leave_at_once
-from dd_lightning.lab.launch.run import LocalHost, Run
+from dd_lightning.lab.launch.run import WATCH_S, LocalHost, Run
 from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.supervision import (
     FINISHED_CODE,
     LEFT_CODE,
     MOVED_CODE,
-    SYNCER,
 )
 from dd_lightning.lab.launch.sweep import read_run, read_status
 from dd_lightning.lab.launch.view import View
@@ -65,6 +67,28 @@ class HeadHost(LocalHost):
 
     RETURNS = True  # after SIGTERM, unless DD_RETURNS says otherwise
 
+    @cached_property
+    def _others(self) -> OtherSyncers:
+        return OtherSyncers(self._settings, self._folder)
+
+    def start(self) -> None:
+        """Start the processes of this job, and from then on watch the other syncers' jobs."""
+        if self._settings.launcher.is_cluster:
+            self.sleep = self._others.watch
+        super().start()
+
+    def evaluate(self) -> None:
+        """Wait for the other syncers' last checkpoints, and then for the last evaluation."""
+        until_s = self.clock() + self._settings.launcher.queue_s
+        while self._others.running() and self.expects_learners() and self.clock() < until_s:
+            if self.interrupt.requested:
+                return
+            self.sleep(WATCH_S)  # the learners still hand in their work there
+        if problems := self._others.end():
+            raise OSError("; ".join(problems))
+        self._others.check(must_finish=True)
+        super().evaluate()
+
     def expects_learners(self) -> bool:
         """Until all of their jobs have ended for good. Raises OSError where all have failed."""
         codes = ended_jobs(self._folder, self._settings.learner_ids)
@@ -75,10 +99,11 @@ class HeadHost(LocalHost):
     def end(self) -> list[str]:
         """At SIGTERM the scheduler takes this machine away: the run goes on, unless cancelled."""
         if self.interrupt.signal != signal.SIGTERM or not is_started_again(default=self.RETURNS):
-            return super().end()
+            self._others.tell_to_stop()  # at the same step as the first
+            return [*super().end(), *self._others.end()]
         children = self.processes.children
-        if SYNCER in children:
-            children[SYNCER].ends_by = signal.SIGTERM
+        for syncer in self.processes.syncers():
+            syncer.ends_by = signal.SIGTERM
         for problem in self._end_in_stages([list(children.values())]):
             self._say(problem)
         self._say("told to go: the run goes on with the next start of this job")

@@ -23,6 +23,7 @@ from typing import Any, NoReturn, Self
 from dd_lightning.commands import THREAD_VARIABLES
 from dd_lightning.lab.launch.forks import Fork, ForkServer, end_with_parent
 from dd_lightning.lab.launch.logs import failure_reason
+from dd_lightning.lab.launch.patience import Patience, bytes_moved
 
 POLL_S = 0.02
 AT_ONCE_S = 0.3  # between signals that are one
@@ -131,6 +132,10 @@ class Child:
         except subprocess.TimeoutExpired:
             return None
 
+    def bytes_moved(self) -> tuple[int, int]:
+        """Return how many bytes it has read and written, for a `Patience`."""
+        return bytes_moved(self.pid)
+
     def tell(self, line: str) -> bool:
         """Write a line to its stdin; False: it has ended."""
         assert self._process.stdin is not None  # it keeps its stdin
@@ -212,13 +217,14 @@ def end_all(
     stages: Iterable[Sequence[Child]],
     stage_s: float,
     timeout_s: float,
-    saving: Child | None = None,
+    saving: Child | Sequence[Child] | None = None,
     save_s: float = 0.0,
 ) -> list[str]:
     """End children stage by stage; return the names of those that had to be killed.
 
     Each stage gets SIGTERM. The next one follows when it has ended, or after `stage_s`. Whoever is
-    left `timeout_s` after the call is killed, but `saving` is waited for `save_s` longer.
+    left `timeout_s` after the call is killed, but those in `saving` only once they have made no
+    progress for `save_s`.
     """
     deadline = time.monotonic() + timeout_s
     stages = [list(stage) for stage in stages]
@@ -230,12 +236,23 @@ def end_all(
             _wait_all(stage, min(deadline, time.monotonic() + stage_s))
         _wait_all(children, deadline)
         if saving is not None:
-            _wait_all([saving], deadline + save_s)
+            wait_while_busy([saving] if isinstance(saving, Child) else saving, save_s)
     finally:  # also where a second Ctrl-C cuts the waiting short
         killed = [child.name for child in children if child.exit_code() is None]
         for child in children:
             child.kill()  # also those that have ended, for what they may have started
     return killed
+
+
+def wait_while_busy(children: Sequence[Child], timeout_s: float) -> None:
+    """Wait until these processes have ended, or have made no progress for `timeout_s`."""
+
+    def running() -> list[Child]:
+        return [child for child in children if child.exit_code() is None]
+
+    patience = Patience(timeout_s, lambda: [child.bytes_moved() for child in running()])
+    while running() and not patience.is_over():
+        time.sleep(POLL_S)
 
 
 def _wait_all(children: Sequence[Child], deadline: float) -> None:

@@ -15,11 +15,11 @@ import ray
 
 from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job
+from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job, syncer_job
 from dd_lightning.lab.launch.job_memory import with_learner_memory
 from dd_lightning.lab.launch.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.supervision import SYNCER, learner_role
+from dd_lightning.lab.launch.supervision import SYNCER, learner_role, syncer_role
 from dd_lightning.lab.launch.syncer_job import syncer_options
 from dd_lightning.learner.machine import CPUS_PER_GPU
 
@@ -66,10 +66,14 @@ class RayTasks:
             if job.nodes is not None:
                 self._nodes.append(job.nodes)
 
-        if processes.head:
-            options = syncer_options(settings)
+        syncers = {0: processes.head, **processes.syncers} if processes.head else {}
+        for index, command in syncers.items():
+            options = syncer_options(settings, index)
+            if processes.syncers:  # so that each has the network of a node of its own
+                options.setdefault("scheduling_strategy", "SPREAD")
             granted = {CORES: str(math.ceil(options.get("num_cpus") or 1))}
-            start(SYNCER, processes.head, options, environment=granted)
+            ended = syncer_job(self._run, index) if index else None
+            start(syncer_role(index), command, options, environment=granted, ended=ended)
         given = dict(launcher.learner or {})
         count = int(given.pop("nodes", 1))
         if given.get("num_cpus") is None:
@@ -101,7 +105,7 @@ class RayTasks:
         if self.log(role).exists():
             return "with Ray"
         free = {name: round(left) for name, left in ray.available_resources().items()}
-        asked = "syncer" if role == SYNCER else "learner"
+        asked = role.partition(" ")[0]
         return (
             f"waits for a node that has launcher.{asked}; {free.get('CPU', 0)} CPUs are free, and "
             f"{free.get('memory', 0) / 1e9:.0f} GB of memory"

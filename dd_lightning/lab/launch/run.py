@@ -3,7 +3,7 @@
 `Run` is the course of every run that has a syncer. Its `Host` has the processes: `LocalHost` those
 of this machine, the simulator's host those of virtual time.
 
-A lost learner is started again or given up, and the others go on. A run fails when the syncer or
+A lost learner is started again or given up, and the others go on. A run fails when a syncer or
 the proxy is lost for good, or every learner. Every wait is bounded.
 """
 
@@ -21,6 +21,7 @@ from typing import Any, Protocol
 from dd_lightning.errors import NO_QUORUM
 from dd_lightning.lab.chaos import RunChaos, SmallDisk, pause, resume
 from dd_lightning.lab.launch.finish import finish_run
+from dd_lightning.lab.launch.patience import Patience
 from dd_lightning.lab.launch.processes import Child, Interrupt, end_all
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import ChildFailed, ProcessStarter, write_configs
@@ -28,6 +29,7 @@ from dd_lightning.lab.launch.supervision import (
     DONE,
     EVALUATOR,
     GIVE_UP,
+    LEARNER_PREFIX,
     LEFT,
     PROXY,
     RESTART,
@@ -36,6 +38,8 @@ from dd_lightning.lab.launch.supervision import (
     SupervisedProcesses,
     Supervisor,
     learner_role,
+    syncer_index,
+    syncer_role,
 )
 from dd_lightning.lab.launch.sweep import put_aside
 from dd_lightning.lab.launch.view import View
@@ -111,8 +115,8 @@ class Run:
         self._view, self._host, self._draw = view, host, draw
         self._outcome = Outcome()
         self._given_up: set[str] = set()  # learners' roles
-        self._syncer_is_done = False
-        self._alone_until: float | None = None  # the syncer must have ended by then
+        self._syncers_done = 0
+        self._alone: Patience | None = None  # with the syncers, once no learner is left
 
     def execute(self) -> Outcome:
         """Run to the end, whatever it is, and leave no process behind."""
@@ -166,12 +170,12 @@ class Run:
     # ------------------------------------------------------------------ watching
 
     def _watch(self) -> None:
-        """Until the syncer has ended and, after it, the learners."""
+        """Until the syncers have ended and, after them, the learners."""
         host, processes = self._host, self._host.processes
         while not host.interrupt.requested and self._outcome.status == "finished":
             for ended in processes.reap():
                 self._judge(ended)
-            if self._syncer_is_done:
+            if self._syncers_done == self._settings.syncers_here:
                 self._await_learners()
                 return
             processes.restart_due()
@@ -184,24 +188,28 @@ class Run:
     def _judge(self, ended: Ended) -> None:
         """What the end of a process means for the run; ChildFailed: it cannot go on without it."""
         role, what, supervisor = ended.role, ended.what, self._host.processes.supervisor
-        how = ended.child.description()
+        how, is_syncer = ended.child.description(), syncer_index(role) is not None
         if self._settings.max_restarts:
             how += f" and is not started again ({ended.why})"
         if role == EVALUATOR:  # without it no validation loss, but the training itself goes on
             self._tell(str(ChildFailed(ended.child)))
         elif what == RESTART:
             return
-        elif role == SYNCER and what == DONE:
-            self._syncer_is_done = True
-        elif role == SYNCER and what == LEFT and (reason := self._lost_quorum()):
+        elif is_syncer and what == DONE:
+            self._syncers_done += 1
+            if role == SYNCER:  # a learner that is started again could not join any more
+                self._host.processes.supervisor.cancel(LEARNER_PREFIX)
+        elif is_syncer and what == LEFT and self._outcome.status != "finished":
+            return  # another syncer has ended for the same reason
+        elif is_syncer and what == LEFT and (reason := self._lost_quorum()):
             self._fail(reason)  # nobody has interrupted it, so a sweep goes on with its next job
-        elif role == SYNCER and what == LEFT:
+        elif is_syncer and what == LEFT:
             self._outcome.status = "interrupted"
             self._tell(
                 "the syncer ended the run early: it was told to (SIGINT or `dd-lightning stop`) or "
                 "every learner had left"
             )
-        elif role in (SYNCER, PROXY):
+        elif is_syncer or role == PROXY:
             raise ChildFailed(ended.child, how)
         elif what == GIVE_UP:
             self._given_up.add(role)
@@ -236,27 +244,34 @@ class Run:
             or processes.supervisor.members
             or host.expects_learners()
         ):
-            self._alone_until = None
+            self._alone = None
         elif self._given_up >= {learner_role(one) for one in self._settings.learner_ids}:
             self._fail("every learner has failed")
-        elif self._alone_until is None:
+        elif self._alone is None:
             if self._settings.experiment.is_script or not self._settings.launcher.is_local:
-                processes.children[SYNCER].terminate()  # it would wait for more `fit`, more jobs
+                for syncer in processes.syncers():
+                    syncer.terminate()  # it would wait for more `fit`, more jobs
             patience_s = timeouts.rejoin + timeouts.lease + timeouts.reanchor + timeouts.flush
-            self._alone_until = host.clock() + patience_s
-        elif host.clock() > self._alone_until:
-            syncer = processes.children[SYNCER]  # running, else its restart were waited for
-            raise ChildFailed(syncer, "the syncer did not end after the last learner")
+            self._alone = self._patience(patience_s, processes.syncers)
+        elif self._alone.is_over():
+            syncer = processes.syncers()[0]  # running, else its restart were waited for
+            raise ChildFailed(syncer, f"the {syncer.name} did not end after the last learner")
+
+    def _patience(self, timeout_s: float, children: Callable[[], list[Child]]) -> Patience:
+        return Patience(
+            timeout_s, lambda: [one.bytes_moved() for one in children()], clock=self._host.clock
+        )
 
     def _await_learners(self) -> None:
-        """The syncer has released the learners; ChildFailed unless they end in `timeouts.flush`."""
+        """The syncer has released the learners; ChildFailed if they hang for `timeouts.flush`."""
         host, processes = self._host, self._host.processes
-        deadline = host.clock() + self._settings.syncer.timeouts.flush
+        flush_s = self._settings.syncer.timeouts.flush
+        patience = self._patience(flush_s, lambda: [one for _, one in processes.learners()])
         processes.supervisor.cancel()
         while any(processes.learners()) and not host.interrupt.requested:
             for ended in processes.reap():
                 self._judge(ended)
-            if host.clock() > deadline:
+            if any(processes.learners()) and patience.is_over():
                 name, child = next(processes.learners())
                 raise ChildFailed(child, f"learner {name} did not end after the syncer")
             host.sleep(WATCH_S)
@@ -321,13 +336,17 @@ class LocalHost:
         return None if began is None else time.time() - began.wall_s
 
     def start(self) -> None:
-        """Start the syncer and, once it listens, the proxy and the learners."""
+        """Start the syncers and, once they listen, the proxy and the learners."""
         self.chaos.begin()
-        syncer = self.processes.start(SYNCER, again=self._settings.resume is not None)
+        for index in range(self._settings.syncers_here):
+            self.processes.start(syncer_role(index), again=self._settings.resume is not None)
         if not self._settings.experiment.is_script:  # whose module nobody knows but itself
             self.processes.start(EVALUATOR)  # reads the initial values while learners start
-        self.starter.address = self.starter.wait_for(syncer, "listening")
-        self._say(f"syncer listens at {self.starter.address}")
+        addresses = []
+        for syncer in self.processes.syncers():
+            addresses.append(self.starter.wait_for(syncer, "listening"))
+            self._say(f"{syncer.name} listens at {addresses[-1]}")
+        self.starter.address = ",".join(addresses)
         if not self._settings.launcher.is_local:
             return  # the cluster starts the learners
         if self._settings.proxied and not self.interrupt.requested:
@@ -358,20 +377,23 @@ class LocalHost:
             raise ChildFailed(evaluator)
 
     def end(self) -> list[str]:
-        """End learners and evaluator, then the syncer with the proxy."""
+        """End learners and evaluator, then the syncers with the proxy."""
         first = dict(self.processes.children)
-        last = [first.pop(role) for role in (SYNCER, PROXY) if role in first]
+        last = [
+            first.pop(role) for role in [*first] if role == PROXY or syncer_index(role) is not None
+        ]
         return self._end_in_stages([[*first.values()], last])
 
     def _end_in_stages(self, stages: list[list[Child]]) -> list[str]:
         """End these processes. The syncer gets the time to write and mirror its last checkpoint."""
-        timeouts, syncer = self._settings.syncer.timeouts, self.processes.children.get(SYNCER)
+        timeouts, syncers = self._settings.syncer.timeouts, self.processes.syncers()
         timeout_s = timeouts.shutdown + KILL_MARGIN_S
-        if SYNCER not in end_all(stages, END_STAGE_S, timeout_s, syncer, timeouts.flush):
-            return []
         return [
-            f"the syncer did not end within {timeout_s + timeouts.flush:g} s and was killed: what "
-            "was merged after its last checkpoint is lost. A larger timeouts.flush gives it longer"
+            f"the {role} did not end, and was killed after {timeout_s + timeouts.flush:g} s "
+            "without progress: what was merged after its last checkpoint is lost. A larger "
+            "timeouts.flush gives it longer"
+            for role in end_all(stages, END_STAGE_S, timeout_s, syncers, timeouts.flush)
+            if syncer_index(role) is not None
         ]
 
 

@@ -55,7 +55,7 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.protocol.checkpoint_interval import automatic_interval_s
 from dd_lightning.records import LOGGER_KINDS, check_loggers
-from dd_lightning.transport import parse_address
+from dd_lightning.transport.addresses import PORTS_A_SYNCER, all_addresses
 
 # -------------------------------------------------------------------------------------------------
 # The tree. Defaults are in `conf/`, which also says more about each setting. Only settings that
@@ -133,8 +133,6 @@ class Launcher(Struct, frozen=True, kw_only=True):
             raise refuse("launcher.sites", self.sites, "names under launcher=sites, else none")
         if self.sites and not self.keys:
             raise refuse("launcher.keys", False, "true under launcher=sites: a key names its site")
-        if self.address is not None:
-            parse_address(self.address)
         if not self.is_cluster and (self.syncer, self.learner, self.parameters) != (None,) * 3:
             raise SettingError(
                 "launcher.parameters, launcher.syncer and launcher.learner are options of a "
@@ -244,9 +242,15 @@ class Experiment(Struct, frozen=True, kw_only=True):
     objective: str | list[str] = DEFAULT
     merge_threads: Any = None  # an alias of syncer.merge_threads
     syncer: dict[str, Any] | None = None  # see syncer_settings.py
+    syncers: AtLeast1 = 1
 
     def __post_init__(self) -> None:
         check_trainer(self.trainer)
+        if self.launcher.address is not None:
+            all_addresses(self.launcher.address, self.syncers)
+        if self.mode == "simulate" and self.syncers > 1:
+            fix = "`dd-lightning estimate --shards N` says what each of several needs."
+            raise refuse("syncers", self.syncers, "1 under mode=simulate", fix)
         if self.is_script:
             self._check_script()
         else:
@@ -388,6 +392,8 @@ def at_home(values: Mapping[str, Any]) -> Mapping[str, Any]:
 def check_site(values: Mapping[str, Any], name: str, site: Site) -> None:
     """Raise SettingError where a site's settings do not fit the experiment's."""
     try:
+        if site.address is not None:
+            all_addresses(site.address, values.get("syncers", 1))
         check_keys(site.task, values["task"], "task.")
         for part in site.task.keys() & {"data", "module"}:
             if isinstance(site.task[part], Mapping):
@@ -553,6 +559,11 @@ class Settings:
         return list(self.syncer.planned or map(str, range(self.experiment.learners)))
 
     @property
+    def syncers_here(self) -> int:
+        """How many syncers run on the machine of the first. On a cluster each has its own job."""
+        return 1 if self.launcher.is_cluster else self.experiment.syncers
+
+    @property
     def max_restarts(self) -> int:
         """How often each process may be started again."""
         given = self.launcher.max_restarts
@@ -599,7 +610,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     for name, site in sites_of(values).items():
         check_site(values, name, site)
     if experiment.launcher.is_local:
-        _check_port_is_free(*parse_listen(experiment.launcher.listen))
+        _check_port_is_free(*parse_listen(experiment.launcher.listen), experiment.syncers)
     values["logger"] = _check_loggers(experiment.logger or {})
     if experiment.launcher.resume is None:
         values["logger"] = _without_aim_on_a_network_disk(values["logger"], experiment.launcher)
@@ -627,6 +638,9 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         proxied=network.needs_proxy or faults.needs_proxy,
     )
     syncer.algorithm.check_names()
+    if experiment.syncers > (fragments := syncer.algorithm.fragments):
+        allowed = f"at most algorithm.fragments = {fragments}, since each merges whole fragments"
+        raise refuse("syncers", experiment.syncers, allowed)
     if faults.kinds and faults.settings.not_before == "first_checkpoint":  # they are planned by it
         syncer = replace(syncer, checkpoint_every_s=syncer.least_checkpoint_s)
     if not is_baseline:
@@ -670,9 +684,9 @@ def name_aim_experiment(values: dict[str, Any], experiment: str | None) -> dict[
     return {**values, "logger": {**values["logger"], "aim": {**aim, "experiment": experiment}}}
 
 
-def _check_port_is_free(host: str, port: int) -> None:
-    """The syncer takes the one after it too."""
-    for one in (port, port + 1) if port else ():
+def _check_port_is_free(host: str, port: int, syncers: int) -> None:
+    """Each syncer takes two ports, from this one on."""
+    for one in range(port, port + PORTS_A_SYNCER * syncers) if port else ():
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:

@@ -61,8 +61,8 @@ class Site(Struct, frozen=True, kw_only=True):
             )
         if not isinstance(self.task.get("data", {}), Mapping):
             raise refuse("task.data", self.task["data"], "a mapping, as {train: PATH}")
-        if self.address is not None:
-            parse_address(self.address)
+        for one in () if self.address is None else self.address.split(","):
+            parse_address(one.strip())
 
     @property
     def overrides(self) -> dict[str, Any]:

@@ -1,6 +1,8 @@
 """A run on Slurm: its head is a requeued job, its learners are one job array.
 
-Both batch scripts are written to `RUN/slurm`, where one can read them and submit them by hand:
+Further syncers are another job array.
+
+The batch scripts are written to `RUN/slurm`, where one can read them and submit them by hand:
 `sbatch --array=7 RUN/slurm/learner.sh` adds a learner. The number of an array's task is the id of
 the learner, also after a requeue.
 """
@@ -31,6 +33,7 @@ from dd_lightning.lab.launch.slurm_scripts import (
     HEAD,
     IDS,
     LEARNER,
+    SHARD,
     BatchScripts,
     sbatch_arguments,
 )
@@ -72,7 +75,7 @@ class Slurm:
         self._folder = run / FOLDER
         self._ids = self._folder / IDS
         digest = hashlib.sha256(str(run).encode()).hexdigest()[:8]
-        self.names = {part: f"dd-{digest}-{part}" for part in (HEAD, LEARNER)}  # by default
+        self.names = {part: f"dd-{digest}-{part}" for part in (HEAD, SHARD, LEARNER)}
 
     def submit(self, settings: Settings, processes: RunProcesses) -> None:
         """Learners start after the syncer, so that none holds a GPU while that one is queued."""
@@ -80,6 +83,8 @@ class Slurm:
         texts = {f"{LEARNER}.sh": scripts.learner(), FATE_FILE: FATE}
         if processes.head:
             texts[f"{HEAD}.sh"] = scripts.head()
+        if processes.syncers:
+            texts[f"{SHARD}.sh"] = scripts.shard()
         shutil.rmtree(self._ids, ignore_errors=True)  # of a start that is over
         self._ids.mkdir(parents=True, exist_ok=True)
         for name, text in texts.items():
@@ -89,6 +94,8 @@ class Slurm:
             options = scripts.options(LEARNER)
             if processes.head:
                 after = f"after:{self._sbatch(HEAD, scripts.options(HEAD), threads)}"
+                if processes.syncers:
+                    after += f":{self._sbatch(SHARD, scripts.options(SHARD), threads)}"
                 options["dependency"] = ",".join(filter(None, (after, options.get("dependency"))))
             self._sbatch(LEARNER, options, threads)
         except (ValueError, NoAnswer):
@@ -123,7 +130,8 @@ class Slurm:
                 continue  # the name of a cluster
             job, task, state, reason, name_and_script = line.strip().split("|", 4)
             waits = f" ({reason})" if reason != "None" else ""
-            for part, role in ((HEAD, SYNCER), (LEARNER, learner_role(task))):
+            roles = {HEAD: SYNCER, SHARD: f"{SYNCER} {task}", LEARNER: learner_role(task)}
+            for part, role in roles.items():
                 if self._is_ours(part, job, name_and_script):
                     found.append(Queued(job, role, f"{state.lower()}{waits}"))
         return found
@@ -161,6 +169,7 @@ class Slurm:
                 f"cancel what `squeue --me` shows of {self._folder}, and give the command again."
             )
         if done.returncode:
+            part = HEAD if part == SHARD else part
             memory = f" It asks for launcher.{part}.mem={options.get('mem')}."
             raise SettingError(
                 f"Slurm refuses the {part}'s job, whose options are launcher.{part}.*: "

@@ -12,13 +12,14 @@ from typing import Any
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.lab.launch import restarts
-from dd_lightning.lab.launch.engine import RunProcesses, learner_job
+from dd_lightning.lab.launch.engine import RunProcesses, learner_job, syncer_job
 from dd_lightning.lab.launch.job_memory import with_learner_memory
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.syncer_job import syncer_options
 from dd_lightning.learner.machine import CPUS_PER_GPU
 
 HEAD, LEARNER = "syncer", "learner"  # names of scripts and logs
+SHARD = "shard"  # the job array of the syncers after the first
 IDS = "ids"  # folder with an empty file for each job, as learner-4711
 FATE_FILE = "fate.sh"
 TASK = "\0"  # stands for the number of the array's task until a text is quoted
@@ -73,11 +74,11 @@ exit $code
 
 
 class BatchScripts:
-    """The batch scripts of a run: one for the syncer, and one for the learners.
+    """The batch scripts of a run: for the syncer, for any further syncers, and for the learners.
 
     Args:
         folder: the folder of the scripts and their logs.
-        names: the names of the two jobs, unless the user gives others.
+        names: the names of the jobs, unless the user gives others.
 
     Raises:
         ValueError: Slurm cannot be told the folder's name.
@@ -93,9 +94,11 @@ class BatchScripts:
         self._folder, self._names = folder, names
 
     def options(self, part: str) -> dict[str, Any]:
-        """Return the `sbatch` options for `HEAD` or `LEARNER`. The user's options override ours."""
+        """Return the `sbatch` options for `HEAD`, `SHARD` or `LEARNER`. The user's come first."""
         launcher, experiment = self._settings.launcher, self._settings.experiment
-        given = (syncer_options(self._settings) if part == HEAD else launcher.learner) or {}
+        given = launcher.learner or {}
+        if part != LEARNER:
+            given = syncer_options(self._settings, index=int(part == SHARD))
         given = {str(name).replace("-", "_"): value for name, value in given.items()}
         logs = str(self._folder).replace("%", "%%")  # sbatch replaces %j and the like
         own: dict[str, Any] = {
@@ -107,6 +110,9 @@ class BatchScripts:
         }
         if part == HEAD:
             return own | {"ntasks": 1} | given
+        if part == SHARD:
+            array = {"array": f"1-{experiment.syncers - 1}", "output": f"{logs}/{HEAD}-%a.log"}
+            return own | {"ntasks": 1} | array | given
         own["array"] = f"0-{experiment.learners - 1}"
         if not given.keys() & {"ntasks", "ntasks_per_gpu"}:
             own["ntasks_per_node"] = gpus_per_node(given) or experiment.learner.devices
@@ -120,14 +126,35 @@ class BatchScripts:
     def head(self) -> str:
         """Return the script of the syncer's job."""
         ids = shlex.quote(str(self._folder / IDS))
+        cancel = [
+            f'for id in {ids}/{part}-*; do scancel --quiet "${{id##*-}}"; done\n'
+            f"scancel --quiet --name={self._names[part]}"
+            for part in ((LEARNER, SHARD) if self._processes.syncers else (LEARNER,))
+        ]
         return self._script(
             HEAD,
-            self._processes.head,
+            shlex.join(self._processes.head),
             about="The syncer, evaluations, the report. Started again it goes on where it was.",
             variables="export DD_JOB=$SLURM_JOB_ID",
-            last="# who is left looks for a syncer in vain\n"
-            f'for id in {ids}/{LEARNER}-*; do scancel --quiet "${{id##*-}}"; done\n'
-            f"scancel --quiet --name={self._names[LEARNER]}",
+            last="\n".join(["# who is left looks for a syncer in vain", *cancel]),
+        )
+
+    def shard(self) -> str:
+        """Return the script of the job array of the syncers after the first."""
+        lines = [
+            "export DD_JOB=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID",
+            "case $SLURM_ARRAY_TASK_ID in",
+        ]
+        for index, command in self._processes.syncers.items():
+            ended = _quoted(syncer_job(self._processes.folder, index))
+            lines.append(f"  {index}) dd_ended={ended} dd_syncer=({shlex.join(command)});;")
+        lines += ["esac", 'mkdir -p "${dd_ended%/*}"; : > "$dd_ended"']
+        return self._script(
+            SHARD,
+            '"${dd_syncer[@]}"',
+            about="One task of this array is one syncer. Started again it goes on where it was.",
+            variables="\n".join(lines),
+            last='echo $code > "$dd_ended"  # for good',
         )
 
     def learner(self) -> str:
@@ -142,13 +169,13 @@ class BatchScripts:
         ]
         return self._script(
             LEARNER,
-            self._processes.learner,
+            shlex.join(self._processes.learner),
             about="One task of this array is one learner; `sbatch --array=7 THIS_FILE` adds one.",
             variables="\n".join(lines),
             last=f"echo $code > {_quoted(ended)}  # for good",
         )
 
-    def _script(self, part: str, command: Sequence[str], **fields: str) -> str:
+    def _script(self, part: str, command: str, **fields: str) -> str:
         fate = shlex.quote(str(self._folder / FATE_FILE))
         launcher = self._settings.launcher
         limits = (str(launcher.max_restarts), str(launcher.restart_after_s))
@@ -157,7 +184,7 @@ class BatchScripts:
             fate=fate,
             returns=shlex.quote(f"sh {fate} >/dev/null"),
             setup=launcher.setup.rstrip(),
-            command=shlex.join(command),
+            command=command,
             policy=shlex.join([sys.executable, "-m", restarts.__name__, *limits]),
             **fields,
         )

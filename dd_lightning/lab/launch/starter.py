@@ -3,8 +3,8 @@
 Our own processes, but for the proxy, are forks of one server that has imported torch and Lightning
 (`forks`). A user's script gets a fresh interpreter, because what it does above its imports counts.
 
-A run has a syncer, a proxy (unless network=none and nothing disturbs the links), M learners and an
-evaluator. Learner k reaches the syncer through the proxy at 127.0.1.(k+1), under the syncer's own
+A run has N syncers, a proxy (unless network=none and nothing disturbs the links), M learners and an
+evaluator. Learner k reaches the syncers through the proxy at 127.0.1.(k+1), under the syncers' own
 port numbers.
 """
 
@@ -19,6 +19,7 @@ from typing import Any
 
 import yaml
 
+from dd_lightning.cores import usable_cores
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.devices import COUNT, GPUS, PROBLEM, deal_gpus, visible_gpus
@@ -26,29 +27,33 @@ from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
 from dd_lightning.lab.launch.learner_command import learner_command, learner_identity
 from dd_lightning.lab.launch.logs import DataProgress
+from dd_lightning.lab.launch.patience import AT_START_BYTES, Patience
 from dd_lightning.lab.launch.processes import Child, Interrupt, scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings, learner_values, parse_listen
 from dd_lightning.lab.launch.supervision import (
     EVALUATOR,
     LEARNER_PREFIX,
     PROXY,
-    SYNCER,
     learner_role,
+    syncer_index,
+    syncer_role,
 )
+from dd_lightning.lab.launch.syncers import KEYS as KEYS
+from dd_lightning.lab.launch.syncers import SYNCER_CONFIG as SYNCER_CONFIG
+from dd_lightning.lab.launch.syncers import make_folders, syncer_arguments
 from dd_lightning.learner.machine import CPUS_PER_GPU
 from dd_lightning.protocol import AUTO
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.transport import (
-    ALLOWED_FILE,
     LEARNER,
     OPERATOR,
     SYNCER_FILE,
     key_file,
     new_keys,
+    part_folder,
 )
 
 CONFIG = "config.yaml"  # of the whole run, resolved
-SYNCER_CONFIG = "syncer.yaml"  # what the syncer is started with
 PROXY_CONFIG = "proxy.json"
 PREPARE = "prepare"  # name of the process that checks the task and makes its data
 REFUSED = "refused"  # what that process says of a wrong setting
@@ -64,7 +69,6 @@ PRELOADED = (
 )
 EARLY = "dd_lightning.lab.launch.early"  # runs while torch and Lightning are imported
 PRELOADED_BESIDE_SCRIPT = ("torch", "dd_lightning.syncer.run")
-KEYS = "keys"  # folder, where launcher.keys=true
 CUTS = "cuts"  # folder of consistent cuts, the syncer's and each learner's
 READY_POLL_S = 0.05
 
@@ -80,6 +84,7 @@ class ChildFailed(RuntimeError):
 def write_configs(settings: Settings, folder: Path) -> None:
     """Write what the processes read: `config.yaml`, `syncer.yaml` and the keys, if any."""
     folder.mkdir(parents=True, exist_ok=True)
+    make_folders(folder, settings.experiment.syncers)
     for name, values in ((CONFIG, settings.values), (SYNCER_CONFIG, settings.syncer.to_dict())):
         text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
         write_atomically(folder / name, text, private=name == CONFIG)
@@ -100,7 +105,7 @@ class ProcessStarter:
     ) -> None:
         self._say = say
         self._gpus = deal_gpus(settings, visible_gpus())  # `prepare` asks torch
-        self.address = ""  # of the syncer, once it listens
+        self.address = ""  # of this machine's syncers, with commas between them, once they listen
         self.parameters: int | None = None  # of the task's model, once its data is made
         self._forks: ForkServer | None = None  # once `prepare` was called
         self._settings, self._folder, self._interrupt = settings, folder, interrupt
@@ -114,8 +119,8 @@ class ProcessStarter:
             again: it has had one before.
             nice: added to the launcher's own priority value.
         """
-        if role == SYNCER:
-            child = self.start_syncer(again)
+        if (index := syncer_index(role)) is not None:
+            child = self.start_syncer(again, index)
         elif role == PROXY:
             child = self.start_proxy(again)
         elif role == EVALUATOR:
@@ -196,8 +201,8 @@ class ProcessStarter:
         if used := [f"{role}: {','.join(own)}" for role, own in self._gpus.items() if own]:
             self._say(f"GPUs of {'; '.join(used)}")
 
-    def start_syncer(self, resume: bool = False) -> Child:
-        """Start the syncer; it listens once it has printed "listening".
+    def start_syncer(self, resume: bool = False, index: int = 0) -> Child:
+        """Start a syncer; it listens once it has printed "listening".
 
         Args:
             resume: continue the run of the folder; within one launch on the same ports.
@@ -206,37 +211,32 @@ class ProcessStarter:
         command = _python("-m", "dd_lightning.cli", "syncer")
         if settings.experiment.merge_threads == AUTO and settings.syncer.reserved_cores is None:
             command += [f"reserved_cores={self._cores_of_others()}"]
-        command += ["--listen", self.address or settings.launcher.listen, "--run-dir", str(folder)]
-        command += ["--config", str(folder / SYNCER_CONFIG), *(["--resume"] if resume else [])]
-        if (keys := folder / KEYS / SYNCER_FILE).exists():
-            command += ["--key", str(keys), "--allow", str(folder / KEYS / ALLOWED_FILE)]
-        for name, own in settings.loggers.items():
-            command += ["--logger", f"{name}={json.dumps(own)}"]
-        for name in ("mirror", "metrics"):
-            if (value := getattr(settings.launcher, name)) is not None:
-                command += [f"--{name}={value}"]
-        if resume and settings.cut is not None and not self._has_newer_checkpoint():
+        address = self.address.split(",")[index] if self.address else ""
+        command += syncer_arguments(settings, folder, index, resume, address)
+        if resume and settings.cut is not None and not self._has_newer_checkpoint(index):
             command += ["--cut", settings.cut]
         environment = {"DD_LAUNCHED": "1"}  # the launcher writes the summary, with evaluations
         # SIGINT ends the run, SIGTERM only this start of the syncer
-        return self._start(SYNCER, command, environment, ends_by=signal.SIGINT)
+        return self._start(syncer_role(index), command, environment, ends_by=signal.SIGINT)
 
     def _cores_of_others(self) -> int:
-        """Return the cores that the syncer leaves to learners and proxy on its machine."""
+        """Return the cores that a syncer leaves to the run's other processes on its machine."""
         settings = self._settings
         cores = int(settings.proxied)
         for learner in settings.learner_ids if settings.launcher.is_local else ():
             ranks = learner_values(settings.values, learner)["learner"]["devices"]
             gpus = len(self._gpus.get(learner_role(learner), ()))
             cores += CPUS_PER_GPU * gpus or ranks * settings.launcher.threads_per_process
-        return cores
+        free = max(0, usable_cores() - cores)
+        return cores + free - free // settings.syncers_here
 
-    def _has_newer_checkpoint(self) -> bool:
+    def _has_newer_checkpoint(self, index: int) -> bool:
         """Whether the syncer has written one since this launch.
 
         Older ones may be from after the cut that the run continues from.
         """
-        newest = newest_checkpoint(self._folder / "syncer")
+        own = part_folder(self._folder, index, self._settings.experiment.syncers)
+        newest = newest_checkpoint(own / "syncer")
         return newest is not None and newest.stat().st_mtime > self._since_s
 
     def start_proxy(self, again: bool = False) -> Child:
@@ -254,17 +254,20 @@ class ProcessStarter:
 
     def _write_proxy_config(self, path: Path) -> None:
         settings = self._settings
-        host, port = parse_listen(self.address)
+        host, _ = parse_listen(settings.launcher.listen)
         config = {
             "profile": settings.values["network"],
             "hosts": {learner: proxy_host(learner) for learner in settings.learner_ids},
             "syncer_host": host,
-            "ports": [port, port + 1],
+            "ports": [one for port in self._ports() for one in (port, port + 1)],
             "seed": settings.experiment.seed,
             "controlled": settings.faults.needs_proxy,
             "start": time.monotonic(),  # a proxy that is started again keeps the outages' times
         }
         path.write_text(json.dumps(config, indent=1))
+
+    def _ports(self) -> list[int]:
+        return [parse_listen(one)[1] for one in self.address.split(",")]
 
     def start_learner(self, learner: str) -> Child:
         """Start one learner, also again: it goes on from its newest checkpoint."""
@@ -277,7 +280,7 @@ class ProcessStarter:
         address, key = self.address, key_file(folder / KEYS, LEARNER, learner)
         if settings.proxied:
             host = environment["DD_VIA"] = proxy_host(learner)
-            address = f"tcp://{host}:{parse_listen(address)[1]}"
+            address = ",".join(f"tcp://{host}:{port}" for port in self._ports())
         environment |= learner_identity(address, learner, key if key.exists() else None)
         forks, log = None if settings.experiment.is_script else self._forks, own / "learner.log"
         return self._start(learner_role(learner), command, environment, log=log, forks=forks)
@@ -293,25 +296,27 @@ class ProcessStarter:
         whole = scrubbed_environment(self._settings.launcher.threads_per_process, environment)
         if name in self._gpus:
             whole[GPUS] = ",".join(self._gpus[name])
-        own = {"log": self._folder / f"{name}.log", "forks": self._forks}
+        own = {"log": self._folder / f"{name.replace(' ', '-')}.log", "forks": self._forks}
         return Child(name, command, environment=whole, **(own | options))
 
     def wait_for(self, child: Child, key: str) -> Any:
         """What a child says of `key`, once it does (see `Child.said`).
 
         Raises:
-            ChildFailed: it ended first, `timeouts.connect` passed, or the user interrupted.
+            ChildFailed: it ended first, it made no progress for `timeouts.connect`, or the user
+                interrupted.
         """
         timeout_s = self._settings.syncer.timeouts.connect
-        deadline = time.monotonic() + timeout_s
+        patience = Patience(timeout_s, lambda: [child.bytes_moved()], AT_START_BYTES)
         while True:
             has_ended = child.exit_code() is not None  # asked first: what it wrote before counts
             if (found := child.said(key)) is not None:
                 return found
             if has_ended:
                 raise ChildFailed(child)
-            if time.monotonic() >= deadline:
-                raise ChildFailed(child, f"{child.name} was not ready within {timeout_s:g} s")
+            if patience.is_over():
+                said = f"{child.name} was not ready, and made no progress for {timeout_s:g} s"
+                raise ChildFailed(child, f"{said} (timeouts.connect)")
             if self._interrupt.requested:
                 raise ChildFailed(child, f"interrupted before {child.name} was ready")
             time.sleep(READY_POLL_S)

@@ -28,6 +28,17 @@ SYNCER, PROXY, EVALUATOR = "syncer", "proxy", "evaluator"
 LEARNER_PREFIX = "learner "
 
 
+def syncer_role(index: int) -> str:
+    """The role of the syncer with this number, from 0: "syncer", "syncer 1" and so on."""
+    return f"{SYNCER} {index}" if index else SYNCER
+
+
+def syncer_index(role: str) -> int | None:
+    """The number of the syncer that has this role; None for any other process."""
+    kind, _, number = role.partition(" ")
+    return int(number or 0) if kind == SYNCER else None
+
+
 def learner_role(learner: str) -> str:
     """The role of the learner with this id."""
     return f"{LEARNER_PREFIX}{learner}"
@@ -111,10 +122,11 @@ class Supervisor:
         """Roles that will be started again, and when."""
         return {role: one.due_s for role, one in self._roles.items() if one.due_s is not None}
 
-    def cancel(self) -> None:
-        """Nothing is started again any more."""
-        for known in self._roles.values():
-            known.due_s = None
+    def cancel(self, prefix: str = "") -> None:
+        """Cancel the restarts that are due, of all roles that begin with `prefix`."""
+        for role, known in self._roles.items():
+            if role.startswith(prefix):
+                known.due_s = None
 
     # ------------------------------------------------------------------ who takes part in the run
 
@@ -147,7 +159,7 @@ class Supervisor:
                 self._reach(learner_role(event["learner"]), AT_WORK)
 
     def listens(self, role: str) -> None:
-        """The proxy can be reached: that is all its work, and the tape does not know of it."""
+        """The proxy or a further syncer can be reached. The run's tape does not know of them."""
         self._reach(role, JOINED)
         self._reach(role, AT_WORK)
 
@@ -236,6 +248,10 @@ class SupervisedProcesses:
             if role.startswith(LEARNER_PREFIX):
                 yield role.removeprefix(LEARNER_PREFIX), child
 
+    def syncers(self) -> list[Child]:
+        """The running syncers."""
+        return [one for role, one in self.children.items() if syncer_index(role) is not None]
+
     @property
     def waiting(self) -> Collection[str]:
         """Roles that will be started again."""
@@ -274,6 +290,9 @@ class SupervisedProcesses:
             self.supervisor.feed(event)
         if PROXY in self._nice and self.children[PROXY].said("ready") is not None:
             self.supervisor.listens(PROXY)
+        for role in filter(syncer_index, self.children):
+            if not self.supervisor.has_joined(role) and self.children[role].said("listening"):
+                self.supervisor.listens(role)
         for role in sorted(filter(self.supervisor.has_joined, self._nice)):
             self._nice.discard(role)
             if not self.children[role].renice() and not self._told_nice:

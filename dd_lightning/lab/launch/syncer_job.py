@@ -16,13 +16,13 @@ UNKNOWN_SIZE = (
 )
 
 
-def syncer_options(settings: Settings) -> dict[str, Any]:
+def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
     """Return `launcher.syncer`, with the model's cores and memory where the user names none."""
     launcher, parameters = settings.launcher, settings.launcher.parameters or 0
     given = {str(name).replace("-", "_"): one for name, one in (launcher.syncer or {}).items()}
-    request = request_for(settings.syncer, parameters)
+    request = request_for(settings.syncer, parameters, settings.experiment.syncers)
     memory = request.memory_bytes
-    if not settings.experiment.is_script:
+    if index == 0 and not settings.experiment.is_script:
         memory += EVALUATOR_BYTES_A_PARAMETER * parameters
     cores = "num_cpus" if launcher.name == "ray" else "cpus_per_task"
     if given.get(cores) == AUTO:
@@ -36,4 +36,6 @@ def about_syncer_job(settings: Settings) -> str:
     names = [name for name in ("cpus_per_task", "num_cpus", "mem", "memory") if options.get(name)]
     asked = " ".join(f"launcher.syncer.{name}={options[name]}" for name in names) or "the defaults"
     is_guess = not launcher.parameters and AUTO in (launcher.syncer or {}).values()
-    return f"the syncer's job asks for {asked}" + (f". {UNKNOWN_SIZE}" if is_guess else "")
+    count = settings.experiment.syncers
+    whose = "the syncer's job" if count == 1 else f"the first of the {count} syncers' jobs"
+    return f"{whose} asks for {asked}" + (f". {UNKNOWN_SIZE}" if is_guess else "")

@@ -26,11 +26,11 @@ ALIASES = {  # the experiment's own keys for fields; `config.yaml` stores the va
     "mirror_every_s": "checkpoint.mirror_every_s",
 }
 MAX_STEPS = "trainer.max_steps"  # a task's length; that of a script is `syncer.max_steps`
-_ONE_SYNCER = "A launch has one syncer. Start several with `dd-lightning syncer --shard K/N`."
+_OF_SYNCERS = "It follows from syncers=N."
 REFUSED = {  # fields that the group does not take, and what to do instead
     **{name: f"Give it as {name}, without `{GROUP}.`." for name in SHARED},
-    "shard": _ONE_SYNCER,
-    "other_shards": _ONE_SYNCER,
+    "shard": _OF_SYNCERS,
+    "other_shards": _OF_SYNCERS,
     "planned": "It follows from launcher.sites.",
     "proxied": "It follows from network and chaos.",
     "undecided": "It follows from the settings of algorithm that are auto.",

@@ -38,7 +38,9 @@ from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
 from dd_lightning.syncer import newest_checkpoint
+from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import load_theta, put_together, read_checkpoint
+from dd_lightning.transport import parts_in
 from dd_lightning.yaml_files import read_stored
 
 VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
@@ -277,6 +279,11 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
             f"{folder} has no {CONFIG}; allowed: a run folder of `dd-lightning launch`."
         )
     values = read_stored(folder / CONFIG)
+    if parts_in(path) > 1:
+        theta = put_together([read_checkpoint(one) for one in common_files(path)])
+        trained = untrained(values, theta.path)
+        load_theta(trained.module, theta.whole)
+        return trained
     file = _newest_file(path) if path.is_dir() else path
     trained = untrained(values, file)
     _load(trained.module, file)

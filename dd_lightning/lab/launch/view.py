@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
 import shlex
@@ -33,6 +34,7 @@ from dd_lightning.records.overview import TimeLeft, overview
 from dd_lightning.records.points import site_of
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape_parts import uncompressed
+from dd_lightning.records.whole_run import other_syncers
 from dd_lightning.yaml_files import read_stored
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
@@ -199,6 +201,13 @@ class View:
         """The tape has all of them; the status also those from before this view began."""
         news = [("note", text) for text in status.get("notes", ())]
         news += [("warning", text) for text in status.get("warnings", ())]
+        for folder in other_syncers(self._folder):
+            with contextlib.suppress(OSError, msgspec.DecodeError):  # it has written none yet
+                other = msgspec.json.decode((folder / "syncer" / "status.json").read_bytes())
+                own = (text for text in other["warnings"] if ("warning", text) not in news)
+                news += [
+                    ("warning", f"{folder.name}: {text}") for text in own if text not in self.told
+                ]
         for kind, text in [*news, *((row["event"], row["text"]) for row in self._tape.read())]:
             if text not in self.told:
                 self.told.add(text)

@@ -31,6 +31,7 @@ from dd_lightning.records.points import site_of
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.series import Series
 from dd_lightning.records.summary import total_of
+from dd_lightning.records.whole_run import other_syncers, whole_summary
 
 
 def report_run(run_dir: str | os.PathLike[str]) -> Path:
@@ -43,9 +44,12 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
     folder = Path(run_dir)
     record = read_results(folder)
     reader, series = record.reader, record.series
-    summary = reader.summary()
+    others = [read_results(one) for one in other_syncers(folder)]
+    summary = whole_summary(reader.summary(), [one.reader.summary() for one in others])
     summary = json.loads(write_summary(folder, summary).read_text())  # now with the data's account
     figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
+    for one in others:  # the page compares the bytes with the whole model
+        series.elements = [*series.elements, *one.series.elements]
     write_atomically(folder / PAGE, render_run(summary, series, figures))
     return folder / PAGE
 
@@ -70,7 +74,15 @@ def question(summary: Summary, series: Series) -> str:
 
 def answer(summary: Summary, series: Series) -> str:
     """A few sentences: loss, time, what faults cost, bytes, data that was not used."""
-    parts = (_about_stand_in, _about_loss, _about_time, _about_faults, _about_bytes, _about_data)
+    parts = (
+        _about_stand_in,
+        _about_loss,
+        _about_time,
+        _about_faults,
+        _about_bytes,
+        _about_syncers,
+        _about_data,
+    )
     return " ".join(f"{text}." for about in parts if (text := about(summary, series)))
 
 
@@ -153,6 +165,15 @@ def _about_bytes(summary: Summary, series: Series) -> str:
         f"{format_bytes(compared['sent'])} crossed the wire, where data-parallel training of the "
         f"same steps would have sent {format_bytes(compared['data_parallel'])} "
         f"({compared['ratio']:.3g} times as much)"
+    )
+
+
+def _about_syncers(summary: Summary, series: Series) -> str:
+    if (count := series.config.get("syncers", 1)) == 1:
+        return ""
+    return (
+        f"{count} syncers shared the model. The totals of bytes and rounds are those of all, while "
+        "the figures, tokens and warnings are the first syncer's"
     )
 
 

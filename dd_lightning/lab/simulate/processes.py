@@ -59,6 +59,10 @@ class VirtualProcess(Child):
     def log(self, _: object) -> None:
         """Ignore the module's `log` method, which Lightning gives to each of its callbacks."""
 
+    def bytes_moved(self) -> tuple[int, int]:
+        """None that the kernel would know of."""
+        return 0, 0
+
     def renice(self) -> bool:
         """It was never nice."""
         return True

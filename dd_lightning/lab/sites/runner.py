@@ -27,7 +27,7 @@ from dd_lightning.lab.launch.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, eng
 from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
 from dd_lightning.lab.launch.learner_command import learner_command, learner_identity
 from dd_lightning.lab.launch.logs import NewLines, failure_reason
-from dd_lightning.lab.launch.processes import Child, Interrupt
+from dd_lightning.lab.launch.processes import Child, Interrupt, wait_while_busy
 from dd_lightning.lab.launch.restarts import CRASH_LOOP, FINAL, QUICK_CRASH_S, RESTART, Restarts
 from dd_lightning.lab.launch.settings import NO_NETWORK, Settings, run_shape
 from dd_lightning.lab.launch.starter import CONFIG
@@ -48,7 +48,7 @@ WARNING = re.compile(r"^[\d :,-]+ WARNING (.*)", re.MULTILINE)
 POLL_S = 0.1
 REPORT_EVERY_S, OTHER_RANKS_EVERY_S = 15.0, 300.0
 LAST_REPORT_S = 20.0
-LEAVE_S = 600.0  # for a learner's last checkpoint
+LEAVE_S = 600.0  # that a learner's last checkpoint may go without progress
 
 
 def rank_in_job() -> tuple[int, int] | None:
@@ -97,6 +97,7 @@ class SiteRunner:
     def check(self) -> int:
         """Check the connection to the syncer, the device and the data, and print the result."""
         self._uplink.report(self._wait_s, gives_up=self.is_told_to_end)
+        self._uplink.check_other_syncers()
         command = [sys.executable, "-m", "dd_lightning.lab.sites.check", str(self.folder / CONFIG)]
         child = Child("the check", command, self.folder / "check.log", self._environment())
         try:
@@ -191,7 +192,8 @@ class SiteRunner:
                 was_told = self.is_told_to_end()
                 if not (self._interrupt.signal == signal.SIGTERM and self._is_under_srun):
                     child.terminate()  # Slurm signals every process of a job itself
-                code = child.wait(LEAVE_S)
+                wait_while_busy([child], LEAVE_S)
+                code = child.exit_code()
         finally:
             child.kill()
             self._show(lines.read())

@@ -26,8 +26,9 @@ from dd_lightning.lab.launch.site_settings import (
 )
 from dd_lightning.lab.launch.starter import KEYS
 from dd_lightning.protocol import read_struct
+from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address
-from dd_lightning.transport.addresses import EVERYWHERE
+from dd_lightning.transport.addresses import EVERYWHERE, all_addresses
 from dd_lightning.transport.keys import fingerprint, make_private_folder
 from dd_lightning.version import __version__
 from dd_lightning.yaml_files import read_yaml
@@ -50,7 +51,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
     public: str
     secret: str
     syncer: str
-    address: str
+    address: str  # of several syncers, with commas between them
     proxy: str | None = None  # DD_PROXY comes first, unless this is ""
     settings: dict[str, Any]
 
@@ -121,6 +122,8 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
             values["task"]["data"] = values["task"]["data"] | {"validation": held_out}
         proxy = self.proxy if site.proxy is None else site.proxy
         address = site.address or self.address
+        if "://" in address:  # a tunnel's is a folder
+            address = all_addresses(address, values.get("syncers", 1))
         return msgspec.structs.replace(self, settings=values, address=address, proxy=proxy)
 
     def overridden(self, entry: Mapping[str, Any]) -> SiteFile:
@@ -157,15 +160,15 @@ def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile
         "learner": values["learner"] | {"share": msgspec.to_builtins(shares_of(values)[name])},
     }
     key = read_yaml(key_file(run / KEYS, LEARNER, name))
-    address = launcher.get("address") or _own_address(run)
+    address = launcher.get("address") or ",".join(map(_own_address, syncer_folders(run)))
     file = SiteFile(**key, address=address, settings=settings).changed(sites_of(values)[name])
     make_private_folder(run / FOLDER)
     file.write(site_path(run, name))
     return file
 
 
-def _own_address(run: Path) -> str:
-    bound = parse_address(Ports.read(run / "syncer").address)
+def _own_address(folder: Path) -> str:
+    bound = parse_address(Ports.read(folder).address)
     return str(Address(socket.gethostname(), bound.port) if bound.host in EVERYWHERE else bound)
 
 

@@ -23,7 +23,7 @@ from dd_lightning.lab.sites.remote_shell import HEARTBEAT_S, Transcript, remote_
 from dd_lightning.lab.sites.runner import FINAL
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.lab.sites.ssh_client import REFUSAL, SSH_FAILED, SshClient
-from dd_lightning.transport import locate
+from dd_lightning.transport import each_syncer, locate
 
 CHECK, ATTACH, STOP = "--check", "--background", "--stop"  # flags of `join`
 # Each connection takes another one: sshd holds that of a dropped connection until it notices.
@@ -53,7 +53,7 @@ class SshSite:
         self._refusal = ""  # ssh's words, once it has been refused
         self._uses_master = True
         self._child: Child | None = None
-        self._forward = ""  # where the tunnel leads
+        self._forward: list[str] = []  # where the tunnels lead, one to each syncer
         self._port = self._failures = 0
         self._due_s = self._heard_s = 0.0
         self._lost_s: float | None = None
@@ -81,7 +81,7 @@ class SshSite:
             return
         code, output = self._child.exit_code(), self._lines.read()
         self._read(output)
-        if f"{TUNNEL_REFUSED} {self._port}" in output:
+        if any(f"{TUNNEL_REFUSED} {port}" in output for port in self._tunnels):
             self.last_line = "its sshd refuses the tunnel; see AllowTcpForwarding there."
             retries = self.action == ATTACH or self._failures + 1 < TUNNEL_TRIES
             self._ended(ExitCode.FAILED, retries)
@@ -94,7 +94,7 @@ class SshSite:
             self.last_line = f"no sign of life for {SILENCE_S:g} s"
             self._ended(ExitCode.FAILED, self.action == ATTACH)
             self._uses_master = False  # a shared connection may stay dead for hours
-        elif self._forward and self._forward != self._syncer():
+        elif self._forward and self._forward != self._syncers():
             self.begin(self.action)  # a restarted syncer has had to take another port
         elif time.monotonic() > self._due_s + 2 * MOST_BACK_OFF_S:
             self._failures = 0
@@ -105,12 +105,13 @@ class SshSite:
             self._child.kill()
             self._child = None
             self._output.unlink(missing_ok=True)
-            if self._tunnel:
-                self._client.close_tunnel(self._tunnel)
+            for tunnel in self._tunnels.values():
+                self._client.close_tunnel(tunnel)
 
     @property
-    def _tunnel(self) -> str:
-        return f"127.0.0.1:{self._port}:{self._forward}" if self._forward else ""
+    def _tunnels(self) -> dict[int, str]:
+        """The arguments of ssh's `-R`, by their ports at the site."""
+        return {port: f"127.0.0.1:{port}:{to}" for port, to in enumerate(self._forward, self._port)}
 
     def _read(self, output: str) -> None:
         if not output:
@@ -156,8 +157,8 @@ class SshSite:
         self._due_s = time.monotonic() + min(2**self._failures, MOST_BACK_OFF_S)
         self._failures += 1
 
-    def _syncer(self) -> str:
-        return str(locate(str(self._run))).removeprefix("tcp://")
+    def _syncers(self) -> list[str]:
+        return [str(locate(one)).removeprefix("tcp://") for one in each_syncer(str(self._run))]
 
     def _connect(self) -> None:
         if self._refusal and not self._client.has_master():
@@ -165,9 +166,9 @@ class SshSite:
             self._ended(ExitCode.FAILED, self.action == ATTACH)
             return
         site, path = self._site, site_path(self._run, self.name)
-        flags, self._forward = [self.action], ""
+        flags, self._forward = [self.action], []
         if site.tunnel and self.action != STOP:
-            self._port, self._forward = secrets.choice(TUNNEL_PORTS), self._syncer()
+            self._port, self._forward = secrets.choice(TUNNEL_PORTS), self._syncers()
             flags += [f"--tunnel={self._port}"]
         setup = SiteFile.read(path).settings["launcher"]["setup"]
         self._output.unlink(missing_ok=True)  # a launcher that was killed may have left one
@@ -178,4 +179,5 @@ class SshSite:
         self.last_line = f"ssh {site.ssh} has said nothing"
         script = remote_script(site.workdir, setup, path.read_text(), flags)
         uses_master, self._uses_master = self._uses_master or bool(self._refusal), True
-        self._child = self._client.start(script, self._output, self._tunnel, uses_master)
+        tunnels = " ".join(self._tunnels.values())
+        self._child = self._client.start(script, self._output, tunnels, uses_master)

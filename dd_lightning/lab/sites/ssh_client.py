@@ -46,7 +46,7 @@ class SshClient:
 
         Args:
             output: a file in a private folder, which gets all that is printed.
-            tunnel: the argument of `-R`, or "" for none.
+            tunnel: the argument of `-R` for each tunnel, with spaces between them.
             uses_master: False makes a new connection even where the user has a shared one.
         """
         askpass = output.with_name(".askpass")
@@ -58,7 +58,7 @@ class SshClient:
         environment["DISPLAY"] = environment.get("DISPLAY") or "none"
         environment.pop("SSH_ASKPASS_REQUIRE", None)
         command = [*self._command, "-T", *(f"-o{option}" for option in OPTIONS)]
-        command += ["-R", tunnel] if tunnel else []
+        command += [word for one in tunnel.split() for word in ("-R", one)]
         command += [] if uses_master else ["-S", "none"]
         command += ["--", self._destination, REMOTE_SHELL]
         child = Child("ssh", command, output, environment, keep_stdin=True)

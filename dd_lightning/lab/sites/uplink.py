@@ -22,7 +22,7 @@ from dd_lightning.records.site_reports import (
     SiteReport,
     kind_of,
 )
-from dd_lightning.transport import DialKeys, OperatorChannel, locate, lookup
+from dd_lightning.transport import DialKeys, OperatorChannel, each_syncer, locate, lookup
 from dd_lightning.transport.keys import about_keys
 from dd_lightning.transport.learner_channel import KeyRefused
 from dd_lightning.transport.proxies import ProxyRefused
@@ -85,8 +85,16 @@ class Uplink:
         for kind in warnings:
             self._unsent.pop(kind, None)
 
+    def check_other_syncers(self) -> None:
+        """Raise OutageError unless the syncers after the first, which get no reports, answer."""
+        for index, where in enumerate(each_syncer(self._syncer)[1:], 1):
+            try:
+                lookup(str(locate(where)), ATTEMPT_S)
+            except OSError as error:
+                raise OutageError(f"syncer {index} cannot be reached: {error}") from error
+
     def _send(self, report: SiteReport) -> None:
-        address = str(locate(self._syncer))
+        address = str(locate(each_syncer(self._syncer)[0]))
         found = lookup(address, ATTEMPT_S)
         if about_keys(self._keys, found.key_fingerprint, ""):
             raise SettingError(
