@@ -39,7 +39,7 @@ _DTYPES = {
     "bfloat16": torch.bfloat16,
 }
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
-_TERMS = (torch.float32, torch.float32, torch.bfloat16)  # that `round_rows` takes
+_WEIGHTS = ({torch.float32}, {torch.bfloat16})  # the dtypes that `round_rows` reads directly
 _ZEROS = np.zeros(PIECE, np.float32)  # in place of a term that is not there
 Bytes = bytes | bytearray | memoryview
 
@@ -343,8 +343,9 @@ def _terms_of(source: Source) -> Callable[[int], tuple[np.ndarray, ...]]:
     """A piece as the a − b + c of `round_rows`. Where it is that already, nothing is copied."""
     nothing = _ZEROS.view(np.uint16)
     terms = source.terms if isinstance(source, Difference) else []
-    if terms and all(term.dtype == dtype for term, dtype in zip(terms, _TERMS, strict=False)):
-        a, b = terms[0].numpy(), terms[1].numpy()
+    dtypes = [term.dtype for term in terms]
+    if set(dtypes[:2]) in _WEIGHTS and set(dtypes[2:]) <= {torch.bfloat16}:
+        a, b = (_bits_of(term) if term.itemsize == 2 else term.numpy() for term in terms[:2])
         c = _bits_of(terms[2]) if len(terms) == 3 else None
         return lambda i: (a[i * PIECE :], b[i * PIECE :], nothing if c is None else c[i * PIECE :])
     return lambda i: (_piece_of(source, i).float().numpy(), _ZEROS, nothing)

@@ -28,6 +28,7 @@ from dd_lightning.algorithm.rounding import (
     SCALE_BITS,
     Rounding,
     compile_rounding,
+    widened,
 )
 
 UNITS = float32(2**20)  # a row's greatest magnitude counts as so many in the sum
@@ -40,7 +41,7 @@ def round_rows(
     bits: int, grids: ndarray, codes: ndarray, a: ndarray, b: ndarray, c: ndarray, left: ndarray
 ) -> None:
     """Quantize a − b + c into `grids` and `codes`, and write the error into `left`."""
-    numbers = a - b + (c.astype(uint32) << 16).view(float32)
+    numbers = widened(a) - widened(b) + widened(c)
     greatest = np.abs(numbers).max(1, keepdims=True)
     broken = ~(greatest[:, 0] <= MOST_SCALE)
     numbers[broken] = greatest[broken] = 0
@@ -91,8 +92,14 @@ def _round_loop(
     numbers, whole = np.empty(ROW, float32), np.empty(ROW, uint8)
     signed, words = numbers.view(int32), whole.view(np.int64)
     for row in range(len(grids)):
-        for i in range(ROW):
-            numbers[i] = a[row, i] - b[row, i] + uint32(c[row, i] << 16).view(float32)
+        if a.itemsize == 2:
+            for i in range(ROW):
+                wide_a = uint32(uint32(a[row, i]) << 16).view(float32)
+                wide_b = uint32(uint32(b[row, i]) << 16).view(float32)
+                numbers[i] = wide_a - wide_b + uint32(c[row, i] << 16).view(float32)
+        else:
+            for i in range(ROW):
+                numbers[i] = a[row, i] - b[row, i] + uint32(c[row, i] << 16).view(float32)
         high = int32(0)
         for i in range(ROW):  # as integers, which is vectorized and overlooks no NaN
             high = max(high, int32(signed[i] & MAGNITUDE_BITS))

@@ -52,6 +52,11 @@ def greatest_magnitudes(bits: int, grids: ndarray) -> ndarray:
 # --------------------------------------------------------------------- in NumPy
 
 
+def widened(numbers: ndarray) -> ndarray:
+    """Return float32 numbers as they are, and the bits of bfloat16 as float32."""
+    return (numbers.astype(uint32) << 16).view(float32) if numbers.dtype == uint16 else numbers
+
+
 @np.errstate(all="ignore")
 def round_rows(
     bits: int, grids: ndarray, codes: ndarray, a: ndarray, b: ndarray, c: ndarray, left: ndarray
@@ -60,9 +65,10 @@ def round_rows(
 
     All arrays but `grids` are matrices, with a row for each grid. `c` and `left` hold the bits of
     bfloat16: a learner keeps them for its whole model, and they are exact to 1/500 of a step.
+    `a` and `b` are both float32, or both such bits.
     """
     top = float32(2**bits - 1)
-    numbers = a - b + (c.astype(uint32) << 16).view(float32)
+    numbers = widened(a) - widened(b) + widened(c)
     least = numbers.min(1, keepdims=True, initial=0)
     scale = (numbers.max(1, keepdims=True, initial=0) - least) / top
     broken = ~(scale[:, 0] <= MOST_SCALE)
@@ -113,9 +119,15 @@ def _compiled() -> Rounding:
 def compile_rounding(round_loop: Callable[..., None], add_loop: Callable[..., None]) -> Rounding:
     """Compile two loops that take the arguments of `round_rows` and `add_rows`."""
     rows, wide, half = "uint32[::1], uint8[:, ::1]", "float32[:, ::1]", "uint16[:, ::1]"
-    return Rounding(
-        _compile(round_loop, rows, wide, wide, half, half), _compile(add_loop, rows, wide, wide)
-    )
+    by_size = {
+        4: _compile(round_loop, rows, wide, wide, half, half),
+        2: _compile(round_loop, rows, half, half, half, half),
+    }
+
+    def round_any(bits: int, grids: ndarray, codes: ndarray, a: ndarray, *others: ndarray) -> None:
+        by_size[a.itemsize](bits, grids, codes, a, *others)
+
+    return Rounding(round_any, _compile(add_loop, rows, wide, wide))
 
 
 @functools.cache
@@ -141,8 +153,14 @@ def _round_loop(
     numbers, whole = np.empty(ROW, float32), np.empty(ROW, uint8)
     signed, unsigned, pairs = numbers.view(int32), numbers.view(uint32), whole.view(uint16)
     for row in range(len(grids)):
-        for i in range(ROW):
-            numbers[i] = a[row, i] - b[row, i] + uint32(c[row, i] << 16).view(float32)
+        if a.itemsize == 2:
+            for i in range(ROW):
+                wide_a = uint32(uint32(a[row, i]) << 16).view(float32)
+                wide_b = uint32(uint32(b[row, i]) << 16).view(float32)
+                numbers[i] = wide_a - wide_b + uint32(c[row, i] << 16).view(float32)
+        else:
+            for i in range(ROW):
+                numbers[i] = a[row, i] - b[row, i] + uint32(c[row, i] << 16).view(float32)
         # Compared as integers, which is vectorized and overlooks no NaN: the greatest positive
         # float is the greatest signed integer, the least negative float the greatest unsigned one.
         high, low = int32(0), uint32(1 << 31)
@@ -159,9 +177,11 @@ def _round_loop(
         zero = np.rint(-least * reciprocal)
         grids[row] = grid | uint32(zero)
         for i in range(ROW):
-            steps = min(np.rint(numbers[i] * reciprocal), top - zero)
+            number, most = numbers[i], top - zero
+            steps = np.rint(number * reciprocal)
+            steps = steps if steps < most else most  # faster than `min`, which looks for NaN
             whole[i] = int32(steps + zero)
-            left[row, i] = uint32(float32(numbers[i] - steps * scale).view(uint32) + HALF_UP) >> 16
+            left[row, i] = uint32(float32(number - steps * scale).view(uint32) + HALF_UP) >> 16
         if bits == 8:
             for i in range(ROW):
                 codes[row, i] = whole[i]

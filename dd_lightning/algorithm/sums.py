@@ -27,6 +27,7 @@ SAFE = (1e-24, 1e24)  # squares of lengths that float32 has not spoilt
 LARGE_BYTES = 4 << 20  # two huge pages
 _spare: deque[np.ndarray] = deque(maxlen=3)  # large memory that nobody uses
 _of_thread = threading.local()
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
@@ -74,12 +75,18 @@ def scratch(use: str, rows: int, numel: int, dtype: torch.dtype = torch.float32)
 
 def each_piece(numel: int, work: Callable[[int], _Result], threads: int = 1) -> Iterator[_Result]:
     """Results of `work(index)` for the pieces of a tensor, in order, as soon as they are done."""
-    indices = range(-(-numel // PIECE))
-    if threads == 1 or len(indices) < 2:
-        yield from map(work, indices)
+    return in_threads(work, range(-(-numel // PIECE)), threads)
+
+
+def in_threads(
+    work: Callable[[_Item], _Result], items: Sequence[_Item], threads: int
+) -> Iterator[_Result]:
+    """Yield the results of `work` for the items in order, computed by so many threads."""
+    if threads == 1 or len(items) < 2:
+        yield from map(work, items)
         return
-    with ThreadPoolExecutor(min(threads, len(indices))) as pool:
-        yield from pool.map(work, indices)
+    with ThreadPoolExecutor(min(threads, len(items))) as pool:
+        yield from pool.map(work, items)
 
 
 class Rounded(NamedTuple):

@@ -7,6 +7,7 @@ import math
 from dd_lightning.protocol import AlgorithmConfig
 
 CPUS_PER_GPU = 4  # that a learner on GPUs is expected to keep busy, with its data loaders
+MOST_CODEC_THREADS = 8  # more would only wait for memory
 DEFAULT_GPU_MEMORY_BYTES = 80e9
 
 SMALL = 1 << 20  # elements: a fragment of no more is always whole on the device
@@ -26,6 +27,11 @@ STAGED_FRAGMENTS = 3  # on the device: two that wait for their boundary, and one
 BLENDED_FRAGMENTS = 3  # on top, to rebase or mix: own weights, their base, and the result
 PINNED_FRAGMENTS = 9  # both ways; torch rounds each up to a power of two
 DEVICE_PIECES = PINNED_PIECES = 2
+
+
+def codec_threads(cores: int) -> int:
+    """Return the threads that encode a fragment on so many cores. As many decode another."""
+    return max(1, min(cores // 2, MOST_CODEC_THREADS))
 
 
 def piece_size(fragment: float, model: float, device_bytes: float) -> int | None:

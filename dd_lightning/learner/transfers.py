@@ -2,8 +2,8 @@
 
 A device does what it is given in order, and the training thread runs ahead of it. So that thread
 never asks for a value. It begins copies on a stream beside the one that trains; whoever needs the
-bytes waits for them, which is the comm thread. Numbers such as the loss are taken up at a later
-step, when they have come.
+bytes waits for them, which is the thread that encodes. Numbers such as the loss are taken up at a
+later step, when they have come.
 
 Memory is bounded by a few fragments: pinned memory holds only what is in flight, and fragments that
 are too large for the device move in pieces (`piece_size`).
@@ -28,7 +28,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from dd_lightning.algorithm import large_empty
+from dd_lightning.algorithm import PIECE, large_empty
+from dd_lightning.algorithm.sums import in_threads
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.machine import MOST_OF_MODEL, piece_size
 
@@ -36,6 +37,8 @@ log = logging.getLogger(__name__)
 
 MOST_STAGED = 2  # fragments of Θ that wait on the device for their boundary
 MOST_LEAVING = 6  # copies from the device in pinned memory: what two boundaries of `rebase` make
+MOST_BRIEF = 3  # of these, snapshots that stay there until their round is over
+SPAN = 8 * PIECE  # elements that a thread copies at a time
 LONGEST_S = 60.0  # bound on the wait for the one tensor that another thread is copying
 READY_BLOCKS = 3  # of pinned memory, of the largest fragment's size, before the first step
 CPU = torch.device("cpu")
@@ -52,8 +55,8 @@ class Event(Protocol):
 class Accelerator:
     """A device and two streams beside the one that trains; of whatever backend torch has.
 
-    `send` is for the training thread, `fetch` for the comm thread: a stream that is entered belongs
-    to one thread.
+    `send` is for the training thread, `fetch` for the one that decodes: a stream that is entered
+    belongs to one thread.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -98,12 +101,12 @@ class Accelerator:
         host = {name: tensor for name, tensor in tensors.items() if tensor.is_cpu}
         return {**tensors, **self.upload(host)} if host else tensors
 
-    def pinned(self, tensors: Tensors) -> Packed:
+    def pinned(self, tensors: Tensors, threads: int = 1) -> Packed:
         """A copy of tensors of the host, from which the device can take them by itself."""
         packing = Packing.of(tensors)
         flat = self.host_memory(packing.num_bytes)
         packed = Packed(packing, flat, packing.views(flat))
-        copy_into(list(packed.tensors.values()), list(tensors.values()))
+        _copy_on_host(packed.tensors, tensors, threads)
         return packed
 
     def upload(self, tensors: Tensors) -> dict[str, Tensor]:
@@ -111,24 +114,30 @@ class Accelerator:
         packed = self.pinned(tensors)
         return packed.packing.views(packed.flat.to(self.device, non_blocking=True))
 
-    def download(self, packed: Packed) -> Copies:
+    def download(self, packed: Packed, is_brief: bool = False) -> Copies:
         """Copies in host memory. Waits only where `MOST_LEAVING` earlier ones are still pinned, as
         at the end of a run, when all fragments leave at once."""
-        self.land(leave=MOST_LEAVING - 1)
+        for earlier in self._still_pinned()[: 1 - MOST_LEAVING]:
+            earlier.land()
         host, event = self.send(packed.flat)
-        copies = Copies(packed.packing.views(host), event)
+        copies = Copies(packed.packing.views(host), event, is_brief)
         with self._lock:
             self._leaving.append(weakref.ref(copies))
         return copies
 
-    def land(self, leave: int | None = None) -> None:
-        """Move copies out of pinned memory: all but the newest `leave`, or those that have come."""
+    def land(self, threads: int = 1) -> None:
+        """Move the copies that have come out of pinned memory, but for the newest brief ones."""
+        pinned = self._still_pinned()
+        staying = [id(one) for one in pinned if one.is_brief][-MOST_BRIEF:]
+        for copies in pinned:
+            if id(copies) not in staying and copies.has_come:
+                copies.land(threads)
+
+    def _still_pinned(self) -> list[Copies]:
         with self._lock:
             pinned = [one for ref in self._leaving if (one := ref()) is not None and one.is_pinned]
             self._leaving = deque(map(weakref.ref, pinned))
-        for place, copies in enumerate(pinned):
-            if copies.has_come if leave is None else place < len(pinned) - leave:
-                copies.land()
+        return pinned
 
     def send(self, flat: Tensor) -> tuple[Tensor, Event]:
         """A copy in host memory, as the tensor is after all that was asked of the device so far."""
@@ -267,36 +276,59 @@ def copy_into(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
         torch._foreach_copy_(*group, non_blocking=True)
 
 
+def _copy_on_host(targets: Tensors, sources: Tensors, threads: int) -> None:
+    """Copy each source into the contiguous target of its name, in so many threads."""
+    if threads == 1 or sum(one.numel() for one in targets.values()) <= SPAN:
+        copy_into(list(targets.values()), [sources[name] for name in targets])
+        return
+    spans: list[tuple[Tensor, Tensor]] = []
+    for name, target in targets.items():
+        spans += zip(target.view(-1).split(SPAN), sources[name].flatten().split(SPAN), strict=True)
+    for _ in in_threads(lambda span: span[0].copy_(span[1]), spans, threads):
+        pass
+
+
 # --------------------------------------------------------------------- from the device
 
 
 class Copies(UserDict[str, Tensor]):
     """Tensors in host memory, or on their way there: whoever reads one first waits for all.
 
-    They arrive in pinned memory and leave it at once, as a learner keeps some for many steps.
+    They arrive in pinned memory, which is scarce, and leave it when they are first read.
+
+    Args:
+        is_brief: they are usually dropped within a few steps, so they are read where they arrive.
     """
 
-    def __init__(self, tensors: Tensors, event: Event) -> None:
+    def __init__(self, tensors: Tensors, event: Event, is_brief: bool = False) -> None:
         self.data = tensors  # as it is: a copy of the table would cost a step boundary time
         self._event = event
         self._lock = threading.Lock()
-        self.is_pinned = True
+        self.is_pinned, self.is_brief = True, is_brief
 
     @property
     def has_come(self) -> bool:
         """Whether `land` needs no wait."""
         return self._event.query()
 
-    def land(self) -> None:
+    def wait(self) -> None:
+        """Wait until they have come; in any thread."""
+        self._event.synchronize()
+
+    def land(self, threads: int = 1) -> None:
         """Wait for them, and move them into ordinary memory; in any thread."""
         with self._lock:
             if self.is_pinned:
-                self._event.synchronize()
-                self.data = Packed.of(self.data, CPU).tensors
-                self.is_pinned = False
+                self.wait()
+                landed = Packed.empty(Packing.of(self.data), CPU).tensors
+                _copy_on_host(landed, self.data, threads)
+                self.data, self.is_pinned = landed, False
 
     def __getitem__(self, name: str) -> Tensor:
-        self.land()
+        if not self.is_brief:
+            self.land()
+        elif self.is_pinned:
+            self.wait()
         return self.data[name]
 
     def near(self, accelerator: Accelerator) -> dict[str, Tensor]:
@@ -369,9 +401,9 @@ class Staged(UserDict[str, Tensor]):
         """Whether it takes memory of the device."""
         return self._near is not None
 
-    def bring(self, accelerator: Accelerator) -> None:
-        """Begin the copy; of the comm thread, which packs the tensors into pinned memory."""
-        pinned = accelerator.pinned(self.data)
+    def bring(self, accelerator: Accelerator, threads: int = 1) -> None:
+        """Pack the tensors into pinned memory, and begin the copy."""
+        pinned = accelerator.pinned(self.data, threads)
         try:
             self._near = (pinned.packing, *accelerator.fetch(pinned.flat))
         except torch.OutOfMemoryError:  # in the middle of a step; at its boundary there is room
@@ -391,8 +423,8 @@ class Staged(UserDict[str, Tensor]):
 
 
 class Staging:
-    """The comm thread's work on the device. It brings fragments of Θ there as they come, at most
-    `MOST_STAGED` at a time, and frees the pinned memory of what has left.
+    """The decoding thread's work on the device. It brings fragments of Θ there as they come, at
+    most `MOST_STAGED` at a time, and frees the pinned memory of what has left.
 
     Args:
         accelerator: None where there is nothing to do.
@@ -402,9 +434,15 @@ class Staging:
         self._accelerator = accelerator
         self._waiting: list[weakref.ref[Staged]] = []  # one that is replaced by a newer one is gone
         self.is_on = False  # until it is known that whole fragments fit on the device
+        self.threads = 1  # that copy a fragment within host memory
+
+    @property
+    def has_device(self) -> bool:
+        """Whether there is anything to do."""
+        return self._accelerator is not None
 
     def claim_device(self) -> None:
-        """To be called first in the comm thread."""
+        """To be called first in each thread that works beside training."""
         if self._accelerator is not None:
             self._accelerator.claim()
 
@@ -421,12 +459,12 @@ class Staging:
         """Bring what there is room for, oldest first."""
         if self._accelerator is None:
             return
-        self._accelerator.land()
+        self._accelerator.land(self.threads)
         alive = [one for ref in self._waiting if (one := ref()) is not None and not one.is_done]
         self._waiting = [weakref.ref(one) for one in alive]
         for one in alive:
             if not one.is_near and sum(other.is_near for other in alive) < MOST_STAGED:
-                one.bring(self._accelerator)
+                one.bring(self._accelerator, self.threads)
 
 
 # --------------------------------------------------------------------- state, beside the next step

@@ -324,7 +324,9 @@ class ModelValues:
     def read(self, fragment: int) -> Mapping[str, Tensor]:
         """Copies in host memory: parameters that are trained, and the buffers that have changed."""
         names = self._moving(fragment)
-        return self._waited_for(names) if self._piece_size else self._to_host(self._copied(names))
+        if self._accelerator is None or self._piece_size:
+            return self._waited_for(names)
+        return self._accelerator.download(self._copied(names), is_brief=True)
 
     def read_whole(self, fragment: int) -> dict[str, Tensor]:
         """As `read`, with every buffer (version 0 of a run). While nobody trains."""

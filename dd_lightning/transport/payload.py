@@ -41,6 +41,8 @@ from dd_lightning.algorithm import (
     resolve,
 )
 from dd_lightning.algorithm.keyframes import KeyframeCodec
+from dd_lightning.algorithm.sums import in_threads
+from dd_lightning.algorithm.top_k import TopKCodec
 from dd_lightning.protocol import (
     AUTO,
     NON_FINITE,
@@ -191,11 +193,17 @@ class PayloadCodec:
         tensors: of the layout.
         fragments: names of the tensors in each fragment.
         codec: the run's setting `algorithm.codec`.
+        threads: that encode a learner's uploads and decode its downloads. They change no byte.
     """
 
     def __init__(
-        self, tensors: Sequence[TensorInfo], fragments: Sequence[Sequence[str]], codec: Any
+        self,
+        tensors: Sequence[TensorInfo],
+        fragments: Sequence[Sequence[str]],
+        codec: Any,
+        threads: int = 1,
     ) -> None:
+        self.threads = threads
         self.codec: Codec = resolve("algorithm.codec", codec, CODECS)
         self._of_changes = self.codec if self.makes_up else BFloat16Codec()
         self._fragments = fragments
@@ -229,7 +237,7 @@ class PayloadCodec:
 
     def warm_up(self) -> None:
         """Let the codec load what it needs for a model of this size. That may take seconds, so it
-        is done before training, and not by the thread that keeps the connection alive."""
+        is done before training."""
         if self.makes_up:
             buffers = self._optional - self._frozen
             sizes = [math.prod(s) for name, s in self._shapes.items() if name not in buffers]
@@ -255,10 +263,10 @@ class PayloadCodec:
         is_initial = not isinstance(contribution.header, ContributionHeader)
         by_codec = anchor is not None or not (is_initial or self.sends_deltas)
         codec = self.codec if by_codec else _RAW
-        parts, chunks, plain = [], [], []
         unfrozen = self._unfrozen(contribution.values, anchor or {})
         as_is = self._optional.difference(unfrozen)
-        for name in sorted(contribution.values):
+
+        def encode(name: str) -> tuple[TensorPart, Any, Tensor | None]:
             tensor, used = contribution.values[name], codec
             if name in as_is:
                 used = _RAW
@@ -266,12 +274,17 @@ class PayloadCodec:
                 tensor = outer_gradient(anchor[name], tensor)
                 if name in (contribution.owed or ()):
                     tensor += contribution.owed[name]
-            parts.append(TensorPart(name, dtype_name(tensor.dtype), 0, tensor.numel()))
-            chunks.append(used.encode(tensor))
+            chunk = used.encode(tensor)
             if anchor is not None and (share := _feedback_of(used)):
-                sent = used.decode(chunks[-1], tensor.shape, tensor.dtype)
+                sent = used.decode(chunk, tensor.shape, tensor.dtype)
                 contribution.left_out[name] = share * (tensor - sent)
-            plain += [tensor] if isinstance(used, NoCodec) else []
+            part = TensorPart(name, dtype_name(tensor.dtype), 0, tensor.numel())
+            return part, chunk, tensor if isinstance(used, NoCodec) else None
+
+        threads = self.threads if isinstance(codec, TopKCodec) else 1  # a user's may keep state
+        found = list(in_threads(encode, sorted(contribution.values), threads))
+        parts, chunks = [part for part, _, _ in found], [chunk for _, chunk, _ in found]
+        plain = [tensor for _, _, tensor in found if tensor is not None]
         whole = _in_one(plain) if len(plain) == len(chunks) else None
         data = b"".join(chunks) if whole is None else whole
         kind = "values" if anchor is None else "delta"
@@ -297,15 +310,16 @@ class PayloadCodec:
             if name not in moves:
                 _copy_bytes(tensor, chunk)
                 continue
+            left_out = None
             if self.makes_up and share:
-                left_out = large_empty(tensor.numel(), torch.bfloat16)
-                contribution.left_out[name] = left_out.view(tensor.shape)
+                left_out = large_empty(tensor.numel(), torch.bfloat16).view(tensor.shape)
             opened = self.codec.open(memoryview(chunk), tensor.shape, moves[name].dtype)
-            opened.write(moves[name], contribution.left_out.get(name))
+            for _ in each_piece(tensor.numel(), opened.writer(moves[name], left_out), self.threads):
+                pass
             if share and not self.makes_up:  # its writer does not tell what it leaves out
-                contribution.left_out[name] = computed(moves[name]) - computed(opened)
-            if 0 < share < 1:
-                contribution.left_out[name].mul_(share)
+                left_out = computed(moves[name]) - computed(opened)
+            if left_out is not None:  # only now: training may read that of an earlier encoding
+                contribution.left_out[name] = left_out.mul_(share) if share < 1 else left_out
         return described(self.codec.name, "delta", parts, data, unfrozen=unfrozen)
 
     def tensors(self, encoded: Encoded) -> dict[str, Tensor]:
@@ -381,9 +395,12 @@ class PayloadCodec:
             PayloadError: nothing of the payload may be used.
         """
         if not is_rounded(payload):
-            return encode_values(self.decode(fragment, payload, data, whole=True))
+            return encode_values(
+                self.decode(fragment, payload, data, whole=True), None, self.threads
+            )
         (found,) = self._opened(_ROUNDED, fragment, payload, data, whole=True)
-        return _made(found, {name: as_source(one).put for name, one in found.items()})
+        makers = {name: as_source(one).put for name, one in found.items()}
+        return _made(found, makers, None, self.threads)
 
     def changed(
         self,
@@ -416,7 +433,7 @@ class PayloadCodec:
             else _adding(before[name], [one[name] for one in changes])
             for name, last in changes[-1].items()
         }
-        return _made(changes[-1], makers)
+        return _made(changes[-1], makers, None, self.threads)
 
     def open_changes(
         self, fragment: int, payload: Payload, data: memoryview | None, count: int = 1

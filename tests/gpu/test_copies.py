@@ -205,7 +205,7 @@ def test_no_copy_is_wrong(gpus):
         ),
         (Accelerator, "send", "flat.record_stream(self._out)"),
         (Accelerator, "use", "stream.wait_event(event)"),
-        (transfers.Copies, "land", "self._event.synchronize()"),
+        (transfers.Copies, "wait", "self._event.synchronize()"),
     ],
 )
 def test_without_any_one_wait_copies_are_wrong(gpus, owner, method, line):

@@ -6,7 +6,7 @@ from torch import nn
 
 from dd_lightning.learner import machine
 from dd_lightning.learner.machine import gpu_memory_of
-from dd_lightning.learner.transfers import MOST_LEAVING
+from dd_lightning.learner.transfers import MOST_BRIEF, MOST_LEAVING
 from tests.gpu.devices import events_are_prompt, on_gpu
 from tests.gpu.learners import Net, fit, syncer
 from tests.gpu.test_copies import net, placed
@@ -22,9 +22,12 @@ def test_copies_that_a_learner_keeps_do_not_stay_in_pinned_memory():
     values = placed(net())
     kept = [values.read(0) for _ in range(3 * MOST_LEAVING)]
     assert sum(copies.is_pinned for copies in kept) == MOST_LEAVING
+    kept.insert(0, values.kept(values.own(0)))
     torch.cuda.synchronize()
     values.staging.go_on()
-    assert not any(copies.is_pinned or copies["0.bias"].is_pinned() for copies in kept)
+    pinned = [copies.is_pinned and copies["0.bias"].is_pinned() for copies in kept]
+    assert all(pinned[-MOST_BRIEF:]), "the newest snapshots are encoded where they arrive"
+    assert not any(one.is_pinned or one["0.bias"].is_pinned() for one in kept[:-MOST_BRIEF])
 
 
 def trained_in_pieces(**options):
