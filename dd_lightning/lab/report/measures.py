@@ -26,6 +26,7 @@ from dd_lightning.records.summary import total_of
 
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
 LOSS = "validation_loss"
+SPEED_UP = "speed_up"  # needs the other runs of a study, so `read_study` fills it in
 COSTS = ("seconds", "bytes", "faults")  # of a run, against which its loss is drawn
 TOKENS = ("tokens", "tokens_merged")  # every table has one of them
 CURVES = ("steps", "tokens", "seconds", "bytes")
@@ -278,6 +279,7 @@ class Measure:
 PERCENT, THOUSANDS, MIB = 100.0, 1e-3, 1 / 2**20
 MEASURES: dict[str, Measure] = {
     "validation_loss": Measure("validation loss", "loss.validation", form=".4f"),
+    SPEED_UP: Measure("speed-up over one machine", lambda run: None, form=".2f"),
     "initial_loss": Measure("at the start", "loss.initial", form=".4f"),
     "bits_per_byte": Measure("bits per byte", "metrics.bits_per_byte", form=".4f"),
     "worst_group_loss": Measure("validation loss of the worst group", _worst_group, form=".4f"),
@@ -334,7 +336,7 @@ def check_objective(given: str | Sequence[str], plan: StudyPlan) -> None:
     if not given:
         raise SettingError(f"objective is {given!r}; allowed: a measure, or a list of some.")
     for name in [given] if isinstance(given, str) else given:
-        plan.check_measure(name, "objective is", left_out=("loss_at_equal_tokens",))
+        plan.check_measure(name, "objective is", left_out=("loss_at_equal_tokens", SPEED_UP))
 
 
 def objective_of(folder: Path, values: Mapping[str, Any]) -> Any:

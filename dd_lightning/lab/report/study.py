@@ -8,13 +8,14 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 import yaml
+from msgspec import structs
 
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.grouping import SEED, UNSET, VERSION, Grouping, version_of
@@ -22,6 +23,7 @@ from dd_lightning.lab.report.measures import (
     COSTS,
     JOB,
     LOSS,
+    SPEED_UP,
     TOKENS,
     StudyPlan,
     StudyRun,
@@ -29,6 +31,7 @@ from dd_lightning.lab.report.measures import (
 )
 from dd_lightning.lab.report.stored_rows import FIXED, fixed_settings, stored_beside
 from dd_lightning.lab.report.stored_settings import labelled, name_of, titles, typed_value
+from dd_lightning.lab.report.study_speed_up import speed_ups
 from dd_lightning.masking import mask
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import TAPE
@@ -171,7 +174,28 @@ def read_study(folders: Iterable[Path], changes: Mapping[str, Any] | None = None
         left = [run.folder for run in found if run.summary["status"] in statuses]
         if names := [folder.name for folder in left if folder not in counted]:
             notes.append(f"These runs are left out, because {why}: {', '.join(names)}.")
-    return Study(plan, tuple(grouping.swept), groups, moved, tuple(notes))
+    return _with_speed_up(Study(plan, tuple(grouping.swept), groups, moved, tuple(notes)))
+
+
+def _with_speed_up(study: Study) -> Study:
+    """Add the speed-up over one machine, if the plan names it or the study has the runs for it."""
+    plan, notes, found = study.plan, study.notes, speed_ups(study.groups)
+    if not any(found) and SPEED_UP not in (*plan.measures, *plan.drawn):
+        return study
+    groups = []
+    for group, by_seed in zip(study.groups, found, strict=True):
+        values = group.values.assign(**{SPEED_UP: pd.Series(by_seed, group.values.index, float)})
+        measures = {**group.measures, SPEED_UP: Spread.of(values[SPEED_UP])}
+        groups.append(replace(group, values=values, measures=measures))
+    if any(group.values[SPEED_UP].isna().any() for group in groups):
+        notes += (
+            "Some runs have no speed-up, because it is never extrapolated. It needs two runs of "
+            "learners=1 with the same task and seed: a shorter one that ends at a higher loss, "
+            "and a longer one that ends at a lower loss.",
+        )
+    if SPEED_UP not in plan.measures:
+        plan = structs.replace(plan, measures=(plan.measures[0], SPEED_UP, *plan.measures[1:]))
+    return replace(study, plan=plan, groups=tuple(groups), notes=notes)
 
 
 def _check_names(plan: StudyPlan, runs: Sequence[StudyRun], grouping: Grouping) -> None:

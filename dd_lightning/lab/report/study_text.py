@@ -71,6 +71,13 @@ def _extremes(
     return f"{lowest} and highest with {high_name} ({high})"
 
 
+def is_tie(one: Spread, other: Spread) -> bool:
+    """Return whether the seeds' spread may explain the gap between two means."""
+    if one.std is None or other.std is None:
+        return True
+    return abs(one.mean - other.mean) <= CLEAR_GAP * max(one.std, other.std)
+
+
 def _about_seeds(ranked: Sequence[tuple[Group, Spread]]) -> str:
     low, high = ranked[0][1], ranked[-1][1]
     if low.std is None or high.std is None:
@@ -78,7 +85,7 @@ def _about_seeds(ranked: Sequence[tuple[Group, Spread]]) -> str:
     gap, noise = high.mean - low.mean, max(low.std, high.std)
     if not noise:
         return "All seeds gave the same values."
-    if gap < CLEAR_GAP * noise:
+    if is_tie(low, high):
         return "Seeds differ about as much, so this may be chance."
     return f"That gap is {gap / noise:.0f} times the standard deviation between seeds."
 
