@@ -1,6 +1,7 @@
 from .algorithm.inner import MuonWithAdamW as MuonWithAdamW
 from .algorithm.inner import muon as muon
 from .errors import SettingError as SettingError
+from .learner.data.preparing import one_at_a_time as one_at_a_time
 from .learner.data.sharding import DataSlot as DataSlot
 from .learner.data.slots import data_slot as data_slot
 from .learner.fabric import FabricStrategy as FabricStrategy

@@ -34,7 +34,6 @@ SETTINGS = (
     "checkpoint_every_s=0.1",
     "checkpoint_keep=1",
     "checkpoint_history=0",
-    "algorithm=short_run",
     "algorithm.fragments=2",
     "algorithm.sync_every=6",
     "algorithm.quorum=2",

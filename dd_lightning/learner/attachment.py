@@ -47,7 +47,8 @@ from dd_lightning.protocol import (
     record_cut,
     restore_cut,
 )
-from dd_lightning.protocol.messages import RUN_STOPPED, Clock, ClockTaken
+from dd_lightning.protocol.last_download import DownloadingLink, take_exact
+from dd_lightning.protocol.messages import RUN_STOPPED, Clock, ClockTaken, Version
 from dd_lightning.protocol.progress import Follower
 from dd_lightning.transport import encode_values
 
@@ -81,6 +82,8 @@ class Attachment:
         self.has_final_weights = False  # the run has ended together
         self.finish_reason = ""  # told to finish, and why
         self.is_released = False
+        self.lacking: dict[int, Version] = {}  # fragments that are downloaded after the release
+        self.exact: dict[str, Tensor] = {}  # the tensors of those that have come
         self.rollbacks: int | None = None  # as the last welcome said
         self.stay_s = 0.0  # when it was last told that more of its last work will be asked for
         self.cuts = CutOrders(self.say)
@@ -166,7 +169,9 @@ class Attachment:
     def take(self, delivery: Delivery) -> bool:
         """A message about fragments, a cut or the end; False: of another kind."""
         message, core = delivery.message, self.core
-        if isinstance(message, Fragment):
+        if take_exact(self.lacking, message):
+            self.exact |= delivery.payload
+        elif isinstance(message, Fragment):
             core.on_fragment(message, delivery.payload)
             self._extra_came[message.fragment] = message.payload.extra
         elif isinstance(message, Pull):
@@ -187,6 +192,8 @@ class Attachment:
             self.stay_s = delivery.arrived_s
         elif isinstance(message, Released):
             self.is_released, self.has_final_weights = True, message.together
+            if isinstance(self.link, DownloadingLink):
+                self.lacking = self.lacking or dict(enumerate(message.lacks))
             if message.stopped:
                 log.warning("%s (%s)", RUN_STOPPED, self.finish_reason or "no reason is known")
             reach("learner.released")
@@ -321,7 +328,7 @@ class Attachment:
         for fragment in range(self.core.num_fragments):
             came = self._came_last(fragment)  # if none did, the module has what came before
             found |= came or self.values.read_whole(fragment)
-        return found
+        return found | self.exact
 
 
 class CutOrders:

@@ -1,7 +1,7 @@
 """A learner's own checkpoints: what ours add to Lightning's, and going on from one.
 
-Random states, the position in the data, whose folder it is, and the
-directories that sharded learners write instead of files. Importing it imports no Lightning.
+Random states, the position in the data, and the directories that sharded learners write instead of
+files. Importing it imports no Lightning.
 """
 
 from __future__ import annotations
@@ -10,10 +10,8 @@ import contextlib
 import inspect
 import io
 import logging
-import os
 import random
 import shutil
-import time
 import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
@@ -27,17 +25,15 @@ import torch
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL
-from dd_lightning.scheduler import RUN_CONFIG
 
 log = logging.getLogger(__name__)
 META = "meta.pt"  # Lightning's: all but weights and optimizer state
 BEFORE = ".before"
-OWNER_FILE = "learner.txt"  # beside checkpoints: whose they are
-OWNER_S = 1.0  # at most, for whoever made the file to have written it
 CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
-STATE_VERSION = 3  # 2 has no kept work in a cut; in 1, `start_step` is fixed, without `first_step`
+# 3 has no `peak_rate`, 2 has no kept work in a cut, and 1 has a fixed `start_step`, no `first_step`
+STATE_VERSION = 4
 
 # --------------------------------------------------------------------- random states
 
@@ -129,15 +125,16 @@ def replaced(path: Path, leads: bool, barrier: Callable[[str], None]) -> Iterato
     yield partial
     barrier("dd_lightning.checkpoint_written")
     if leads:
-        _remove(before)
+        remove(before)
         if path.exists():
             path.rename(before)
         partial.rename(path)
-        _remove(before)
+        remove(before)
     barrier("dd_lightning.checkpoint_replaced")
 
 
-def _remove(path: Path) -> None:
+def remove(path: Path) -> None:
+    """Delete a checkpoint, whether it is a file or a directory."""
     if path.is_dir():
         shutil.rmtree(path)
     else:
@@ -190,126 +187,6 @@ def numbered(state: dict[str, Any]) -> dict[str, Any]:
         groups.append({**group, "params": [numbers[name] for name in group["params"]]})
     states = {numbers[name]: values for name, values in state.get("state", {}).items()}
     return {"state": states, "param_groups": groups}
-
-
-# --------------------------------------------------------------------- whose folder it is
-
-
-def without_folder(trainer: Any) -> tuple[Any, ...]:
-    """The checkpoint callbacks whose folder Lightning is going to choose; call it before setup."""
-    return tuple(c for c in trainer.checkpoint_callbacks if getattr(c, "dirpath", "") is None)
-
-
-def number_logs(trainer: Any) -> None:
-    """Give each logger that numbers its folders one that nobody has. Processes that start together
-    find the same next `version_N`, and would write into one."""
-    from dd_lightning.learner.lightning import CSVLogger, TensorBoardLogger
-
-    for logger in trainer.loggers:
-        numbers = isinstance(logger, CSVLogger | TensorBoardLogger) and logger._version is None
-        while numbers and "://" not in str(logger.root_dir):
-            try:
-                (Path(logger.root_dir) / f"version_{logger.version}").mkdir(parents=True)
-                break
-            except FileExistsError:
-                logger._version = None  # it looks again
-
-
-def folder_name(learner: str) -> str:
-    """A learner's id as one part of a path: separators and names of dots alone are escaped."""
-    name = learner.replace("%", "%25").replace("/", "%2F").replace("\\", "%5C")
-    return name if name.strip(".") else name.replace(".", "%2E")
-
-
-def choose_folders(trainer: Any, learner: str, without_folder: tuple[Any, ...]) -> None:
-    """Without a logger Lightning gives every process ROOT/checkpoints. The first learner keeps it,
-    and each other one gets a folder inside it. Call it before Lightning chooses.
-
-    Not so with `save_last`, for `ckpt_path="last"` may then find another learner's file: `claim`
-    refuses that, except under `dd-lightning run`, whose learners cannot have other roots.
-    """
-    root = trainer.default_root_dir
-    if trainer.loggers or trainer.fast_dev_run or "://" in str(root):
-        return
-    shared = Path(root) / "checkpoints"
-    for callback in without_folder:
-        if getattr(callback, "save_last", False) and RUN_CONFIG not in os.environ:
-            continue
-        if _writes(callback) and _owner(shared / OWNER_FILE, learner) not in ("", learner):
-            callback.dirpath = str(_inside(shared.absolute(), learner))
-
-
-def own_last(path: Any, learner: str) -> Any:
-    """`ckpt_path="last"` is looked up before a learner has its folder: its own, if it has one."""
-    found = Path(path)
-    own = _inside(found.parent, learner) / found.name
-    return str(own) if found.name.startswith("last") and own.exists() else path
-
-
-def _inside(folder: Path, learner: str) -> Path:
-    return folder / f"learner-{folder_name(learner)}"
-
-
-def own_folder(folder: Path, learner: str) -> Path:
-    """The folder, which is marked as this learner's; or one inside it, if it is another's."""
-    is_own = _owner(folder / OWNER_FILE, learner) in ("", learner)
-    return folder if is_own else _inside(folder, learner)
-
-
-def _writes(callback: Any) -> bool:
-    return getattr(callback, "save_top_k", 0) != 0 or bool(getattr(callback, "save_last", False))
-
-
-def claim(trainer: Any, learner: str, chosen_by_lightning: tuple[Any, ...]) -> None:
-    """Mark the folders that this learner's ModelCheckpoints write to as its own.
-
-    Where Lightning chose one for two learners, as with a logger of a fixed version, the second
-    writes into a folder inside it, with a warning.
-
-    Raises:
-        ValueError: a folder that was given, or one without a logger (where `ckpt_path="last"` looks
-            for files), is another learner's, whose files it would overwrite.
-    """
-    for callback in trainer.checkpoint_callbacks:
-        folder = getattr(callback, "dirpath", None)
-        if folder is None or not _writes(callback) or "://" in str(folder) or trainer.fast_dev_run:
-            continue
-        owner = _owner(Path(folder) / OWNER_FILE, learner)
-        if owner in ("", learner):
-            for left in Path(folder).glob(f"*.ckpt*{PARTIAL}"):  # by a process that was killed
-                with contextlib.suppress(FileNotFoundError):  # another rank was faster
-                    _remove(left)
-            continue
-        if callback not in chosen_by_lightning or not trainer.loggers:
-            raise SettingError(
-                f"ModelCheckpoint of learner {learner!r} would write into {folder}, which holds "
-                f"the checkpoints of learner {owner!r}. Give each learner its own, "
-                f'Trainer(default_root_dir="learners/{learner}") or ModelCheckpoint(dirpath=...); '
-                f"if that learner is gone for good, delete {Path(folder) / OWNER_FILE}."
-            )
-        callback.dirpath = str(_inside(Path(folder), learner))
-        warnings.warn(
-            f"learner {owner!r} writes its checkpoints into {folder}, so those of {learner!r} go "
-            f"to {callback.dirpath}: give each learner a default_root_dir of its own.",
-            stacklevel=2,
-        )
-
-
-def _owner(mark: Path, learner: str) -> str:
-    """Whose folder it is; ours from now on, if it was nobody's."""
-    mark.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        with mark.open("x") as file:
-            file.write(learner)
-        return learner
-    except FileExistsError:
-        deadline = time.monotonic() + OWNER_S
-    while not (owner := mark.read_text()) and time.monotonic() < deadline:
-        time.sleep(0.01)  # it is being written
-    return owner
-
-
-# --------------------------------------------------------------------- schedulers
 
 
 # --------------------------------------------------------------------- our part of a checkpoint

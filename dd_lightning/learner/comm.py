@@ -387,7 +387,7 @@ class CommThread(Comm):
     def _run(self) -> None:
         try:
             self.staging.claim_device()
-            while not self._stop.is_set():
+            while not (self._stop.is_set() or self.failed):
                 self._connect_if_due()
                 if self.channel is None:
                     until_dial_s = max(0.0, self.dial_at_s - self.now())

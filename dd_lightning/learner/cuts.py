@@ -26,11 +26,13 @@ from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, local_path, replacing
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META, folder_name
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META
+from dd_lightning.learner.folders import folder_name
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.learner import Learner
-from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
+from dd_lightning.learner.lightning import LightningModule, Trainer
 from dd_lightning.learner.shards import is_dtensor, local_part, place_of
+from dd_lightning.learner.trainer_loops import UncopiedCallback
 from dd_lightning.learner.transfers import BackgroundCopy
 from dd_lightning.protocol import CutTaken
 
@@ -176,7 +178,7 @@ class ShardFiles:
         partial.rename(path)
 
 
-class CutRecorder(Callback):
+class CutRecorder(UncopiedCallback):
     """Comes after the user's callbacks at the end of each batch, where Lightning's loops are sound
     to resume from. What the module's own `on_train_batch_end` does comes later and is not in it.
 

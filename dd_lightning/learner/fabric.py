@@ -17,7 +17,6 @@ import sys
 import types
 import warnings
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -27,9 +26,11 @@ from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, own_folder
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.slots import ask_slot
+from dd_lightning.learner.data.splits import length_of
+from dd_lightning.learner.folders import path_to_load, path_to_save
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.optimizers import parameter_ids
 from dd_lightning.learner.options import Options
@@ -107,6 +108,7 @@ class FabricStrategy:
         self._modules: list[nn.Module] = []  # as the inner strategy has wrapped them
         self._optimizers: list[Optimizer] = []
         self._schedulers: list[Any] = []
+        self._loaders: list[Any] = []  # that were set up before the training began
         self._stepped: list[Optimizer] = []  # since the last boundary
         self._batch: Any = None  # inputs of the first forward pass since the last backward pass
         self._passes_in_step: int | None = None  # backward passes, while a closure may run
@@ -116,9 +118,15 @@ class FabricStrategy:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the strategy for spawned ranks by its two base classes.
 
-        Its own class is made at runtime, so pickle cannot name it.
+        Its own class is made at runtime, so pickle cannot name it. Once a module is set up, the
+        pickle is for a loader's worker or a file, and leaves out what is trained.
         """
-        return _bare, type(self).__bases__, vars(self)
+        state = dict(vars(self))
+        if self._modules:
+            lists = ("_modules", "_optimizers", "_schedulers", "_stepped", "_loaders")
+            state |= {name: [] for name in lists} | {"options": self.options.for_copies()}
+            state |= dict.fromkeys(("_learner", "_restored", "_batch"))
+        return _bare, type(self).__bases__, state
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         """Copy the strategy, or return it as it is once a module is set up.
@@ -178,14 +186,14 @@ class FabricStrategy:
         self.__class__ = _combined(type(self).__bases__[0], kind)
         vars(self).update(vars(single))
 
-    def add_scheduler(self, scheduler: Any) -> None:
+    def add_scheduler(self, scheduler: Any, begins_at: int | None = None) -> None:
         """Make a scheduler follow the run. Call this before the scheduler's first step.
 
         It is for schedulers that were not given to `fabric.setup`, which takes none in Lightning
-        2.5.
+        2.5. `begins_at` is as in `Learner.use`.
         """
         self._schedulers.append(scheduler)
-        self._add_optimizers()
+        self._add_optimizers(begins_at=begins_at)
 
     def setup_module_and_optimizers(
         self, module: nn.Module, optimizers: list[Optimizer], scheduler: Any = None
@@ -211,7 +219,7 @@ class FabricStrategy:
         self._add_optimizers(optimizer)
         return optimizer
 
-    def _add_optimizers(self, *optimizers: Optimizer) -> None:
+    def _add_optimizers(self, *optimizers: Optimizer, begins_at: int | None = None) -> None:
         """Register optimizers.
 
         During training, a new one replaces those that share its parameters.
@@ -229,7 +237,7 @@ class FabricStrategy:
         old = [one for one in self._optimizers if not taken.isdisjoint(parameter_ids(one))]
         self._optimizers = [one for one in self._optimizers if one not in old] + new
         self._schedulers = [one for one in self._schedulers if _optimizer_of(one) not in old]
-        learner.use(self._optimizers, self._schedulers)
+        learner.use(self._optimizers, self._schedulers, begins_at=begins_at)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Set up a loader, and divide it under `data="shard"`.
@@ -241,6 +249,8 @@ class FabricStrategy:
             dataloader = slot.shard(dataloader)
         loader = self._inner.process_dataloader(dataloader)
         kind = type(loader)
+        if self._learner is None or not self._learner.own_steps:
+            self._loaders.append(loader)
 
         def iterate(loader: Any) -> Iterator[Any]:
             if self._trained and not (self._learner is not None and self._learner.has_finished):
@@ -318,6 +328,9 @@ class FabricStrategy:
             learner.join()
             self._plan(learner)
             learner.start()
+        if len(self._loaders) > 1:  # the longest is for training
+            learner.data_report.hold_out(sorted(self._loaders, key=length_of)[-2])
+        self._loaders = []
         learner.resume()
 
     def _plan(self, learner: Learner) -> None:
@@ -404,14 +417,8 @@ class FabricStrategy:
         learner = self._learner
         if learner is not None and _has_optimizer(state):
             state = state | {CHECKPOINT_KEY: learner.state_dict()}
-        folder, name = Path(path).parent, self.options.identity.learner
-        is_local = "://" not in str(path)
-        if is_local and self._inner.is_global_zero and own_folder(folder, name) != folder:
-            warnings.warn(
-                f"another learner saves into the folder {folder} too, and files of one name "
-                "overwrite each other: give each learner its own, by os.environ['DD_LEARNER'].",
-                stacklevel=2,
-            )
+        if self._inner.is_global_zero:  # sharded strategies take rank 0's path
+            path = path_to_save(path, self.options.identity.learner)
         self._inner.save_checkpoint(path, state, *args, **kwargs)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -428,6 +435,7 @@ class FabricStrategy:
                     "allowed: before the first forward pass, and before `done` or `steps` is read."
                 )
             learner.end()
+        path = path_to_load(path, self.options.identity.learner)
         rest = self._inner.load_checkpoint(path, state, *args, **kwargs)
         own = rest.pop(CHECKPOINT_KEY, None)
         if learner is not None and learner.has_finished:

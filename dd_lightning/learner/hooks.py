@@ -9,6 +9,7 @@ Searches of the `Tuner` run the same loops without the Trainer's callbacks, and 
 from __future__ import annotations
 
 import functools
+import logging
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -23,10 +24,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
-from dd_lightning.learner import checkpoints
+from dd_lightning.learner import checkpoints, folders, interrupts
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
+from dd_lightning.learner.data import preparing
 from dd_lightning.learner.data.samplers import keep_order, sampler_kwargs, with_own_order
 from dd_lightning.learner.data.sharding import DataSlot, is_shard, shard_loader
 from dd_lightning.learner.data.slots import ask_slot
@@ -34,22 +36,32 @@ from dd_lightning.learner.group import Group
 from dd_lightning.learner.joining import Session
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import (
-    LambdaCallback,
     SIGTERMException,
     Strategy,
     TorchCheckpointIO,
+    Trainer,
     TrainerFn,
 )
 from dd_lightning.learner.meaning import with_datamodule
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
-from dd_lightning.learner.trainer_loops import TrainerLoops
+from dd_lightning.learner.trainer_loops import FirstCallback, TrainerLoops
+from dd_lightning.learner.wrappers import locals_of_caller
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
 
 OF_TUNER = (".lr_find_", ".scale_batch_size_")  # checkpoints by which a search is undone
+STREAM_LEFT_WHOLE = (
+    'data="shard" leaves the training stream whole, because the script has read `given_slot`. If '
+    'the script divides the stream itself, say data="seed". If it does not, read '
+    "`trainer.strategy.slot.index` instead."
+)
+
+
+def _log_global(log: Callable[..., None], name: str, *arguments: Any, **options: Any) -> None:
+    log(f"global/{name}", *arguments, **options)
 
 
 class StreamedCheckpointIO(TorchCheckpointIO):
@@ -89,10 +101,10 @@ class LearnerHooks(Strategy):
     _learner: Learner | None = None  # of the fit that runs, or of the last one
     _restored: dict[str, Any] | None = None  # our part of a checkpoint that was loaded, maybe empty
     _data_restored = False  # a LightningDataModule had a state in it
-    _without_folder: tuple[Any, ...] = ()  # checkpoint callbacks that were given no folder
+    _interrupted: tuple[dict[str, Any], int] | None = None  # the last fit's state and first step
     _only_searches = False  # this `fit` is a call of the `Tuner`, and ends with its search
     _may_join = False  # the model is made, and a checkpoint is loaded if there is one
-    _first: LambdaCallback | None = None  # the first callback, from "run-stage" on
+    _first: FirstCallback | None = None  # the first callback, from "run-stage" on
     _cuts: CutRecorder | None = None
     _taken_over: Sequence[tuple[Tensor, Tensor]] = ()  # weights, and copies of them
     _trainer_loops: TrainerLoops | None = None  # from "run-stage" on
@@ -115,6 +127,11 @@ class LearnerHooks(Strategy):
     def inner_name(self) -> str:
         """Class name of the Lightning strategy that trains inside this learner."""
         return self.inner_class.__name__
+
+    @property
+    def slot(self) -> DataSlot:
+        """This learner's part of the data, as `index` of `count`."""
+        return self._slot
 
     @property
     def given_slot(self) -> int:
@@ -169,18 +186,30 @@ class LearnerHooks(Strategy):
 
     # ------------------------------------------------------------------ beginning
 
+    def _configure_launcher(self) -> None:
+        self._place_given_callbacks()
+        super()._configure_launcher()
+
+    def _place_given_callbacks(self) -> None:
+        """Settle the checkpoint folders while the Trainer is made, because `fit` looks for
+        `ckpt_path="last"` before it calls any hook."""
+        given = locals_of_caller(Trainer)
+        if not given.get("fast_dev_run") and (callbacks := given.get("callbacks")):
+            callbacks = callbacks if isinstance(callbacks, Sequence) else [callbacks]
+            folders.place_callbacks(callbacks, self.identity.learner)
+
     def setup_environment(self) -> None:
-        """Choose folders for logs, and remember which checkpoint callbacks were given none, before
-        Lightning chooses."""
+        """Keep copies of the script from each other's logs, checkpoints and half-made data."""
         if type(self.checkpoint_io) is TorchCheckpointIO:  # not the user's choice
             self.checkpoint_io = StreamedCheckpointIO()
-        self._without_folder = checkpoints.without_folder(self._trainer)
         self._only_searches = any(getattr(c, "_early_exit", False) for c in self._trainer.callbacks)
         super().setup_environment()
         if self.global_rank == 0:
-            checkpoints.number_logs(self._trainer)
-        if self._is_fitting:
-            checkpoints.choose_folders(self._trainer, self.identity.learner, self._without_folder)
+            folders.number_logs(self._trainer)
+        if self._is_fitting and not self._trainer.fast_dev_run:
+            folders.place_default_callbacks(self._trainer, self.identity.learner)
+        for owner in (self._trainer.datamodule, self.lightning_module):
+            preparing.guard_hook(owner)
 
     def model_to_device(self) -> None:
         """From here on the learner joins as soon as somebody needs its data slot."""
@@ -192,7 +221,10 @@ class LearnerHooks(Strategy):
         super().barrier(name)
         if self._first is not None:
             return
-        if name == checkpoints.ALL_LOADED and self._restored and self._is_fitting:
+        if name == "pre_setup":
+            for owner in (self._trainer.datamodule, self.lightning_module):
+                preparing.release_hook(owner)
+        elif name == checkpoints.ALL_LOADED and self._restored and self._is_fitting:
             ranks = getattr(self, "world_size", 1)
             checkpoints.begin_rng(self._restored, self.global_rank, ranks)
             if self._session is not None and "rng" in self._restored:  # it has joined early
@@ -206,7 +238,7 @@ class LearnerHooks(Strategy):
         if self._only_searches:
             return DataSlot(0, 1)
         if self._session is None and not (self._may_join and self._is_fitting):
-            if self._learner is not None and self._learner.has_finished:
+            if self._learner is not None and self._learner.has_left:
                 return self._learner.slot
             return ask_slot(self.options, self.runtime)
         self._join()
@@ -216,7 +248,8 @@ class LearnerHooks(Strategy):
         if self._session is not None:
             return
         trainer, module = self._trainer, self._trainer.lightning_module
-        checkpoints.claim(trainer, self.identity.learner, self._without_folder)
+        if not trainer.fast_dev_run:
+            folders.claim(trainer, self.identity.learner)
         scaler = getattr(self.precision_plugin, "scaler", None)
         adapter = TrainerAdapter(
             with_datamodule(self.options, module, trainer.datamodule),
@@ -237,6 +270,8 @@ class LearnerHooks(Strategy):
             module, self.optimizers, max_steps=max_steps, scaler=scaler, adapter=adapter
         )
         learner.restored, learner.has_checkpoint = self._restored or {}, self._restored is not None
+        if self._interrupted is not None and self._restored is None:
+            learner.restored, learner.was_interrupted = self._interrupted[0], True
         if max_steps is None and trainer.max_epochs != -1:
             learner.count_own_steps()
         learner.join()
@@ -248,24 +283,25 @@ class LearnerHooks(Strategy):
         trainer, learner = self._trainer, self._joined
         learner.adapter.root = self.model
         learner.adapter.stop.listen()
+        first_step = 0 if learner.own_steps else trainer.global_step
+        if learner.was_interrupted and self._interrupted is not None:
+            first_step = self._interrupted[1]
         self._trainer_loops = TrainerLoops(
-            trainer, learner, lambda: self._is_training, self._after_batch
+            trainer, learner, first_step, lambda: self._is_training, self._after_batch
         )
         # a loader that was made to count steps, or for a search, is of no use: it is made anew
         trainer.fit_loop._combined_loader = None
-        self._first = LambdaCallback(
+        self._first = FirstCallback(
             on_train_start=lambda *_: learner.streams.make_common(),
             on_train_batch_start=lambda *_: self._start_before_hooks(),
             on_train_epoch_end=lambda *_: self._hand_in() if self._is_last_step else None,
-            on_train_end=lambda *_: self._hand_in(),
+            on_train_end=lambda *_: self._end_training(),
         )
         shards = None
         if learner.group is not None and self.restore_checkpoint_after_setup:
             shards = ShardFiles(learner.group, getattr(self, "state_in_place", None))
         self._cuts = CutRecorder(learner, None if self._automatic else self._boundary, shards)
         trainer.callbacks = [self._first, *trainer.callbacks, self._cuts]
-        loop = trainer.fit_loop.epoch_loop.val_loop
-        loop.run = functools.partial(self._validate, loop.run)
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
@@ -294,12 +330,15 @@ class LearnerHooks(Strategy):
                 dataloader = with_own_order(dataloader, self.distributed_sampler_kwargs)
         if self._is_training and self._trainer.training:
             self._joined.reseed(dataloader)
+        elif self._is_training:
+            self._joined.data_report.hold_out(dataloader)
         return super().process_dataloader(dataloader)
 
     def _shard(self, loader: object) -> object:
         if not isinstance(loader, DataLoader):
             return loader
         if isinstance(loader.dataset, IterableDataset) and not self._divides_streams:
+            logging.getLogger(__name__).warning(STREAM_LEFT_WHOLE)
             return loader
         slot = self._joined.slot
         ranks = self.distributed_sampler_kwargs["num_replicas"] // slot.count
@@ -328,7 +367,7 @@ class LearnerHooks(Strategy):
                 self._joined.pause()
             return
         trainer, learner = self._trainer, self._joined
-        if learner.restored:
+        if self._restored:
             checkpoints.go_on(learner.restored, trainer, self._data_restored)
         learner.streams.make_own()
         plan = self._loops.plan
@@ -336,6 +375,7 @@ class LearnerHooks(Strategy):
             steps = plan.steps_of(trainer.max_epochs)
             if steps < (learner.max_steps or math.inf):  # its epochs end first
                 learner.count_own_steps()
+                learner.data_report.steps = steps
                 if learner.first_step:  # it ends with the others
                     learner.max_steps = steps
         self._stop_if_done()
@@ -417,6 +457,7 @@ class LearnerHooks(Strategy):
             self._stop_if_done()
         elif not (self._is_last_step and self._joined.holds_other_weights()):
             self._boundary()
+        self._loops.catch_up_with_last_step()
 
     def _boundary(self) -> None:
         self._joined.boundary()
@@ -434,6 +475,7 @@ class LearnerHooks(Strategy):
         """Lightning's validation loop, with all its hooks: these may swap other weights in."""
         if not self._is_training or self._trainer.sanity_checking:
             return run()
+        self._loops.has_validated = True
         with self._joined.paused():
             if self.validate_global and self._joined.counter is not None:
                 self._validate_global(run)
@@ -452,12 +494,8 @@ class LearnerHooks(Strategy):
         assert session is not None  # it trains
         module = trainer.lightning_module
         callbacks, log = trainer.callbacks, module.log
-
-        def log_global(name: str, *arguments: Any, **options: Any) -> None:
-            log(f"global/{name}", *arguments, **options)
-
         session.swap_theta()
-        trainer.callbacks, module.log = [], log_global
+        trainer.callbacks, module.log = [], functools.partial(_log_global, log)
         try:
             run()
         finally:
@@ -491,6 +529,11 @@ class LearnerHooks(Strategy):
         is_short = self._trainer.should_stop or learner.bound == BY_STEPS
         learner.finish(is_short and not self._loops.has_ended)
 
+    def _end_training(self) -> None:
+        self._hand_in()
+        if self._loops.last_step is not None:
+            self._loops.last_step.save(by_epochs=True)
+
     def on_train_end(self) -> None:
         super().on_train_end()
         if self._is_training:
@@ -517,10 +560,13 @@ class LearnerHooks(Strategy):
         if self._cuts is not None:
             trainer, ours = self._trainer, (self._first, self._cuts)
             trainer.callbacks = [one for one in trainer.callbacks if one not in ours]
-            vars(trainer.fit_loop.epoch_loop.val_loop).pop("run", None)
             self._cuts.close()
         if self._trainer_loops is not None:
             self._trainer_loops.release()
+            self._interrupted = None
+            if error is not None and self._joined.own_steps and not self._joined.has_finished:
+                state = interrupts.in_any_run(self._joined.position())
+                self._interrupted = state, self._trainer_loops.first_step
         self._first = self._cuts = self._restored = self._trainer_loops = None
         self._may_join, self._taken_over = False, ()
         if self._learner is not None:
@@ -540,6 +586,8 @@ class LearnerHooks(Strategy):
                 state["step"] += 1  # its boundary comes after the hooks of this batch
             state |= self._joined.schedule_state()
             checkpoint[checkpoints.CHECKPOINT_KEY] = state | {"release": __version__}
+        if session is not None and session.config.learners != 1:
+            filepath = self._own_path(filepath)
         reach("learner.checkpoint_begun")
         if self._writes_folder:
             path = Path(self.broadcast(filepath))
@@ -551,6 +599,13 @@ class LearnerHooks(Strategy):
         if session is not None:
             session.checkpointed()
 
+    def _own_path(self, path: Any) -> Any:
+        """Return where to save during a fit. Callbacks' folders are this learner's already."""
+        settled = (getattr(one, "dirpath", None) for one in self._trainer.checkpoint_callbacks)
+        if not self.is_global_zero or any(Path(path).is_relative_to(one) for one in settled if one):
+            return path
+        return folders.path_to_save(path, self.identity.learner)
+
     def load_checkpoint(
         self, checkpoint_path: Any, weights_only: bool | None = None
     ) -> dict[str, Any]:
@@ -559,7 +614,7 @@ class LearnerHooks(Strategy):
             return checkpoints.read_with(super().load_checkpoint, checkpoint_path, weights_only)
         if self.ckpt_weights_only is not None:
             weights_only = self.ckpt_weights_only
-        checkpoint_path = checkpoints.own_last(checkpoint_path, self.identity.learner)
+        checkpoint_path = folders.path_to_load(checkpoint_path, self.identity.learner)
         read = super().load_checkpoint
         if checkpoints.is_distributed(checkpoint_path) and not self.restore_checkpoint_after_setup:
             read = checkpoints.load_in_one
@@ -571,9 +626,14 @@ class LearnerHooks(Strategy):
     # ------------------------------------------------------------------ pieces
 
     def __getstate__(self) -> dict[str, Any]:
-        """Without threads and sockets."""
-        gone = ("_learner", "_cuts", "_first", "_trainer_loops")
-        return {name: value for name, value in self.__dict__.items() if name not in gone}
+        """Return the state for a copy, such as a loader's spawned worker gets with the module."""
+        gone = ("_cuts", "_first", "_trainer_loops", "_taken_over", "_may_join", "_restored")
+        state = {name: one for name, one in super().__getstate__().items() if name not in gone}
+        if self._learner is not None:
+            state |= {"options": self.options.for_copies(), "runtime": None}
+            if self._session is None and not self._learner.has_left:  # it could not join
+                del state["_learner"]
+        return state
 
     @property
     def _trainer(self) -> Any:

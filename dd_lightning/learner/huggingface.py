@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
 import logging
 from collections.abc import Callable
 from pathlib import Path
@@ -17,14 +16,16 @@ from transformers import Trainer, TrainerCallback
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, OWNER_FILE, own_folder
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.sharding import is_shard, shard_dataset
 from dd_lightning.learner.data.slots import ask_slot
+from dd_lightning.learner.folders import OWNER_FILE, own_folder
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
+from dd_lightning.learner.wrappers import UncopiedHook, locals_of_caller
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,12 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._learner: Learner | None = None
         self._is_divided = False  # the training data
         self._hook: RemovableHandle | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, such as a loader's spawned worker gets with the Trainer."""
+        if self._learner is None:
+            return vars(self)
+        return vars(self) | {"options": self.options.for_copies(), "_hook": None}
 
     @property
     def learner(self) -> Learner:
@@ -131,7 +138,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
                 "to itself, which would overwrite every merge. Use DDP, or FSDP under Fabric."
             )
         self._choose_folder(args)  # of a callback that was added later
-        model, former = parts["model"], self._learner
+        model = parts["model"]
         learner = self._learner = Learner(
             model,
             parts["optimizer"],
@@ -142,19 +149,20 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         )
         if args.max_steps <= 0:
             learner.count_own_steps()
+            learner.data_report.steps = state.max_steps
         if state.global_step:
             own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})
             learner.load_state_dict(own)
-        # `train` has raised, and is called again (as `auto_find_batch_size` does)
-        learner.join(takeover=former is not None and former.session is not None)
-        if former is not None:
-            former.leave(says_goodbye=False)
-        if learner.restored.get("learner") == self.options.identity.learner:
+        learner.join()
+        if state.global_step and learner.restored.get("learner") == self.options.identity.learner:
             # the Trainer restores the random states that go with this seed
             learner.streams.keep(own.get("seed"))
         at_end_of_script(learner.leave)  # the Trainer tells its callbacks of no exception
         learner.has_own_part = self._is_divided
         learner.reseed(parts["train_dataloader"])
+        learner.data_report.hold_out(
+            getattr(locals_of_caller(Trainer).get("self"), "eval_dataset", None)
+        )
         self._stop_watching()
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
@@ -165,7 +173,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             return
         learner.resume()
         self._stop_watching()
-        self._hook = model.register_forward_pre_hook(self._count, with_kwargs=True)
+        self._hook = model.register_forward_pre_hook(UncopiedHook(self._count), with_kwargs=True)
 
     @torch.compiler.disable
     def _count(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -191,6 +199,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             control.should_save |= args.save_strategy == "steps"  # as after its own last step
             if args.eval_strategy == "steps" and args.eval_delay <= learner.steps:
                 control.should_evaluate = True
+            if args.logging_strategy == "steps" and not state.max_steps % state.logging_steps:
+                control.should_log = True
         self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
@@ -234,9 +244,6 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
 def _calling_trainer() -> Any:
     """Find the Trainer in the call stack, since callbacks are given only its parts."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
-            return trainer
-        frame = frame.f_back
+    if (trainer := locals_of_caller(Trainer).get("self")) is not None:
+        return trainer
     raise SettingError('data="shard" needs a transformers.Trainer to call this callback.')

@@ -27,6 +27,7 @@ from dd_lightning.learner.session import LearnerSession
 from dd_lightning.learner.values import GroupValues, ModelValues
 from dd_lightning.pretrained_files import pack
 from dd_lightning.protocol import CutLink, Join, LearnerLink, StateLink, join_of_cut
+from dd_lightning.protocol.last_download import DownloadingLink
 from dd_lightning.protocol.model_files import FilesLink
 from dd_lightning.transport import each_syncer
 from dd_lightning.version import __version__
@@ -112,7 +113,8 @@ class Joining:
     ) -> Attachment:
         """Make the attachment to the syncer at this address, without connecting yet."""
         options, states = self.adapter.options, StateLink(join.wants_state)
-        link = LearnerLink(
+        # a simulated or replayed learner has no script that could ask for the global weights
+        link = (LearnerLink if self.adapter.runtime else DownloadingLink)(
             join,
             now=self._runtime.now(),
             address=address,

@@ -19,69 +19,52 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner import checkpoints
+from dd_lightning.learner import checkpoints, interrupts
 from dd_lightning.learner.adapter import Adapter
-from dd_lightning.learner.checks.base import Check, Closure, Training, warn
+from dd_lightning.learner.checks.base import Check, Closure, Training
 from dd_lightning.learner.checks.first_pass import FirstPass
+from dd_lightning.learner.checks.first_weights import replacement_remark, sample_weights
 from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
 from dd_lightning.learner.checks.outsiders import Outsiders
 from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, NEW_MODEL, Finished
+from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.unsaved import Unsaved
-from dd_lightning.learner.counting import BatchDigest, StepCounter, TokenCounter, batch_of
-from dd_lightning.learner.data.epochs import epoch_remark
+from dd_lightning.learner.counting import StepCounter, TokenCounter
 from dd_lightning.learner.data.randomness import RandomStreams
+from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
+from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.joining import Joining, Session
-from dd_lightning.learner.optimizers import reset_state, take_last_stepped
+from dd_lightning.learner.last_download import LastDownload
 from dd_lightning.learner.options import Options
-from dd_lightning.learner.rates import StepRates
-from dd_lightning.learner.schedulers import Schedule, WatchedSchedule
-from dd_lightning.learner.schedules import Schedules
+from dd_lightning.learner.pacing import Pacing
 from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.copies import following
 from dd_lightning.learner.state.entries import stepped_by, stepping
 from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated, quiet_on_sigterm
-from dd_lightning.learner.wrappers import UncopiedHook, unwrapped
+from dd_lightning.learner.wrappers import unwrapped
 from dd_lightning.protocol import (
     MOST_REMARK_CHARACTERS,
     STOPPED_EARLY,
-    FirstBatches,
-    Message,
     Remark,
     Welcome,
 )
-from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)
 
 CHECKS = (Outsiders, Unsaved, FirstPass, Uploaded)  # on rank 0
-UNCOUNTED = (
-    "the optimizer steps without a call of the model itself (only of its parts or methods?), so "
-    "no inputs are seen, and each such step counts as one token. Where learners differ in their "
-    "batch sizes, compute the loss through `model(...)`."
-)
 IDLE = (
     "the run has ended, but this learner's loop goes on, since it counts its own steps. These "
     "change nothing: end the loop when `learner.done`."
 )
-NEVER_STEPPED = (
-    "this learner saw batches but no step of its optimizer, so none of its training is merged. "
-    "Give it the optimizer whose `step()` is called: of a wrapper such as SAM, the inner one."
-)
-UNKNOWN_OPTIMIZER = (
-    "the model is trained by an optimizer ({name}) that the learner does not know, so these steps "
-    "are neither counted nor merged. Hand a new optimizer over: by `learner.use(optimizer, "
-    "scheduler)`, by `fabric.setup_optimizers`, or in `trainer.optimizers`. Of a wrapper such as "
-    "SAM, give the inner one."
-)
-MOST_UNKNOWN = 50  # steps of such an optimizer in a row; fewer may be an inner loop
+A_COPY = "this is a copy of a learner. Only the original takes part in the run."
 NOT_REPEATED = (
     "its loop has ended at step {position} of {length} after a rollback, so the other steps are "
     "missing from its training. A loop repeats undone steps if only `max_steps` or `learner.done` "
@@ -89,7 +72,7 @@ NOT_REPEATED = (
 )
 
 
-class Learner:
+class Learner(Pacing):
     """Makes a training loop one learner of a Decoupled DiLoCo run::
 
         with Learner(model, optimizer, max_steps=300) as learner:
@@ -132,6 +115,8 @@ class Learner:
             tokenizer: a tokenizer or processor of transformers, to be compared and exported.
             meaning: further values by name in which all learners must agree, such as labels.
             may_differ: fields in which this one may differ from the run; default: DD_MAY_DIFFER.
+            sets_rates: True says that the script computes its learning rates from `steps`, which
+                switches off the warning about rates that are set by hand.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -152,43 +137,42 @@ class Learner:
         if max_steps is not None and (not isinstance(max_steps, int) or max_steps < 1):
             raise SettingError(f"max_steps is {max_steps!r}; allowed: an integer above 0, or None.")
         adapter = adapter or door
-        self.adapter = self.door = adapter or Adapter.of(model, Options.of(**options))
-        self.model, self.max_steps = model, max_steps
-        self.optimizers: Sequence[Any] = _several(optimizer)
-        self.session: Session | None = None  # from `join` to `leave`
-        self.group: Group | None = None  # the ranks of this learner, where it has a process group
+        self.door = adapter or Adapter.of(model, Options.of(**options))
+        super().__init__(self.door, _several(optimizer), _several(scheduler), max_steps)
+        self.model, self._bare, self._scaler = model, unwrapped(model), scaler
         self.counter: StepCounter | None = None  # from `start` to `leave`
-        self.streams = RandomStreams()
-        self._block = contextlib.ExitStack()
+        self.streams, self.data_report = RandomStreams(), DataReport()
         self.trail = Trail(())  # of the trained weights, from `start` on
-        self.restored: dict[str, Any] = {}  # this learner's part of the checkpoint that was loaded
-        self.has_checkpoint = False  # one was loaded, with such a part or without
-        self.has_finished = False
-        self.first_step = 0  # of the schedule; above 0 in a learner that joined late
-        self.own_steps = 0  # that it has made itself, over all restarts
-        self.bound = "" if max_steps is None else BY_STEPS  # what ends the loop
-        self._rates: StepRates | None = None  # from `start` on
-        self._idle_steps = 0  # that the loop has made after the run's end
-        self._bare = unwrapped(model)
-        self._module = self._named(self._bare)
-        self.schedulers, self._scaler = _several(scheduler), scaler
-        self._earlier: Finished | None = None  # a training of this process in the same run
-        self._digest = BatchDigest()
         self.has_own_part: bool | None = None  # of the data; None: no training loader was seen
-        self._has_told_epoch = False
+        self._module = self._named(self._bare)
+        self._block = contextlib.ExitStack()
+        self._earlier: Finished | None = None  # a training of this process in the same run
+        self._step_watch = StepWatch(self._module, self._warn)
         self._checks: list[Check] = []  # from `start` to `leave`
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
-        self._watch: RemovableHandle | None = None
         self._is_plain = adapter is None
-        self._has_uncounted = self._has_stepped = False
-        self._skipped = 0
+        self._cannot_join = ""  # the reason, in a copy or in a learner that was replaced
         self._generation = 0  # of its connection, at the last step
-        self._unknown: list[str] = []  # a name for each step of an unknown optimizer, in a row
         self._inner: InnerState | None = None  # from `start` on
-        self._global: Mapping[str, Tensor] = {}  # the global weights at the end, on rank 0
+        self._global: LastDownload | None = None  # from `finish` on
         self._last_state: dict[str, Any] = {}
         self._last_welcome: Welcome | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, such as a loader's worker gets with the script's objects.
+
+        The copy of a learner that has joined knows its position and data slot, and cannot train.
+        """
+        welcome = self._last_welcome if self.session is None else self.session.welcome
+        if welcome is None:
+            return vars(self)
+        adapter = Adapter(self.adapter.options.for_copies(), self.adapter.name)
+        other = Learner(nn.Module(), [], max_steps=self.max_steps, adapter=adapter)
+        other._last_state, other._last_welcome = self.position(), welcome
+        other.own_steps, other.has_finished = self.own_steps, self.has_finished
+        other._cannot_join = A_COPY
+        return vars(other) | {"_step_watch": None}
 
     # ------------------------------------------------------------------ a loop of one's own
 
@@ -197,7 +181,7 @@ class Learner:
         if self.adapter.options.data != "shard":  # else `prepare` comes before the first batch
             self.streams.make_own()
         self._block.enter_context(self.streams.common_splits())
-        self._watch_forward()
+        self.data_report.watch(self.model, self.start)
         return self
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
@@ -209,6 +193,8 @@ class Learner:
         """Whether to stop: `max_steps` are made, or the run was told to end."""
         if self.has_finished:
             return True
+        if self.has_left:
+            return 0 < (self.max_steps or 0) <= self.steps
         self.start()
         return self.is_done_at(self._joined.steps)
 
@@ -216,7 +202,7 @@ class Learner:
     def steps(self) -> int:
         """The position in the schedule, from which to compute a rate. It follows the run: it skips
         numbers in a slow or late learner, repeats them in a fast one, and falls at a rollback."""
-        if self.session is None and self._last_state:
+        if self.has_left:
             return int(self._last_state["step"] + self._last_state["start_step"])
         self.start()
         return self.read_position()
@@ -264,10 +250,20 @@ class Learner:
         if self.spare_steps:  # the others wait for its last work, whenever this loop ends
             self.finish()
 
-    def use(self, optimizer: Optimizer | Sequence[Optimizer], scheduler: Any = None) -> None:
+    def use(
+        self,
+        optimizer: Optimizer | Sequence[Optimizer],
+        scheduler: Any = None,
+        *,
+        begins_at: int | None = None,
+    ) -> None:
         """Go on with other optimizers and schedulers, as in a second phase of training.
 
         Call it before their first step, with all that the loop steps from then on.
+
+        Args:
+            begins_at: the position at which the new schedulers' first step lies; default: `steps`.
+                With the same number, learners that get here at different times have the same rates.
         """
         optimizers, schedulers = _several(optimizer), _several(scheduler)
         is_same = optimizers == list(self.optimizers)
@@ -277,7 +273,7 @@ class Learner:
         if self.counter is None or self._inner is None:
             return
         stepped, schedules = [stepping(one) for one in optimizers], self.rates.schedules
-        schedules.replace(self._as_schedules(schedules.all), stepped, *self._counts())
+        schedules.replace(self._as_schedules(schedules.all), stepped, *self._counts(), begins_at)
         if is_same:
             return
         self._joined.copies.settle()
@@ -315,6 +311,8 @@ class Learner:
         generator, as `DistributedSampler` has. Call it before iterating."""
         self.join()
         self.streams.make_own()
+        if length_of(loader) > length_of(self.data_report.training):  # others are for validation
+            self.data_report.training = loader
         self.has_own_part = self.has_own_part or is_shard(loader)
         if self._is_plain and self.adapter.options.data == "shard":
             self.has_own_part = self.has_own_part or None  # `prepare` may have been forgotten
@@ -346,7 +344,8 @@ class Learner:
             )
         whole = {checkpoints.CHECKPOINT_KEY: dict(state)}
         self.restored = checkpoints.take_out(whole, self.adapter.options.identity.learner)
-        self.has_checkpoint = True
+        self.has_checkpoint, self.was_interrupted = True, False
+        interrupts.forget_state(self.optimizers)
         if self.adapter.is_group:
             self.restored.pop("rng", None)
         checkpoints.begin_rng(self.restored, 0, 1)
@@ -361,7 +360,8 @@ class Learner:
         """Put the global weights into the model after the last step. All ranks must call this.
 
         Without this call the model keeps the learner's own weights. The global weights are the last
-        that this learner has received; other learners may still be training.
+        that this learner has received; other learners may still be training. Over a thin link
+        they are downloaded after the last step, and this call waits for them.
 
         Args:
             module: the module to load them into; default: the model that was trained.
@@ -371,13 +371,13 @@ class Learner:
         """
         if self.counter is not None:
             self.finish()
-        if not self.has_finished:
+        if self._global is None:
             raise SettingError(
                 "load_global: no fit has finished; allowed: after training. "
                 "`dd-lightning export RUN` reads the global weights of any run."
             )
         target = self._module if module is None else self._named(unwrapped(module))
-        load_shared(target, self._global, self.group)
+        load_shared(target, self._global.weights(), self.group)
         self._remember(target)
         for check in self._checks:
             check.after_finish()
@@ -392,13 +392,21 @@ class Learner:
         """
         if self.session is not None:
             return
+        if self._cannot_join:
+            raise RuntimeError(self._cannot_join)
         if self.has_finished:
             raise RuntimeError("this Learner has left its run; make a new one to train on.")
         adapter, options = self.adapter, self.adapter.options
         if adapter.is_group and self.group is None:
             self.group = Group(adapter.timeout, adapter.stop, self._module)
         adapter.stop.listen()
-        earlier = None if self.has_checkpoint else FINISHED.get(options.identity)
+        LastDownload.end_earlier(options.identity)
+        former = self._take_up_interrupted()
+        earlier = (
+            None
+            if self.has_checkpoint and not self.was_interrupted
+            else FINISHED.get(options.identity)
+        )
         trains_on = earlier is not None and earlier.module() is self._bare
         joining = Joining(
             self._module,
@@ -407,7 +415,7 @@ class Learner:
             self.restored,
             self.max_steps,
             wants_state=not (self.has_checkpoint or trains_on),
-            takeover=takeover or options.takeover,
+            takeover=takeover or options.takeover or former is not None,
             optimizers=self.optimizers,
             bound=self.bound,
         )
@@ -417,13 +425,37 @@ class Learner:
         except BaseException:
             adapter.stop.release()
             raise
+        if former is not None:  # only now, since a syncer ends when its last learner leaves
+            former.leave(says_goodbye=False)
+            former._cannot_join = interrupts.REPLACED
+        interrupts.JOINED.learners[options.identity] = self
+        interrupts.forget_state(self.optimizers)
         self._place(session, earlier)
         session.data_position = checkpoints.position_of(
             options, session.data_position, self.welcome.data_position
         )
-        self._make_streams(session)
+        name, steps = options.identity.learner, (self.first_step, session.steps)
+        is_first = self.data_slot == 0 and (name == "0" or session.config.learners == 1)
+        self.streams = RandomStreams.of_learner(
+            name, is_first, steps, "rng" in self.restored, options.own_randomness
+        )
         if self._is_plain:
-            self._watch_forward()
+            self.data_report.watch(self.model, self.start)
+
+    def _take_up_interrupted(self) -> Learner | None:
+        """Go on from where a training with the same optimizer was interrupted, if one was.
+
+        Returns:
+            The earlier learner of this script that is still in the run, if there is one.
+        """
+        former: Learner | None = interrupts.JOINED.learners.get(self.adapter.options.identity)
+        if former is not None and (former.session is None or former.has_finished):
+            former = None
+        if former is not None:
+            interrupts.keep_state(former.optimizers, former.position())
+        if not self.has_checkpoint and (state := interrupts.kept_state(self.optimizers)):
+            self.restored, self.has_checkpoint, self.was_interrupted = state, True, True
+        return former
 
     def _place(self, session: Session, earlier: Finished | None) -> None:
         """Set the step at which this learner begins. A second training starts its own schedule."""
@@ -434,44 +466,19 @@ class Learner:
             for syncer in session.syncers:
                 syncer.start_step = 0
             if self.group is not None and not self.group.leads:
-                session.steps = 0  # type: ignore[misc]
+                session.steps = int(self.restored.get("step", 0))  # type: ignore[misc]
         else:
             FINISHED.pop(self.adapter.options.identity, None)
         self.own_steps, self.first_step = int(self.restored.get("step", 0)), session.steps
         if self.own_steps:
             self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
-        is_new = self._earlier is None and not self.has_checkpoint and not session.steps
+        is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
         if is_new and welcome.generation > 1 and welcome.initialized:
             log.warning(
-                "this learner was in run %s before: its model takes over that run's weights",
+                "this learner was in run %s before: its model takes over that run's weights. To "
+                "train a new model from its own weights, start a new run",
                 welcome.run_id,
             )
-
-    def count_own_steps(self) -> None:
-        """Declare that the loop ends by its own count, such as a number of epochs.
-
-        The learner then skips no steps, and the run's end does not cut it off. Call this before the
-        first step.
-        """
-        self.bound = BY_ITSELF
-        if self.session is not None:
-            self.session.bound = BY_ITSELF
-
-    def _make_streams(self, session: Session) -> None:
-        """Set up this learner's random streams.
-
-        The first learner's first training draws the same numbers as a plain run would.
-        """
-        name = self.adapter.options.identity.learner
-        is_first = self.data_slot == 0 and (name == "0" or session.config.learners == 1)
-        salt = "" if is_first and not self.first_step else f"{name} {self.first_step}"
-        seed = torch.initial_seed() if "rng" in self.restored else None
-        if "rng" not in self.restored and session.steps > self.first_step:
-            again = f"{name} {self.first_step} {session.steps}"  # not the numbers of step 0 again
-        else:
-            again = salt
-        own = self.adapter.options.own_randomness
-        self.streams = RandomStreams(again if own else "", salt, seed)
 
     @quiet_on_sigterm()
     def start(self) -> None:
@@ -495,7 +502,7 @@ class Learner:
             self._checks = [ranks]
         others = () if self.has_checkpoint else adapter.companions
         with following(self._bare, others, session.syncers, self.group, self._warn):
-            session.load(optimizers)
+            self._load(optimizers)
         if self.group is None:
             self._inner = InnerState(module, optimizers)
         else:
@@ -515,8 +522,19 @@ class Learner:
         self.streams.make_own()
         session.clock.begin(session.now())
 
+    def _load(self, optimizers: Sequence[Optimizer]) -> None:
+        """Take over the global weights, and say so if the run's first ones replace others."""
+        session = self._joined
+        own = sample_weights(self._module) if session.syncers and not self.restored else {}
+        session.load(optimizers)
+        if not own or any(f.version[1] for one in session.syncers for f in one.core.fragments):
+            return  # after a merge, all weights differ
+        if remark := replacement_remark(own, sample_weights(self._module)):
+            log.log(logging.INFO if remark.is_note else logging.WARNING, "%s", remark.text)
+            self._say(remark)
+
     def _refuse_new_model(self) -> None:
-        if self._earlier is None:
+        if self._earlier is None or self.was_interrupted:
             return
         is_same = self._earlier.has_left(self._module)
         if self.group is not None:
@@ -535,59 +553,6 @@ class Learner:
             training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
             self._checks += [check(training) for check in CHECKS]
 
-    def _begin_schedules(self, optimizers: Sequence[Optimizer]) -> None:
-        session, config = self._joined, self._joined.config
-        follows = self.bound == BY_STEPS and config.algorithm.shares_clock
-        has_peers = follows and config.learners != 1
-        schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers)
-        saved_at = self.own_steps + int(self.restored.get("start_step", 0))
-        schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))
-        self._rates = StepRates(optimizers, schedules, self._counts)
-        self.follow_schedules()
-        self._reset_after_reload()
-        if session.steps and not self.has_checkpoint and not any(one.state for one in optimizers):
-            self._warm_up()
-
-    def _as_schedules(self, known: Sequence[Schedule] = ()) -> list[Schedule]:
-        ranks = 1 if self.group is None else self.group.size
-        made = {id(one.given): one for one in known}
-        made |= {id(one): one for one in self.schedulers if isinstance(one, Schedule)}
-        return [made.get(id(one)) or WatchedSchedule(one, ranks) for one in self.schedulers]
-
-    def _counts(self) -> tuple[int, int]:
-        """Return the steps that the loop has made, and the position of its schedulers."""
-        # after the end a scheduler stays at its last step: some refuse to go beyond it
-        return self.own_steps + self._idle_steps, self._joined.steps - self.has_finished
-
-    def _reset_after_reload(self) -> None:
-        """Reset the optimizers and warm up again if a reload has replaced the weights."""
-        if self._joined.reset_inner:
-            self._joined.copies.settle()
-            for optimizer in self.optimizers:
-                reset_state(optimizer)
-            self._joined.reset_inner = False
-            self._warm_up()
-
-    def _warm_up(self) -> None:
-        algorithm = self._joined.config.algorithm
-        if self._rates is not None and algorithm.shares_clock:
-            self._rates.warm_up(algorithm.sync_every)
-
-    def _watch_forward(self) -> None:
-        """Hook the first forward passes, to call `start` before them and to digest their inputs."""
-        if self._watch is not None:
-            return
-
-        def before(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-            if torch.compiler.is_compiling() or module is not self.model:
-                return
-            if torch.is_grad_enabled():
-                self.start()
-                self._digest.add(batch_of(args, kwargs))
-
-        hook = UncopiedHook(before)
-        self._watch = self.model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
-
     # ------------------------------------------------------------------ training
 
     def saw(self, batch: Any, output: Any = None, *, tokens: int | Tensor | None = None) -> None:
@@ -597,37 +562,10 @@ class Learner:
         """
         assert self.counter is not None  # started
         if self.counter.in_the_middle and not self.counter.step_is_open:
-            self._look_for_unknown_optimizer()
+            self._step_watch.look_for_optimizer(self.optimizers)
         self.counter.saw(batch, output, tokens)
         self._joined.data_position = self.counter.batches
-        if self._watch is None and batch is not None:
-            self._digest.add(batch)
-
-    def _look_for_unknown_optimizer(self) -> None:
-        found = take_last_stepped(self._module)
-        if found is not None and found not in map(stepping, self.optimizers):
-            self._unknown.append(type(found).__name__)
-        if len(self._unknown) >= MOST_UNKNOWN:
-            raise RuntimeError(UNKNOWN_OPTIMIZER.format(name=self._unknown[-1]))
-
-    @property
-    def rates(self) -> StepRates:
-        """The learning rates and their schedules, from `start` on."""
-        assert self._rates is not None
-        return self._rates
-
-    def follow_schedules(self) -> None:
-        """Move the schedulers to the position now, and not only when the next step begins."""
-        self.rates.schedules.follow(*self._counts())
-
-    def read_position(self) -> int:
-        """Return the position in the schedule, and record that the script has read it.
-
-        A learning rate that the script sets before the next step is then assumed to follow the run.
-        """
-        if self._rates is not None:
-            self._rates.schedules.position_was_read = True
-        return self._joined.steps
+        self.data_report.saw(batch)
 
     def before_step(self, closure: Closure | None = None) -> Closure | None:
         """Wait for pending copies of the weights and run the checks, before an optimizer steps.
@@ -656,9 +594,10 @@ class Learner:
         elif self.has_finished:
             raise RuntimeError("training goes on after this learner has made its last upload.")
         elif has_stepped:
-            self._skipped, self._has_stepped, self._unknown = 0, True, []
-            if not adapter.sees_every_batch and not counter.in_the_middle:
-                self._count_unseen()
+            has_batch = adapter.sees_every_batch or counter.in_the_middle
+            self._step_watch.stepped(has_batch)
+            if not has_batch:  # work without tokens would never be merged
+                self.saw(None, tokens=1)
             is_last = self.is_done_at(session.steps + 1)
             tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
             for check in self._checks:
@@ -668,52 +607,22 @@ class Learner:
                 syncer.core.rate_factor = self._rates.factor
             session.step(tokens if adapter.counts_tokens else 0, loss)
             self._after_step(session)
-            self._rates.schedules.position_was_read = False
         else:
             session.poll()
-            self._count_skipped()
+            self._step_watch.skipped(adapter.most_skipped, self._scaler is not None)
         self._reset_after_reload()
         if adapter.must_exit():
             error = Terminated(LEFT_CODE)
             self.leave(error)
             raise error
 
-    @property
-    def spare_steps(self) -> int:
-        """The steps that remain after the run's end for a loop that counts to `max_steps` itself.
-
-        These steps are allowed, and change nothing.
-        """
-        session = self._joined
-        if self.bound != BY_STEPS or not session.config.algorithm.shares_clock:
-            return 0
-        length = self.max_steps or 0
-        return max(0, length - self.own_steps - self._idle_steps) * (session.steps >= length)
-
-    @property
-    def extra_steps(self) -> int:
-        """How many steps beyond `max_steps` the loop has to make, since its position has stood
-        still or gone back."""
-        return max(0, -self.skipped_steps)
-
-    @property
-    def skipped_steps(self) -> int:
-        """How far the position is ahead of the learner's own steps; negative if it is behind."""
-        return self._joined.steps - self.own_steps
-
-    def _count_unseen(self) -> None:
-        """Count a step whose batch was not seen as one token, and warn once.
-
-        Work without tokens would never be merged.
-        """
-        self.saw(None, tokens=1)
-        if not self._has_uncounted:
-            self._has_uncounted = True
-            self._warn(UNCOUNTED)
-
     def _after_step(self, session: Session) -> None:
-        if not self._digest.is_over:
-            self._report_batches()
+        report, config = self.data_report, session.config
+        for message in report.news(self.adapter.options.data, self.has_own_part, config):
+            self._say(message)
+        is_compared = session.syncers and config.learners != 1 and self._earlier is None
+        if is_compared and (summary := report.take_summary()):
+            self._say(summary)
         for check in self._checks:
             check.after_merges()
         self.streams.make_own()
@@ -726,42 +635,6 @@ class Learner:
                 for text in self.rates.schedules.said:  # they may have met no connection
                     syncer.say(Remark(generation=0, text=text[:MOST_REMARK_CHARACTERS]))
             self._generation = generation
-
-    def _report_batches(self) -> None:
-        if not self._has_told_epoch:
-            self._has_told_epoch, mode = True, self.adapter.options.data
-            if remark := epoch_remark(mode, self.has_own_part, self._joined.config):
-                log.log(logging.INFO if remark.is_note else logging.WARNING, "%s", remark.text)
-                self._say(remark)
-        if digest := self._digest.take():
-            self._say(FirstBatches(generation=0, digest=digest))
-        if self._digest.is_over and self._watch is not None:
-            self._watch.remove()
-
-    def _count_skipped(self) -> None:
-        """Count a boundary without an optimizer step.
-
-        Raises RuntimeError after too many in a row, since the loop would never end.
-        """
-        self._skipped += 1
-        if self.adapter.most_skipped is None or self._skipped < self.adapter.most_skipped:
-            return
-        if self._scaler is None:
-            raise RuntimeError(
-                f"the learner's optimizer has made no step in {self._skipped} calls of `step`: "
-                "give the Learner the optimizer that the loop steps. If a gradient scaler skips "
-                "them, the weights have overflowed."
-            )
-        raise RuntimeError(
-            f"{self._skipped} steps in a row were skipped, since their gradients overflowed in "
-            "16 bits: the weights of this learner are of no use any more. Start it again "
-            "without its checkpoint, and it takes over the global ones; precision=bf16-mixed "
-            "does not overflow."
-        )
-
-    def is_done_at(self, steps: int) -> bool:
-        """Return whether the learner was told to finish, or `steps` has reached `max_steps`."""
-        return bool(self._joined.finish_reason) or 0 < (self.max_steps or 0) <= steps
 
     def pause(self) -> None:
         """Tell the syncer not to wait for this learner until `resume`."""
@@ -796,31 +669,20 @@ class Learner:
         is_early = has_stopped and not self.is_done_at(session.steps)
         leads = self.group is None or self.group.leads
         if counter.in_the_middle and not counter.step_is_open:
-            self._refuse_uncounted_training()
+            self._step_watch.ends_without_step(lambda: self.trail.has_moved, leads)
         if is_early and self.extra_steps and any(one.rollbacks for one in session.syncers):
             self._warn(NOT_REPEATED.format(position=session.steps, length=self.max_steps))
         if (withholds := self.holds_other_weights()) and leads:
             self._warn(SWAPPED)
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
-        self._global, self.has_finished = session.theta, True
+        self._global = LastDownload(session, self.group, self.adapter.options.identity)
+        self.has_finished = True
         if self._rates is not None:
             self._rates.is_idle = self.spare_steps > 0
         FINISHED[self.adapter.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
         self._remember(self._module)
         for check in self._checks:
             check.after_finish()
-
-    def _refuse_uncounted_training(self) -> None:
-        """Raise RuntimeError if the model was trained by steps that the learner did not see.
-
-        If no step was seen and the weights are unchanged, only warn.
-        """
-        if len(self._unknown) > 1:  # the first may be a wrapper's, around the last counted step
-            raise RuntimeError(UNKNOWN_OPTIMIZER.format(name=self._unknown[-1]))
-        if not self._has_stepped and self.trail.has_moved:
-            raise RuntimeError(NEVER_STEPPED)
-        if not self._has_stepped and self._joined.syncers:
-            self._warn(NEVER_STEPPED)
 
     def holds_other_weights(self) -> bool:
         """Return whether the weights were replaced since the last step. All ranks call it."""
@@ -862,16 +724,23 @@ class Learner:
                 check.before_leave()
         self.trail, self._checks = Trail(()), []
         self._last_state = self.position()
-        for hook in (*self._hooks, *([self._watch] if self._watch else [])):
+        if error is not None and not self.has_finished and self.own_steps:
+            interrupts.keep_state(self.optimizers, self._last_state)
+            self.has_checkpoint = False  # a loaded one is out of date
+        if interrupts.JOINED.learners.get(self.adapter.options.identity) is self:
+            del interrupts.JOINED.learners[self.adapter.options.identity]
+        for hook in self._hooks:
             hook.remove()
+        self.data_report.close()
         if self.counter is not None:
             self.counter.close()
         if self._rates is not None:
             self._rates.watch(())
         self._last_welcome = session.welcome
-        self.session = self.counter = self._watch = None
+        self.session, self.counter, self.data_report = None, None, DataReport()
         self.adapter.stop.release()
-        session.close(reason if says_goodbye else "")
+        if self._global is None or not self._global.goes_on:
+            session.close(reason if says_goodbye else "")
 
     def _remember(self, module: nn.Module) -> None:
         """Remember a sample of the weights, which a later training in this process may reuse."""
@@ -885,11 +754,16 @@ class Learner:
     @property
     def welcome(self) -> Welcome:
         """The syncer's answer to this learner's join. Reading it joins the run if necessary."""
-        if self.session is None and self.has_finished and self._last_welcome is not None:
+        if self.session is None and self._last_welcome is not None:
             return self._last_welcome
         self.join()
         assert self._joined.welcome is not None  # an open session has one
         return self._joined.welcome
+
+    @property
+    def has_left(self) -> bool:
+        """Whether this learner was in a run, and is not now."""
+        return self.session is None and self._last_welcome is not None
 
     def position(self) -> dict[str, Any]:
         """Return `state_dict` without the random states, which leaves only numbers and strings."""
@@ -912,25 +786,6 @@ class Learner:
             "release": __version__,
             "learner": name,
         }
-
-    def schedule_state(self) -> dict[str, Any]:
-        """Return the entries of a checkpoint that let the schedulers follow the run after it."""
-        saved = self._rates.schedules.state() if self._rates else self.restored.get("schedules", "")
-        return {"first_step": self.first_step, "schedules": saved}
-
-    @property
-    def _joined(self) -> Session:
-        assert self.session is not None  # between `join` and `leave`
-        return self.session
-
-    def _say(self, message: Message) -> None:
-        """Send a message to the first syncer. In a group, only rank 0 sends it."""
-        for syncer in self._joined.syncers[:1]:
-            syncer.say(message)
-
-    def _warn(self, text: str) -> None:
-        """Log a warning, and add it to the run's warnings."""
-        warn(text, self._say)
 
     def _named(self, module: nn.Module) -> nn.Module:
         for name in reversed(self.adapter.options.prefix.split(".")):

@@ -8,7 +8,7 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -47,6 +47,11 @@ class Options:
     tokenizer: Any = None
     meaning: Mapping[str, Any] | None = None
     may_differ: tuple[str, ...] = ()
+    sets_rates: bool = False
+
+    def for_copies(self) -> Options:
+        """Return the options without the user's functions and objects, which may not pickle."""
+        return replace(self, tokens=None, skip_to=None, tokenizer=None, meaning=None)
 
     @classmethod
     def of(

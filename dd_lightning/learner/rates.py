@@ -31,7 +31,7 @@ class StepRates:
         counts: Callable[[], tuple[int, int]],
     ) -> None:
         self.is_idle = False  # the run is over: steps change nothing
-        self._peak = 0.0  # the highest `_present_factor` so far
+        self.peak = 0.0  # the highest `_present_factor` so far
         self.schedules, self._counts = schedules, counts
         self._warm_up = range(0)  # of own steps
         self._followed: int | None = None  # own steps when an optimizer last began a step
@@ -72,9 +72,9 @@ class StepRates:
         that long.
         """
         if not self._warm_up:
-            return self._peak
+            return self.peak
         made = self._counts()[0] - self._warm_up.start
-        return self._peak * min(1.0, made / (2 * len(self._warm_up)))
+        return self.peak * min(1.0, made / (2 * len(self._warm_up)))
 
     def warm_up(self, steps: int) -> None:
         """Raise the rate linearly over the next steps. Without its moments, an optimizer such as
@@ -104,7 +104,7 @@ class StepRates:
             for index, rate in enumerate(_rates_of(each)):
                 if rate is not None:
                     self._rates[each, index] = rate
-        self._peak = min(MOST_FACTOR, max(self._peak, self._present_factor()))
+        self.peak = min(MOST_FACTOR, max(self.peak, self._present_factor()))
         if self.is_idle:
             optimizer.zero_grad()
             self._lower(optimizer, 0.0)

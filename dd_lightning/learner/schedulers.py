@@ -182,6 +182,8 @@ class WatchedSchedule(Schedule):
             # it is further back if the script has made it anew, and has not loaded its state
             self.at = min(self.at, saved["at"]) if self._counter else saved["at"]
             self.obstacle, self.doubt = saved["obstacle"], saved["doubt"]
+            if self.at < saved["at"] and made - self._habit.called_at == self._habit.period:
+                self._learn(made, self._habit.size)  # the loop's last call went to the old one
             self.look(made)
             return
         size, self._lacks_past = self._habit.size, True

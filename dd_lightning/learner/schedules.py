@@ -21,13 +21,9 @@ from dd_lightning.learner.schedulers import CANNOT_FOLLOW, Attributes, Schedule
 
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # options of an optimizer's groups
 BY_OWN_COUNT = (
-    "the script {does} at its own step {made}. A learner that is slow, late or rolled back does "
+    "the script {does} at its own step {made}. A learner that is slow, late or rolled back may do "
     "that at another point of the run, so the learning rates may differ. Let it depend on "
-    "`learner.steps` (`trainer.strategy.schedule_step` in Lightning)."
-)
-BY_POSITION = (
-    "the script {does} during training. Its schedule begins when each learner does that, so one "
-    "that skips this step, comes later or is rolled back may have other learning rates."
+    "`learner.steps` (`trainer.strategy.schedule_step` in Lightning){then}."
 )
 SETS_RATE = "sets a learning rate by hand, or by a scheduler that the loop was not given,"
 Place = tuple[Optimizer, int]  # a parameter group; its dict is replaced by `load_state_dict`
@@ -48,11 +44,10 @@ class Schedules:
         has_peers: whether the run has other learners. If so, changes that cannot follow the run
             cause a warning even while this learner keeps pace, because slower learners may never
             reach that point of the script.
+        sets_rates: the user says that rates which are set by hand follow the run.
 
     Attributes:
         has_strayed: the position has differed from the learner's own steps.
-        position_was_read: the script has read the position since the last step, so a change that
-            it makes now is taken to follow the run.
         said: the warnings that were already given.
     """
 
@@ -62,9 +57,10 @@ class Schedules:
         optimizers: Sequence[Optimizer],
         warn: Callable[[str], None],
         has_peers: bool = False,
+        sets_rates: bool = False,
     ) -> None:
         self.all, self._optimizers = list(schedules), list(optimizers)
-        self.has_strayed = self.position_was_read = False
+        self.has_strayed, self._sets_rates = False, sets_rates
         self._warn, self._has_peers = warn, has_peers
         self._made = self._position = 0
         self._first, self._newest = _Snapshot(0), _Snapshot(0)
@@ -114,18 +110,19 @@ class Schedules:
         optimizers: Sequence[Optimizer],
         made: int,
         position: int,
+        begins_at: int | None = None,
     ) -> None:
         """Switch to these schedulers and optimizers after `made` optimizer steps.
 
-        A new scheduler's schedule starts at `position` if the script has read the position since
-        the last step. Otherwise it starts at step `made`, as it would in plain training.
+        A new scheduler's schedule starts at `begins_at`, or else at `position`.
         """
         new = [one for one in schedules if one not in self.all]
         names = [type(one).__name__ for one in optimizers if one not in self._optimizers]
-        if names := names + [one.name for one in new]:
+        if (names := names + [one.name for one in new]) and begins_at is None:
             self._name(f"makes a new optimizer or scheduler ({', '.join(names)})", made)
         self.all, self._optimizers = list(schedules), list(optimizers)
-        origin = position if self.position_was_read else made
+        origin = position if begins_at is None else begins_at
+        self.has_strayed |= origin != position
         for one in new:
             one.begin(made, origin)
         self._position = min(self._position, origin)
@@ -158,7 +155,8 @@ class Schedules:
                     by_script[place] = rate
                 if not setters:
                     self._set_by_hand.add(place)
-                    self._name(SETS_RATE, made)
+                if not setters and not self._sets_rates:
+                    self._name(SETS_RATE, made, is_for_peers=made > 1)  # all make two steps
             self._rates[place] = rate
         return by_script
 
@@ -281,12 +279,10 @@ class Schedules:
     def _name(self, does: str, made: int, is_for_peers: bool = True) -> None:
         if does in self._causes:
             return
-        if not self.position_was_read:
-            self._causes[does] = BY_OWN_COUNT.format(does=does, made=made)
-            if self._has_peers and is_for_peers:
-                self._say(self._causes[does])
-        elif does != SETS_RATE:
-            self._causes[does] = BY_POSITION.format(does=does)
+        then = ", and say so with `sets_rates=True`" * (does == SETS_RATE)
+        self._causes[does] = BY_OWN_COUNT.format(does=does, made=made, then=then)
+        if self._has_peers and is_for_peers:
+            self._say(self._causes[does])
 
     def _cannot_follow(self, schedule: Schedule, why: str) -> None:
         self._causes.setdefault(schedule.name, CANNOT_FOLLOW.format(name=schedule.name, why=why))

@@ -5,6 +5,7 @@ Knows nothing of Lightning. Nothing in a step waits for the network, except unde
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import warnings
@@ -43,6 +44,10 @@ OTHERS_S = 0.02  # between two looks at the other syncers, while one is waited f
 SAID_AFTER_S, SAID_EVERY_S = 1.0, 30.0  # that this learner waits for the syncer
 # settings by which syncers divide a model
 DIVIDING = ("fragments", "fragmentation", "buffers", "local_tensors")
+NOT_DOWNLOADED = (
+    "load_global: the connection to the syncer ended before the global weights had come over this "
+    "learner's thin link. `dd-lightning export RUN` reads them from the syncer's checkpoint."
+)
 
 
 class LearnerSession:
@@ -128,7 +133,8 @@ class LearnerSession:
         self._wait_until_admitted(self._first)
         if self._first.start_step and not self._first.join.step:
             log.warning(
-                "the others are at step %d: this learner begins there, and ends with them",
+                "the others are at step %d: this learner begins there, and ends with them. "
+                "Their weights replace its own",
                 self._first.start_step,
             )
         reach("learner.admitted")
@@ -405,7 +411,7 @@ class LearnerSession:
                 )
                 break
             for one in self.syncers:
-                if one.is_released:  # its run may end, while we wait for another
+                if one.is_released and not one.lacking:  # its run may end meanwhile
                     one.comm.stop(self.config.timeouts.shutdown)
             waits_for = next(one for one in self.syncers if not one.is_released)
             self._wait_and_answer(waits_for, deadline)
@@ -417,12 +423,39 @@ class LearnerSession:
             self._other_state.take_final_averages()
         if not all(one.knows_theta for one in self.syncers):
             return
-        names: list[str] = []
         for one in self.syncers:
             self.theta |= one.theta()
+        if not any(one.lacking for one in self.syncers):
+            self.theta = self._as_module_has(self.theta)
+
+    def wait_for_theta(self) -> dict[str, Tensor]:
+        """Return the global weights, of which the release has said that some are lacking.
+
+        Raises:
+            ConnectionError: they cannot come any more.
+        """
+        for one in self.syncers:
+            while one.lacking:
+                has_ended = self._closed or bool(one.comm.failed)
+                if (delivery := one.comm.inbox.take()) is not None:
+                    one.take(delivery)
+                elif has_ended:
+                    raise ConnectionError(NOT_DOWNLOADED)
+                else:
+                    with contextlib.suppress(CannotTakePart):  # the inbox may hold the rest
+                        self._wait_for_delivery(one, "waiting for the global weights")
+        if not self.theta and not all(one.exact for one in self.syncers):
+            return {}
+        for one in self.syncers:
+            self.theta |= one.exact
+        return self._as_module_has(self.theta)
+
+    def _as_module_has(self, parts: dict[str, Tensor]) -> dict[str, Tensor]:
+        names: list[str] = []
+        for one in self.syncers:
             assert one.welcome is not None  # there are fragments
             names += itertools.chain(*one.welcome.fragments)
-        self.theta = self._other_state.as_module_has(join_rows(self.theta, names))
+        return self._other_state.as_module_has(join_rows(parts, names))
 
     def _say_finished(self, reason: str, said: list[JoinState]) -> list[JoinState]:
         """Tell the links what this finished learner holds now, unless that was `said` before.

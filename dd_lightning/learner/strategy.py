@@ -99,6 +99,8 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
         meaning: further values by name in which all learners must agree, beside those that a
             method `weights_meaning()` of the module or the datamodule returns.
         may_differ: fields in which this learner may differ from the run; default: DD_MAY_DIFFER.
+        sets_rates: True says that the module computes its learning rates from `schedule_step`,
+            which switches off the warning about rates that are set by hand.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -122,6 +124,7 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
         tokenizer: Any = None,
         meaning: Mapping[str, Any] | None = None,
         may_differ: str | Sequence[str] = (),
+        sets_rates: bool = False,
     ) -> None:
         self.options = Options.of(
             syncer,
@@ -136,6 +139,7 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
             tokenizer=tokenizer,
             meaning=meaning,
             may_differ=may_differ,
+            sets_rates=sets_rates,
         )
         self.validate_global, self.ckpt_weights_only = validate_global, ckpt_weights_only
 

@@ -117,14 +117,18 @@ class EpochPlan:
         fit_loop, (number, steps) = self._trainer.fit_loop, self.locate(position - 1)
         made = fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
         epochs = fit_loop.epoch_progress.current
-        batches = fit_loop.epoch_loop.batch_progress.current
-        own = made.completed, epochs.completed, batches.ready
+        progress, epoch = fit_loop.epoch_loop.batch_progress, self[number]
+        own = made.completed, epochs.completed, progress.current.ready
+        own_totals = progress.total.ready, progress.is_last_batch
+        batch = progress.current.ready = min((steps + 1) * epoch.accumulated, epoch.batches)
         made.completed, epochs.completed = self.first_step + position, number
-        batches.ready = min((steps + 1) * self[number].accumulated, self[number].batches)
+        progress.total.ready = number * epoch.batches + batch
+        progress.is_last_batch = batch == epoch.batches
         try:
             yield
         finally:
-            made.completed, epochs.completed, batches.ready = own
+            made.completed, epochs.completed, progress.current.ready = own
+            progress.total.ready, progress.is_last_batch = own_totals
 
     def state(self) -> list[Any]:
         """Return plain values for the learner's checkpoint."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +22,17 @@ class UncopiedHook:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), ()
+
+
+def locals_of_caller(kind: type) -> dict[str, Any]:
+    """Return the variables of the nearest running method of a `kind` object; {} if there is none.
+
+    Trainers call their strategies and callbacks without handing themselves over.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and not isinstance(frame.f_locals.get("self"), kind):
+        frame = frame.f_back
+    return {} if frame is None else dict(frame.f_locals)
 
 
 def unwrapped(model: nn.Module) -> nn.Module:

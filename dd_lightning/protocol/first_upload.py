@@ -2,7 +2,8 @@
 
 The learner that joins first is asked for the weights, whatever its link. If that is going to take
 long, every other learner sends one fragment as a probe. A much faster learner takes over, provided
-that its fragment has the same bits: the first learner may be the only one with pretrained weights.
+that all its fragments have the same checksums: the first learner may be the only one that has
+loaded some pretrained part.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ class FirstUpload:
         self._digests: dict[int, str] = {}  # of the uploaded fragments
         self._fragment_s = math.inf  # the shortest time that one of them took
         self._probed_s: dict[str, float] = {}  # when each process was asked for a probe
+        self._given_up: tuple[str | None, dict[int, str]] = None, {}  # an uploader, its checksums
         self._timeouts = 0
         self._told_s = 0.0
 
@@ -42,6 +44,10 @@ class FirstUpload:
 
     def restart(self) -> None:
         """Forget the upload so far, because another process begins it again."""
+        if self._digests:
+            first = self.run.members.get(self.run.initial_from or "")
+            known = (first.own_digests if first else {}) | self._digests
+            self._given_up = self.run.initial_from, known
         self._digests.clear()
         self._fragment_s = math.inf
 
@@ -50,6 +56,15 @@ class FirstUpload:
         is going to take long."""
         run = self.run
         self._digests[message.fragment] = message.payload.digest
+        first, known = self._given_up
+        is_other = known.get(message.fragment) not in (None, message.payload.digest)
+        if is_other and first != run.initial_from:
+            run.warn_once(
+                "first weights replaced",
+                f"learner {first} was lost while it uploaded the first weights, and the different "
+                f"ones of learner {run.initial_from} replace them. If only learner {first} had "
+                "loaded pretrained weights, start the run again",
+            )
         self._fragment_s = min(self._fragment_s, now - run.initial_heard_s)
         if now >= self._told_s + run.config.timeouts.heartbeat:
             self._told_s = now
@@ -76,7 +91,10 @@ class FirstUpload:
             f"learner {run.initial_from} needs {self._remaining_s:.0f} s more to upload the first "
             f"weights. Learner {member.learner} has a faster link"
         )
-        if probe.payload.digest == self._digests[probe.fragment]:
+        first = run.members[run.initial_from or ""].own_digests
+        if len(first) < len(run.versions) or not member.own_digests:
+            return False  # the checksums of a small model are not asked for
+        if member.own_digests == first and probe.payload.digest == self._digests[probe.fragment]:
             run.note(f"{slow} and takes over")
             return True
         run.note(

@@ -346,6 +346,24 @@ class UnsavedBuffers(OfGeneration):
     buffers: Annotated[tuple[tuple[str, str, str], ...], msgspec.Meta(max_length=MOST_UNSAVED)]
 
 
+MOST_KEYS = 2048
+
+
+class DataSummary(OfGeneration):
+    """The length of a learner's training, and the smallest checksums of its samples."""
+
+    steps: Count = 0  # of a loop that ends after its epochs; 0: unknown
+    batches: Count = 0  # in one epoch; 0: unknown
+    trained: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MOST_KEYS)] = ()
+    held_out: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MOST_KEYS)] = ()
+
+
+class FragmentWanted(OfGeneration):
+    """A released learner asks for a whole fragment of the global weights."""
+
+    fragment: Count
+
+
 STOPPED_EARLY = "stopped early"  # reason of a Finish: others need not end for it
 
 
@@ -581,6 +599,7 @@ class Released(OfGeneration):
 
     together: bool = False  # the run is over, and the learner has its final weights
     stopped: bool = False  # the run was stopped before its end, and can be resumed
+    lacks: tuple[Version, ...] = ()  # the fragments' versions, if it has only approximations
 
 
 class Pong(OfGeneration):
@@ -753,6 +772,8 @@ TO_SYNCER = (
     | Remark
     | FilesPart
     | UnsavedBuffers
+    | DataSummary
+    | FragmentWanted
     | TakeSnapshot
     | ClockTaken
     | Finish

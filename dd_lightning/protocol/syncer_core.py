@@ -18,10 +18,12 @@ from dd_lightning.protocol.admission import REVOKED, Admission
 from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.common_steps import CommonSteps
 from dd_lightning.protocol.config import SyncerConfig
+from dd_lightning.protocol.data_comparison import DataComparison
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.fates import FateReport
 from dd_lightning.protocol.first_download import FirstDownload
 from dd_lightning.protocol.health import ALL_KEPT_OUT, KEPT_OUT
+from dd_lightning.protocol.last_download import LastDownloads
 from dd_lightning.protocol.layout import first_fragment_wait_s, first_transfer_s, restored_layout
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import (
@@ -120,7 +122,15 @@ class SyncerCore:
         }
         self.fates = FateReport()
         self.first_download = FirstDownload()
-        own = (self.fates, self.first_download, self.ending.last, FilesCollector(), Remarks())
+        own = (
+            self.fates,
+            self.first_download,
+            self.ending.last,
+            FilesCollector(),
+            Remarks(),
+            DataComparison(),
+            LastDownloads(),
+        )
         for plugin in (*plugins, *own, *common):
             self.run.plugins.append(plugin)
             plugin.attach(self)

@@ -258,14 +258,16 @@ def test_a_copy_that_fabric_has_set_up_gets_the_first_weights_only(running, is_l
     assert ("a copy of the model" in said(running, "warning")) == is_late
 
 
-def test_fabric_keeps_a_validation_whole_and_warns_of_a_shared_folder(running):
+def test_fabric_keeps_a_validation_whole_and_each_learners_checkpoint(running):
     fabric = fabric_of(learner="saves first", data="shard")
     with fabric.strategy.unsharded():
         assert len(fabric.setup_dataloaders(DataLoader(ROWS))) == 24
     assert len(fabric.setup_dataloaders(DataLoader(ROWS))) == 12
-    fabric.save("out/last.pt", {})
-    with pytest.warns(UserWarning, match="another learner saves into the folder out"):
-        fabric_of(learner="1").save("out/last.pt", {})
+    fabric.save("out/last.pt", {"of": 0})
+    fabric_of(learner="1").save("out/last.pt", {"of": 1})
+    fabric_of(learner="1").save("out/own_name.pt", {"of": 1})
+    assert fabric.load("out/last.pt") == {"of": 0}
+    assert fabric_of(learner="1").load("out/last.pt") == torch.load("out/own_name.pt") == {"of": 1}
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.patient]
 TIMEOUT_S = 100
 SCRIPT = """
 import sys
+assert "torch" not in sys.modules  # so variables that are set here count
 import lightning.pytorch as pl
 import torch
 from torch.utils.data import DataLoader, TensorDataset

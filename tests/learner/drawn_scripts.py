@@ -5,9 +5,13 @@ A script runs alone or as a learner. Either way it notes the rates of each step 
 
 from __future__ import annotations
 
+import copy
 import itertools
+import pickle
 import random
+import tempfile
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import lightning.pytorch as pl
 import torch
@@ -50,6 +54,31 @@ HABITS = {  # the loops in which each can be written
 }
 
 
+VALIDATIONS = {
+    "": {"limit_val_batches": 0},
+    "each epoch": {},
+    "second epoch": {"check_val_every_n_epoch": 2},
+    "4 batches": {"val_check_interval": 4},  # not at the last step
+    "20 batches": {"val_check_interval": 20, "check_val_every_n_epoch": None},
+}
+SAVERS = {
+    "each epoch": {},
+    "third epoch": {"every_n_epochs": 3},
+    "30 steps": {"every_n_train_steps": 30},
+}
+
+
+class Interrupt(Exception):
+    """Stands for Ctrl-C, which Lightning handles in the main thread only."""
+
+
+class Step(NamedTuple):
+    position: int
+    rates: list[float]  # of all groups
+    made: int  # own steps before it
+    epoch: int
+
+
 @dataclass(frozen=True)
 class Script:
     loop: str = "trainer"
@@ -58,6 +87,9 @@ class Script:
     habits: tuple[str, ...] = ()
     optimizer: str = "adamw"
     accumulated: int = 1
+    validation: str = ""
+    saver: str = ""
+    pickles: bool = False
 
     @classmethod
     def draw(cls, rng: random.Random) -> Script:
@@ -71,11 +103,13 @@ class Script:
         if scheduler in ("one_cycle", "linear"):  # they end, and the number of epochs varies
             interval = "step"
         optimizer, accumulated = rng.choice([*OPTIMIZERS]), rng.choice([1, 1, 2])
-        return cls(loop, scheduler, interval, tuple(habits), optimizer, accumulated)
+        ends = rng.choice([*VALIDATIONS]), rng.choice(["", *SAVERS])
+        pickles = rng.random() < 0.5 and scheduler != "linear"  # which has a lambda
+        return cls(loop, scheduler, interval, tuple(habits), optimizer, accumulated, *ends, pickles)
 
     @property
-    def excuses(self) -> list[str]:
-        """Words of the warnings that may stand in for right rates. Most scripts have none."""
+    def excuses(self) -> dict[str, str]:
+        """The habits that cannot follow the run, each with words of the warning that names it."""
         words = {
             "new_optimizer": "makes a new optimizer",
             "new_group": "adds a parameter group",
@@ -84,7 +118,7 @@ class Script:
         }
         if self.loop != "trainer":
             words |= {"told_epoch": "tells it its epoch", "epoch": "not stepped with each"}
-        return [words[one] for one in (*self.habits, self.interval) if one in words]
+        return {one: words[one] for one in (*self.habits, self.interval) if one in words}
 
 
 class Training(pl.LightningModule):
@@ -101,13 +135,17 @@ class Training(pl.LightningModule):
         self.net = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 1))
         self.script, self.machine, self.learner = script, machine, None
         self.automatic_optimization = script.loop == "trainer"
-        self.rates = []  # (position, the rates of all groups) for each step
+        self.rates = []  # a `Step` for each
+        self.last_hooks, self.has_validated = [], False  # the former since the last step
         self.made = self.epoch = self.index = 0
         self.saved = None
         if machine is not None and machine.checkpoint.exists():
             self.saved = torch.load(machine.checkpoint, weights_only=False)
             self.made, self.epoch, self.index = self.saved["counts"]
         self.is_in_second_phase = self.epoch >= SECOND_PHASE
+
+    def __getstate__(self):
+        return super().__getstate__() | {"machine": None, "wrapped": None, "fabric": None}
 
     def run(self):
         self.with_trainer() if self.script.loop in ("trainer", "manual") else self.with_own_loop()
@@ -154,10 +192,18 @@ class Training(pl.LightningModule):
         return (net(x) - x.sin().sum(1, keepdim=True)).square().mean()
 
     def step_and_note(self, step):
-        position = self.made if self.learner is None else self.learner.session.steps
+        position = self.made if self.learner is None else self.learner.steps
+        if self._trainer and self.machine:
+            position = self.trainer.strategy.schedule_step
         step()
-        self.made += 1
-        self.rates.append((position, [g["lr"] for one in self.stepped for g in one.param_groups]))
+        rates = [group["lr"] for one in self.stepped for group in one.param_groups]
+        self.rates.append(Step(position, rates, self.made, self.epoch))
+        self.made, self.last_hooks = self.made + 1, []
+
+    def copy_all(self):
+        if self.script.pickles and self.made % 25 == 1:
+            pickle.loads(pickle.dumps((self, self._trainer)))
+            copy.deepcopy(self)
 
     def step_by_hand(self, optimizers):
         self.step_and_note(lambda: [one.step() for one in optimizers])
@@ -182,8 +228,30 @@ class Training(pl.LightningModule):
         if self.machine is not None:
             options["strategy"] = DecoupledDiLoCoStrategy(**self.machine.options)
         self.limit = options.get("max_steps", -1)
-        trainer = pl.Trainer(**QUIET | options, reload_dataloaders_every_n_epochs=1)
-        trainer.fit(self, ckpt_path=self.saved and self.machine.checkpoint)
+        options |= VALIDATIONS[self.script.validation]
+        with tempfile.TemporaryDirectory() as folder:
+            if self.script.saver:
+                saver = pl.callbacks.ModelCheckpoint(folder, **SAVERS[self.script.saver])
+                options["callbacks"] = [*options.get("callbacks", ()), saver]
+                options["enable_checkpointing"] = True
+            trainer = pl.Trainer(**QUIET | options, reload_dataloaders_every_n_epochs=1)
+            try:
+                trainer.fit(self, ckpt_path=self.saved and self.machine.checkpoint)
+            except Interrupt:
+                trainer.fit(self)
+
+    def val_dataloader(self):
+        return torch.zeros(1, 1)
+
+    def validation_step(self, *_):
+        self.last_hooks.append("validation" if self.has_validated else "first validation")
+        self.has_validated = True
+
+    def on_train_epoch_end(self):
+        self.last_hooks.append("epoch end")
+
+    def on_train_end(self):
+        self.last_hooks.append(f"end, should_stop={self.trainer.should_stop}")
 
     def train_dataloader(self):
         is_short = self.has("shorter_epochs") and self.current_epoch >= SECOND_PHASE
@@ -195,9 +263,6 @@ class Training(pl.LightningModule):
             return self.stepped, [scheduler for scheduler, _ in self.scheduled]
         often = {"frequency": 3 if self.has("every_third") else 1}
         return self.stepped, [{"scheduler": s, "interval": i, **often} for s, i in self.scheduled]
-
-    def on_train_start(self):
-        self.learner = getattr(self.trainer.strategy, "_learner", None)
 
     def on_train_batch_start(self, batch, index):
         assert self.trainer.max_steps == self.limit
@@ -216,11 +281,13 @@ class Training(pl.LightningModule):
         self.step_and_note(lambda: optimizer.step(closure=closure))
 
     def on_train_batch_end(self, *_):
+        self.copy_all()
         if self.machine is not None and self.made > self.made_before:
             can_save = not self.trainer.is_last_batch  # Lightning itself would repeat that epoch
             self.machine.after_step(self.trainer.save_checkpoint if can_save else None)
 
     def on_save_checkpoint(self, checkpoint):
+        self.last_hooks.append("save")
         checkpoint["counts"] = (self.made, self.epoch, self.index + 1)
 
     # A plain loop, and Fabric.
@@ -250,9 +317,19 @@ class Training(pl.LightningModule):
             if self.learner and not self.fabric:
                 self.learner.step(batch=count)
             if self.learner and is_step:
-                self.machine.after_step(self.save)
+                self.copy_all()
+                try:
+                    self.machine.after_step(self.save)
+                except Interrupt as error:
+                    self.run_cell_again(error)
         if self.learner:
             self.learner.end()
+
+    def run_cell_again(self, error):
+        if not self.fabric and not self.learner.done:  # Fabric's learner hears of no interrupt
+            self.learner.end(error)
+            self.learner = Learner(self.net, self.stepped, max_steps=STEPS, **self.machine.options)
+            self.hand_over()
 
     def hand_over(self):
         self.wrapped, schedulers = self.stepped, [scheduler for scheduler, _ in self.scheduled]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import threading
 from dataclasses import dataclass
@@ -11,12 +12,12 @@ from dd_lightning.lab.simulate.learner import ADDRESS, VirtualComm
 from dd_lightning.lab.simulate.network import VirtualNetwork
 from dd_lightning.lab.simulate.processes import VirtualDisk, VirtualSyncer
 from dd_lightning.lab.simulate.time import Actor, VirtualTime
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol import AUTO, SyncerConfig
 from dd_lightning.protocol.messages import Query
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import SyncerSettings
 from dd_lightning.syncer.rollback import LiveRollback
-from tests.learner.drawn_scripts import STEPS, training_of
+from tests.learner.drawn_scripts import STEPS, Interrupt, training_of
 
 STEP_S, MOST_S = 0.1, 600.0
 
@@ -30,6 +31,7 @@ class Events:
     restart_at: int | None = None  # its own step
     rollback: tuple[int, int] | None = None  # from and to a step of the run
     is_announced: bool = True  # whether the learners hear of the rollback before it is done
+    interrupt_at: int | None = None  # its own step, after which the script trains on
 
     @classmethod
     def draw(cls, rng: random.Random) -> Events:
@@ -39,6 +41,7 @@ class Events:
             late_by=rng.choice([0, 0, 23]),
             restart_at=rng.choice([None, rng.randint(3, 35)]),
             rollback=rng.choice([None, rollback]),
+            interrupt_at=rng.choice([None, rng.randint(3, 35)]),
         )
 
 
@@ -49,6 +52,7 @@ class Machine:
         self.run, self.index, self.now = run, index, run.time.clock
         self.checkpoint = run.folder / f"learner-{index}.ckpt"
         self.options = {"syncer": ADDRESS, "learner": index, "tokens": lambda _: 1 if index else 16}
+        self._joins = itertools.count()
         self.training = training_of(run.script, self)
         self.actor = Actor(f"learner {index}", self._train, run.time)
         run.machines.append(self)
@@ -59,7 +63,7 @@ class Machine:
         self.training.run()
 
     def incarnation(self):
-        return f"process {self.run.machines.index(self)}"
+        return f"process {self.run.machines.index(self)}.{next(self._joins)}"
 
     def make_comm(self, link, tensors):
         self.comm = VirtualComm(link, tensors, self.run.network, self.actor, self.index)
@@ -74,16 +78,18 @@ class Machine:
             self.comm.drop()
             self.run.time.at(self.now() + 5 * STEP_S, lambda: Machine(self.run, self.index))
             self.actor.die()
+        if self.index and self.training.made == events.interrupt_at:
+            raise Interrupt
 
 
 class VirtualRun:
-    """Has the default settings, but for frequent checkpoints to go back to."""
+    """Has the commands' default settings, but for frequent checkpoints to go back to."""
 
-    def __init__(self, script, events, folder, monkeypatch):
+    def __init__(self, script, events, folder, monkeypatch, network=None):
         self.script, self.events, self.folder = script, events, folder
         self.time, self.machines, self.current = VirtualTime(), [], threading.local()
         local = {"name": "none", "regions": ["local"], "syncer_region": "local", "links": {}}
-        self.network = VirtualNetwork(self.time, WanProfile.from_config(local), 0)
+        self.network = VirtualNetwork(self.time, WanProfile.from_config(network or local), 0)
         runtime = "dd_lightning.learner.joining.SocketRuntime"
         monkeypatch.setattr(runtime, lambda _: self.current.machine)
         monkeypatch.setattr("dd_lightning.learner.fabric.at_end_of_script", lambda _: None)
@@ -104,6 +110,7 @@ class VirtualRun:
 
     def _start_syncer(self, life):
         config = {"learners": 2, "checkpoint_every_s": 12 * STEP_S, "checkpoint_keep": 100}
+        config["algorithm"] = {"preset": AUTO}
         settings = SyncerSettings(
             "virtual", self.folder / "run", life > 1, SyncerConfig.load(config)
         )

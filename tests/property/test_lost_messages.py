@@ -21,7 +21,14 @@ from tests.fleet_learner import Spec
 pytestmark = pytest.mark.property
 # inner state, cuts, clocks and waits for room are no part of this story; they have own tests
 ELSEWHERE = ("Inner", "State", "DonateState", "Cut", "TakeCut", "RoomUpTo", "Stay", "Clock")
-ELSEWHERE += ("Files", "SlotGiven", "SnapshotTaken", "TakeSnapshot")
+ELSEWHERE += (
+    "Files",
+    "DataSummary",
+    "FragmentWanted",
+    "SlotGiven",
+    "SnapshotTaken",
+    "TakeSnapshot",
+)
 ALL = {kind.__name__ for kind in (*get_args(msg.TO_SYNCER), *get_args(msg.TO_LEARNER))}
 KINDS = sorted(kind for kind in ALL if not kind.startswith(ELSEWHERE))
 TIMEOUTS = {"heartbeat": 2.0, "lease": 6.0, "round": 8.0, "reanchor": 8.0, "pull_least": 2.0,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from dd_lightning.protocol import Initial, SendInitial, TensorInfo
+from dd_lightning.protocol import Initial, Progress, SendInitial, TensorInfo
 from tests.fleet import Fleet
 from tests.fleet_donors import DonatingFleet
 from tests.fleet_learner import Spec
@@ -21,10 +21,13 @@ def upload(core: ScriptedCore, learner: str, fragment: int, seconds: float, dige
     core.receive(learner, Initial(generation=1, fragment=fragment, payload=payload), payload="v0")
 
 
-def after_two_fragments(first_s: float, second_s: float) -> ScriptedCore:
+def after_two_fragments(first_s: float, second_s: float, last="0") -> ScriptedCore:
     core = ScriptedCore(learners=2, fragments=FRAGMENTS, sync_every=FRAGMENTS)
     for learner in "01":
-        core.join(learner, tensors=tuple(TensorInfo(f"w{n}", (2,)) for n in range(FRAGMENTS)))
+        tensors = tuple(TensorInfo(f"w{n}", (1 << 17,)) for n in range(FRAGMENTS))
+        core.join(learner, tensors=tensors, can_compare=True)
+        digests = ("0",) * (FRAGMENTS - 1) + (last if learner == "0" else "0",)
+        core.receive(learner, Progress(generation=1, step=0, odometer=0, digests=digests))
     upload(core, "0", 0, first_s)
     upload(core, "0", 1, second_s)
     return core
@@ -42,6 +45,20 @@ def test_the_first_learners_weights_are_not_replaced_by_different_ones():
     core = after_two_fragments(5.0, 5.0)
     upload(core, "1", 1, 0.5, digest="other")
     assert core.core.run.initial_from == "0" and "same seed" in core.events("note")[-1]["text"]
+
+
+def test_one_pretrained_fragment_keeps_the_upload_with_the_first_learner():
+    core = after_two_fragments(5.0, 5.0, last="pretrained")
+    upload(core, "1", 1, 0.5)
+    assert core.core.run.initial_from == "0"
+
+
+def test_other_weights_after_the_loss_of_the_first_learner_are_warned_of():
+    core = after_two_fragments(0.1, 0.1)
+    while core.core.run.initial_from == "0":
+        core.advance(5.0, beats=("1",))
+    upload(core, "1", 0, 0.1, digest="other")
+    assert "of learner 1 replace them" in core.events("warning")[-1]["text"]
 
 
 def test_a_slightly_faster_learner_is_probed_once_and_does_not_take_over():

@@ -98,7 +98,7 @@ class Foreign:
 class Loop:
     """A plain loop whose scheduler is stepped after each `period` steps."""
 
-    def __init__(self, make, period=1, restored_at=0, lr=0.05):
+    def __init__(self, make, period=1, restored_at=0, lr=0.05, **options):
         self.weight = nn.Parameter(torch.zeros((), dtype=torch.float64))
         self.optimizer = torch.optim.SGD([self.weight], lr=lr, momentum=0.0)
         self.scheduler, self.period, self.said = make(self.optimizer), period, []
@@ -106,7 +106,9 @@ class Loop:
         for _ in range(restored_at):
             self.optimizer.step()
             self.scheduler.step()
-        schedules = Schedules([WatchedSchedule(self.scheduler)], [self.optimizer], self.said.append)
+        schedules = Schedules(
+            [WatchedSchedule(self.scheduler)], [self.optimizer], self.said.append, **options
+        )
         schedules.begin(restored_at, restored_at)
         self.rates = StepRates([self.optimizer], schedules, lambda: (self.made, self.position))
 
@@ -180,14 +182,13 @@ def test_the_guard_hears_of_a_scheduled_rise_but_not_of_a_wrong_rate():
         assert loop.rates.factor == 1
 
 
-@pytest.mark.parametrize("reads_position", [False, True])
-def test_a_rate_that_is_set_by_hand_stands_and_is_named_unless_it_follows(reads_position):
-    loop = Loop(SCHEDULES["lambda"])
-    loop.rates.schedules.position_was_read = reads_position
+@pytest.mark.parametrize("sets_rates", [False, True])
+def test_a_rate_that_is_set_by_hand_stands_and_is_named_unless_it_follows(sets_rates):
+    loop = Loop(SCHEDULES["lambda"], sets_rates=sets_rates)
     for position in (0, 5, 5, 2):
         loop.optimizer.param_groups[0]["lr"] = rate = 1.0 + loop.made
         assert loop.rate_at(position) == rate
-    assert ["by hand" in text for text in loop.said] == [True] * (not reads_position)
+    assert ["by hand" in text for text in loop.said] == [True] * (not sets_rates)
 
 
 @pytest.mark.parametrize(

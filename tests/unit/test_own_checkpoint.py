@@ -13,12 +13,10 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.loggers import CSVLogger
 from torch.distributed.checkpoint import FileSystemWriter
 
-from dd_lightning.learner import RNG_OF_RANKS, packed, restore_rng, rng_states, unpacked
+from dd_lightning.learner import RNG_OF_RANKS, folders, packed, restore_rng, rng_states, unpacked
 from dd_lightning.learner import checkpoints as distributed_files
-from dd_lightning.learner import checkpoints as folders
 from dd_lightning.learner import checkpoints as own_checkpoint
 
 KEY = own_checkpoint.CHECKPOINT_KEY
@@ -139,32 +137,17 @@ def test_a_newer_state_is_refused_and_anothers_warned_of():
 
 
 def test_two_learners_never_write_into_one_folder(tmp_path):
-    def trainer(**options):
-        callback = ModelCheckpoint(**options)
-        return pl.Trainer(accelerator="cpu", logger=False, callbacks=[callback])
+    def folder_of(learner):
+        callback = ModelCheckpoint(dirpath=tmp_path)
+        folders.claim(pl.Trainer(accelerator="cpu", logger=False, callbacks=[callback]), learner)
+        return callback.dirpath
 
-    given = {"dirpath": tmp_path}
-    folders.claim(trainer(**given), "0", [])
-    folders.claim(trainer(**given), "0", [])
-    with pytest.raises(ValueError, match=r"learner '1'.*learner '0'.*default_root_dir"):
-        folders.claim(trainer(**given), "1", [])
-    default = trainer()
-    chosen = folders.without_folder(default)
-    assert list(chosen) == default.checkpoint_callbacks and not folders.without_folder(
-        trainer(**given)
-    )
-    chosen[0].dirpath = str(tmp_path)  # as Lightning resolves it
-    with pytest.raises(ValueError, match="delete"):
-        folders.claim(default, "1", chosen)
-    default.loggers = [CSVLogger(tmp_path)]
-    with pytest.warns(UserWarning, match="default_root_dir of its own"):
-        folders.claim(default, "1", chosen)
-    assert chosen[0].dirpath == str(tmp_path / "learner-1")
+    assert list(map(folder_of, "0101")) == [str(tmp_path), str(tmp_path / "learner-1")] * 2
 
 
 def test_what_a_killed_learner_left_half_written_is_removed(tmp_path):
     callback = ModelCheckpoint(dirpath=tmp_path)
     (tmp_path / "epoch=1.ckpt.1.partial").write_bytes(b"half")
     (tmp_path / "last.ckpt.partial").mkdir()
-    folders.claim(pl.Trainer(accelerator="cpu", logger=False, callbacks=[callback]), "0", [])
+    folders.claim(pl.Trainer(accelerator="cpu", logger=False, callbacks=[callback]), "0")
     assert [path.name for path in tmp_path.iterdir()] == [folders.OWNER_FILE]

@@ -20,13 +20,14 @@ from dd_lightning.lab.chaos.faults import BY_LEARNER, BY_SIGNAL, KINDS, Fault
 from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append, pause
 from dd_lightning.lab.chaos.plan import FaultPlan
 from dd_lightning.lab.chaos.poisoning import Poisoning
-from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
+from dd_lightning.learner.lightning import LightningModule, Trainer
+from dd_lightning.learner.trainer_loops import UncopiedCallback
 
 log = logging.getLogger(__name__)
 STEPS_MEASURED = 50
 
 
-class FaultCallback(Callback):
+class FaultCallback(UncopiedCallback):
     """Carries out the plan's faults of one learner, each once, however often it is started again.
 
     A killed learner loses its steps since its last contribution, a poisoned one those until it has

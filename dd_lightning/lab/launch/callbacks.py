@@ -15,6 +15,7 @@ from dd_lightning.lab.chaos import FaultCallback, FaultPlan
 from dd_lightning.lab.launch.settings import Experiment, learner_values, run_shape
 from dd_lightning.lab.launch.simulated import STEPS
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
+from dd_lightning.learner.trainer_loops import UncopiedCallback
 from dd_lightning.protocol import read_struct
 
 
@@ -127,7 +128,7 @@ class StepFloor(Callback):
 FLUSH_EVERY_S = 1.0  # a kill loses what was written in this time
 
 
-class StepLog(Callback):
+class StepLog(UncopiedCallback):
     """Appends a line for each step: process id, seconds, seconds of the boundary.
 
     It must be the last callback, so that the time of the others counts.

@@ -46,6 +46,27 @@ class RandomStreams:
         self._kept_seed: int | None = None
         self._reseeded: weakref.WeakSet[Any] = weakref.WeakSet()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy has seen no loader: the weak references to them cannot be pickled."""
+        return type(self), (self._salt, self._loader_salt, self.seed)
+
+    @classmethod
+    def of_learner(
+        cls, name: str, is_first: bool, steps: tuple[int, int], is_restored: bool, is_own: bool
+    ) -> RandomStreams:
+        """Make a learner's streams. The first learner draws the same numbers as a plain run would.
+
+        Args:
+            steps: the positions at which the learner first began, and at which it begins now.
+            is_restored: whether the global generators come from a checkpoint.
+            is_own: whether the global generators are to differ between learners.
+        """
+        first, now = steps
+        salt = again = "" if is_first and not first else f"{name} {first}"
+        if not is_restored and now > first:
+            again = f"{name} {first} {now}"  # not the numbers of step 0 again
+        return cls(again if is_own else "", salt, torch.initial_seed() if is_restored else None)
+
     def make_own(self) -> None:
         """Mix this learner's salt into the global seeds, unless that is done. It is called at every
         step, because a script may set its seed again at any time."""

@@ -1,0 +1,90 @@
+"""Tells the syncer what it needs to compare the learners' data."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from dd_lightning.learner.counting import BatchDigest, batch_of
+from dd_lightning.learner.data.epochs import epoch_remark
+from dd_lightning.learner.data.splits import length_of, sketch_split
+from dd_lightning.learner.wrappers import UncopiedHook
+from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.messages import DataSummary, FirstBatches, Message
+
+log = logging.getLogger(__name__)
+
+
+class DataReport:
+    """Collects what the loop shows of its data, and reports it after the first steps.
+
+    Attributes:
+        steps: the length of a training that ends after a number of epochs; otherwise 0.
+        training: the training loader, if one was seen.
+    """
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self.training: Any = None
+        self._held_out: Any = None
+        self._digest = BatchDigest()
+        self._hook: RemovableHandle | None = None
+        self._has_told_epoch = self._has_summed_up = False
+
+    def hold_out(self, data: Any) -> None:
+        """Record a validation loader or data set. Only the first is compared."""
+        if self._held_out is None:
+            self._held_out, self._has_summed_up = data, False
+
+    def watch(self, model: nn.Module, before_training: Callable[[], None]) -> None:
+        """Take the first batches from the model's inputs, since a plain loop need not show them."""
+
+        def before(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+            if not torch.compiler.is_compiling() and module is model and torch.is_grad_enabled():
+                before_training()
+                self._digest.add(batch_of(args, kwargs))
+
+        if self._hook is None:
+            hook = UncopiedHook(before)
+            self._hook = model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
+
+    def saw(self, batch: Any) -> None:
+        """Record a training batch."""
+        if self._hook is None and batch is not None:
+            self._digest.add(batch)
+
+    def news(self, mode: str, is_divided: bool | None, config: SyncerConfig) -> Iterator[Message]:
+        """Yield the messages about epochs and first batches that are due after a step."""
+        if not self._has_told_epoch:
+            self._has_told_epoch = True
+            if remark := epoch_remark(mode, is_divided, config):
+                log.log(logging.INFO if remark.is_note else logging.WARNING, "%s", remark.text)
+                yield remark
+        if not self._digest.is_over:
+            if digest := self._digest.take():
+                yield FirstBatches(generation=0, digest=digest)
+            if self._digest.is_over:
+                self.close()
+
+    def take_summary(self) -> DataSummary | None:
+        """Return the summary of the data, unless it is empty or was taken before."""
+        if self._has_summed_up or (self.training is None and not self.steps):
+            return None
+        self._has_summed_up = True
+        trained, held_out = sketch_split(self.training, self._held_out)
+        batches = length_of(self.training)
+        if not (self.steps or batches):
+            return None
+        return DataSummary(
+            generation=0, steps=self.steps, batches=batches, trained=trained, held_out=held_out
+        )
+
+    def close(self) -> None:
+        """Take the hook off the model."""
+        if self._hook is not None:
+            self._hook.remove()

@@ -1,0 +1,127 @@
+"""Sketches which samples a learner trains on and which it holds out, without loading any.
+
+A sample's key is a 32-bit checksum of what its data set keeps of it in memory: rows of tensors or
+arrays, texts, or file names. In a subset of any other data set, the key stands for the sample's
+index. A sketch is the smallest keys of a set, so all learners pick the same samples.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler
+
+from dd_lightning.learner.data.randomness import parts_of
+from dd_lightning.protocol.messages import MOST_KEYS
+
+MOST_INDICES = 2_000_000  # a larger subset is not looked at
+MOST_ROWS = 20_000  # only the first rows of the underlying data set get keys
+MOST_ELEMENTS, MOST_FIELDS = 64, 16  # of one sample
+Sketch = tuple[int, ...]
+
+
+def length_of(data: Any) -> int:
+    """Return the length of a loader or data set, or 0 for a stream and for what has none."""
+    if isinstance(getattr(data, "dataset", data), IterableDataset):
+        return 0  # asking a stream's loader for its length would switch on a warning of torch's
+    try:
+        return len(data)
+    except (TypeError, NotImplementedError):
+        return 0
+
+
+def sketch_split(training: Any, validation: Any) -> tuple[Sketch, Sketch]:
+    """Return sketches of the trained and of the held-out samples; both empty if one is unknown.
+
+    Without validation data, what a subset of most of a data set leaves out counts as held out.
+    """
+    source, rows = _source(training)
+    if validation is not None:
+        held_out = _keys(*_source(validation))
+    elif rows is not None and len(rows) > 0.6 * length_of(source):
+        held_out = _keys(source, np.setdiff1d(np.arange(min(len(source), MOST_ROWS)), rows))
+    else:
+        return (), ()
+    trained = _keys(source, rows) if held_out else set()
+    if not trained:
+        return (), ()
+    return tuple(sorted(trained)[:MOST_KEYS]), tuple(sorted(held_out - trained)[: MOST_KEYS // 8])
+
+
+def _source(data: Any) -> tuple[Any, Any]:
+    """Return the data set beneath all subsets, and the indices that are used (None for all)."""
+    chosen = []
+    if isinstance(data, DataLoader):
+        chosen = [one.indices for one in parts_of(data) if isinstance(one, SubsetRandomSampler)]
+        data = data.dataset
+    while True:
+        if isinstance(data, Subset):
+            chosen.append(data.indices)
+            data = data.dataset
+        elif inner := [one for one in _columns(data) if isinstance(one, Subset)]:
+            data = inner[0]  # a wrapper, which adds a transform
+        else:
+            break
+    own: Any = getattr(data, "__dict__", {}).get("_indices")
+    if hasattr(own, "column") and hasattr(data, "data"):  # of Hugging Face's `datasets`
+        chosen, data = [*chosen, own.column(0)], range(len(data.data))
+    elif own is not None and callable(getattr(data, "len", None)):  # of PyTorch Geometric
+        chosen, data = [*chosen, own], range(data.len())
+    rows = None
+    for indices in chosen:
+        if not 0 < length_of(indices) <= MOST_INDICES or not getattr(indices, "is_cpu", True):
+            return None, None
+        numbers = np.asarray(indices)
+        if numbers.dtype.kind not in "iu" or numbers.ndim != 1:
+            return None, None
+        rows = numbers if rows is None else numbers[rows]
+    return data, rows
+
+
+def _columns(data: Any) -> list[Any]:
+    """Return the data set's sequences in host memory that have an entry for each sample."""
+    if not (length := length_of(data)):
+        return []
+    found = [data]
+    for value in getattr(data, "__dict__", {}).values():
+        found += [value, *value[:MOST_FIELDS]] if type(value) is tuple else [value]
+    kinds = (list, np.ndarray, torch.Tensor, Subset)  # no subclasses, which may read files
+    found = [one for one in found if type(one) in kinds]
+    return [one for one in found if _is_readable(one) and length_of(one) == length]
+
+
+def _keys(source: Any, rows: Any) -> set[int]:
+    length, columns = length_of(source), _columns(source)
+    numbers: Sequence[int] = range(min(length, MOST_ROWS))
+    if rows is not None:
+        numbers = np.unique(rows[rows < min(length, MOST_ROWS)]).tolist()
+    keys = {zlib.crc32(b"".join(_bytes(one[row]) for one in columns)) for row in numbers}
+    if 2 * len(keys) > len(numbers):  # else the columns are mere labels
+        return keys
+    return set() if rows is None else {zlib.crc32(b"%d/%d" % (row, length)) for row in numbers}
+
+
+def _is_readable(value: Any) -> bool:
+    if not isinstance(value, torch.Tensor):
+        return True
+    is_dense = value.layout == torch.strided and not (value.is_nested or value.is_quantized)
+    return value.is_cpu and is_dense
+
+
+def _bytes(value: Any, depth: int = 2) -> bytes:
+    if type(value) is torch.Tensor and _is_readable(value):
+        is_known = not value.is_floating_point() or value.element_size() > 2
+        value = (value if is_known else value.float()).numpy(force=True)
+    if type(value) is np.ndarray and not value.dtype.hasobject:
+        return bytes(value.flat[:: value.size // MOST_ELEMENTS | 1].tobytes())
+    if isinstance(value, str | PurePath | int | float | np.number):
+        return str(value)[-16 * MOST_ELEMENTS :].encode(errors="replace")
+    if depth and type(value) in (list, tuple, dict):
+        items = list(value.values()) if isinstance(value, dict) else value
+        return b",".join(_bytes(one, depth - 1) for one in items[:MOST_FIELDS])
+    return b""

@@ -1,0 +1,85 @@
+"""Brings the global weights to a released learner that holds only an approximation of them.
+
+The release does not wait for this download, which takes long over a thin link, and which many
+scripts never use. The learner stays connected and asks for one fragment after the other, while its
+script goes on. The download ends with the script at the latest.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dd_lightning.protocol.actions import SendFragment
+from dd_lightning.protocol.learner_link import ATTACHED, Deliver, LearnerLink
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import Fragment, FragmentWanted, Message, Released, Version
+from dd_lightning.protocol.run_state import SyncerPlugin
+
+
+class LastDownloads(SyncerPlugin):
+    """The syncer's side: sends a released learner the whole fragments that it asks for."""
+
+    def __init__(self) -> None:
+        self.handlers = {FragmentWanted: self._send}
+
+    def _send(self, member: Member, message: FragmentWanted, _: Any, now: float) -> None:
+        run, fragment = self.run, message.fragment
+        if member.released and fragment < len(run.versions):
+            member.withheld.update(range(len(run.versions)))  # it gets no further merges
+            version, upto = run.versions[fragment], member.account.merged_upto[fragment]
+            to = member.session, member.generation
+            run.actions.append(SendFragment(*to, fragment, version, run.made_by[fragment], upto))
+
+
+class DownloadingLink(LearnerLink):
+    """The learner's side. The download is given up if the connection breaks, or if a fragment takes
+    longer than one of the first weights may."""
+
+    _lacking: dict[int, Version] | None = None  # from the release on
+
+    def receive(self, message: Message, payload: Any, now: float) -> None:
+        is_current = self.phase == ATTACHED and getattr(message, "generation", 0) == self.generation
+        if is_current and isinstance(message, Released) and message.lacks:
+            self._heard_s = now
+            if self._lacking is None:  # the syncer repeats the release
+                self._lacking, self._missing = dict(enumerate(message.lacks)), None
+                self._uploads.clear()
+                self._actions.append(Deliver(message))
+                self._ask(self._lacking, now)
+            return
+        super().receive(message, payload, now)
+        if is_current and self._lacking:
+            asked = min(self._lacking)
+            if take_exact(self._lacking, message) and asked not in self._lacking:
+                self._ask(self._lacking, now)
+        self._end_if_detached()
+
+    def tick(self, now: float) -> None:
+        super().tick(now)
+        self._end_if_detached()
+
+    def disconnected(self, cause: str = "connection closed") -> None:
+        super().disconnected(cause)
+        self._end_if_detached()
+
+    def _ask(self, lacking: dict[int, Version], now: float) -> None:
+        if lacking:
+            self._connect_by_s = now + self._first_values_s
+            self.send(FragmentWanted(generation=0, fragment=min(lacking)))
+        else:
+            self.goodbye("finished")
+
+    def _end_if_detached(self) -> None:
+        """Keep a released learner from joining again."""
+        if self._lacking is not None and self.phase != ATTACHED:
+            self._lacking = None
+            self._fail("the connection to the syncer has ended")
+
+
+def take_exact(lacking: dict[int, Version], message: Message) -> bool:
+    """If the message brings one of the lacking fragments, strike that off and return True."""
+    if not isinstance(message, Fragment) or message.coarse or message.fragment not in lacking:
+        return False
+    if is_new := message.version >= lacking[message.fragment]:
+        del lacking[message.fragment]
+    return is_new

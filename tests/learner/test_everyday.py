@@ -1,0 +1,231 @@
+"""Copies, interrupts, shared folders and the warnings at a run's start, in all four loops."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import signal
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from lightning.fabric import Fabric
+from torch import nn
+from torch.utils.data import DataLoader, random_split
+
+from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner
+from dd_lightning.protocol import SyncerConfig
+from tests.loops import ADDRESS, Net
+from tests.memory_syncer import memory_syncers
+from tests.trainers import QUIET, WAIT_S, Regression, loader
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore:You defined a `validation_step`|You're resuming from"),
+    pytest.mark.filterwarnings("ignore:this learner begins with an empty inner optimizer"),
+    pytest.mark.filterwarnings("ignore:Checkpoint directory .* exists|.*there is no last checkp"),
+]
+ROWS = [{"x": x} for x in torch.randn(100, 3, generator=torch.Generator().manual_seed(0))]
+
+
+@pytest.fixture(autouse=True)
+def running(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    timeouts = {"stay": WAIT_S, "rejoin": WAIT_S}
+    algorithm = {"preset": "auto", "min_learners": 1, "quorum": 1}
+    with memory_syncers(monkeypatch) as start:
+        yield start(
+            SyncerConfig.load({"learners": 2, "algorithm": algorithm, "timeouts": timeouts})
+        )
+
+
+def warned(running, words):
+    return any(words in row["text"] for row in running.events("warning"))
+
+
+def options(name):
+    return {"syncer": ADDRESS, "learner": name, "tokens": lambda _: 1}
+
+
+def trainer_of(name="0", **given):
+    return pl.Trainer(**QUIET | given, strategy=DecoupledDiLoCoStrategy(**options(name)))
+
+
+class Probe:
+    """Calls a function from inside a loop, and can be pickled itself."""
+
+    def __init__(self, call=None):
+        self.call = call
+
+    def __call__(self, *objects):
+        return self.call and self.call(*objects)
+
+    def __reduce__(self):
+        return Probe, ()
+
+
+class Module(pl.LightningModule):
+    def __init__(self, probe):
+        super().__init__()
+        self.net, self.probe = Net(), probe
+
+    def training_step(self, batch, _):
+        self.probe(self, self.trainer)
+        return self.net(**batch)
+
+    validation_step = training_step
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+
+def plain(name, train, held_out, probe):
+    optimizer = torch.optim.AdamW((model := Net()).parameters())
+    with Learner(model, optimizer, **options(name)) as learner:
+        for batch in (batches := learner.prepare(DataLoader(train, 10))):
+            model(**batch)["loss"].backward()
+            probe(model, optimizer, batches, learner)
+            optimizer.step()
+            learner.step()
+    probe(learner)
+
+
+def fabric(name, train, held_out, probe):
+    strategy = FabricStrategy(package="lightning.fabric", **options(name))
+    own, model = Fabric(accelerator="cpu", devices=1, strategy=strategy), Net()
+    model, optimizer = own.setup(model, torch.optim.AdamW(model.parameters()))
+    batches, _ = own.setup_dataloaders(DataLoader(train, 10), DataLoader(held_out, 10))
+    for batch in batches:
+        own.backward(model(**batch)["loss"])
+        probe(own.strategy, model.module, batches)
+        optimizer.step()
+    strategy.learner.end()
+
+
+def trainer(name, train, held_out, probe):
+    own = trainer_of(name, max_epochs=1)
+    own.fit(Module(probe), DataLoader(train, 10), DataLoader(held_out, 10))
+    probe(own)
+
+
+def hugging_face(name, train, held_out, probe):
+    import transformers
+
+    from dd_lightning.learner import DecoupledDiLoCoCallback
+
+    class During(transformers.TrainerCallback):
+        def on_pre_optimizer_step(self, *_, model, **parts):
+            probe(model, ours)
+
+    ours, quiet = DecoupledDiLoCoCallback(**options(name)), {"report_to": [], "use_cpu": True}
+    settings = transformers.TrainingArguments(name, num_train_epochs=1, save_strategy="no", **quiet)
+    data = {"train_dataset": train, "eval_dataset": held_out}
+    own = transformers.Trainer(Net(), settings, **data, callbacks=[ours, During()])
+    try:
+        own.train()
+    except KeyboardInterrupt:
+        own.train()
+
+
+LOOPS = [plain, fabric, trainer, hugging_face]
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_the_scripts_objects_can_be_pickled_and_copied_at_every_step(running, loop):
+    def copy_all(*objects):
+        copies.extend([pickle.loads(pickle.dumps(objects)), copy.deepcopy(objects)])
+
+    copies = []
+    loop("0", ROWS[:16], ROWS[-4:], Probe(copy_all))
+    assert len(copies) >= 4 and len(running.events("join")) == 1
+    assert running.events("merge")[-1]["tokens_merged"] == 2
+
+
+def test_a_workers_copy_knows_the_learners_slot_and_cannot_train():
+    with Learner(model := Net(), torch.optim.SGD(model.parameters()), **options("1")) as learner:
+        other = pickle.loads(pickle.dumps(learner))
+        assert (other.slot, other.steps, other.done) == (learner.slot, 0, False)
+        with pytest.raises(RuntimeError, match="a copy of a learner"):
+            other.step()
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("mistake", ["", "ends alone", "give the split a seed"])
+def test_unequal_lengths_and_unequal_splits_are_warned_of(running, loop, mistake):
+    for index in (0, 1):
+        seed = torch.Generator().manual_seed(index if "seed" in mistake else 0)
+        train, held_out = random_split(ROWS, [80, 20], seed)
+        if "alone" in mistake and not index:
+            train = train.__getitems__(range(30))
+        loop(str(index), train, held_out, Probe())
+    for words in ("ends alone", "give the split a seed"):
+        assert warned(running, words) == (words == mistake)
+
+
+@pytest.mark.parametrize(
+    ("seed", "scale", "is_warned"), [(0, 1, False), (1, 1, False), (0, -1, True), (1, 5, True)]
+)
+def test_a_pretrained_part_that_is_replaced_is_named(running, seed, scale, is_warned):
+    learners = []
+    for index in (0, 1):
+        torch.manual_seed(seed * index)
+        model = nn.Sequential(nn.Linear(8, 8), nn.LayerNorm(8), nn.Linear(8, 8))
+        model[2].weight.data *= scale**index
+        learners.append(Learner(model, torch.optim.SGD(model.parameters()), **options(index)))
+        learners[-1].start()
+    learners[0].leave()
+    learners[1].end()
+    assert warned(running, "values of 2.weight were replaced") == is_warned
+
+
+def test_a_fit_goes_on_after_ctrl_c_and_a_new_model_is_told_of_the_runs_weights(caplog):
+    def count(module, _):
+        steps.append(module.global_step)
+        if len(steps) in (8, 10):
+            raise KeyboardInterrupt
+
+    steps, fitter, handler = [], trainer_of(max_steps=12), signal.getsignal(signal.SIGINT)
+    module = Module(Probe(count))
+    for _ in range(2):
+        with pytest.raises(SystemExit):
+            fitter.fit(module, DataLoader(ROWS))
+        signal.signal(signal.SIGINT, handler)
+    assert steps == [*range(8), 7, 8] and "takes over" not in caplog.text
+    trainer_of(max_steps=12).fit(Module(Probe()), DataLoader(ROWS))
+    assert "takes over that run's weights" in caplog.text
+
+
+def test_hugging_faces_trainer_goes_on_after_ctrl_c():
+    def note(_, callback):
+        rates.append(callback.learner.optimizers[0].param_groups[0]["lr"])
+        steps.append(callback.learner.steps)
+        if len(steps) == 6:
+            raise KeyboardInterrupt
+
+    steps, rates = [], []
+    hugging_face("0", ROWS[:80], ROWS[-4:], Probe(note))
+    assert steps == [*range(6), *range(5, 10)] and rates[-1] == pytest.approx(rates[0] / 10)
+
+
+def test_a_cell_that_is_run_again_replaces_the_learner_that_it_left_in_the_run():
+    optimizer = torch.optim.SGD((model := Net()).parameters())
+    first = Learner(model, optimizer, max_steps=9, **options("0"))
+    while first.steps < 3:
+        optimizer.step()
+        first.step()
+    with Learner(model, optimizer, max_steps=9, **options("0")) as second:
+        assert (second.steps, second.own_steps) == (3, 3)
+    with pytest.raises(RuntimeError, match="a newer Learner"):
+        first.step()
+
+
+def test_a_learner_finds_its_checkpoint_in_a_shared_folder_whose_owner_has_none(tmp_path):
+    def fitter(name, epochs):
+        saver = pl.callbacks.ModelCheckpoint("checkpoints", save_last=True)
+        return trainer_of(name, max_epochs=epochs, callbacks=[saver], enable_checkpointing=True)
+
+    fitter("0", 1)
+    for epochs in (1, 2):
+        (last := fitter("1", epochs)).fit(Regression(), loader(rows=8), ckpt_path="last")
+    assert last.ckpt_path == str(tmp_path / "checkpoints/learner-1/last.ckpt")
+    assert not list(tmp_path.glob("checkpoints/*.ckpt"))
