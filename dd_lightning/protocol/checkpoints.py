@@ -283,7 +283,7 @@ class Checkpoints:
 
     def last_write_s(self, least_s: float) -> float:
         """Return the time allowed for the final checkpoint, by earlier writes or by its size."""
-        return max(least_s, 3 * self.write.longest_s or self.run.whole_state_s)
+        return max(least_s, 3 * self.write.longest_s, self.run.whole_state_s)
 
     def last_copy_s(self, least_s: float) -> float:
         """Return how long the final copy to the mirror may go without progress."""

@@ -279,10 +279,21 @@ class SyncerServer:
             self._carry_out(now)
             if self._status.due(now - self._idle_s):
                 self._write_status(now)
+            self._extend_leases(self._clock() - now)
         self._write_status(self._clock())
         self._stream.end()
         if self.outcome.status != MOVED:
             self._farewell()
+
+    def _extend_leases(self, busy_s: float) -> None:
+        """Do not count a long turn, as for a disk or an encoding, against the learners' leases.
+
+        ZeroMQ's threads have answered the heartbeats meanwhile. But the reports that have piled up
+        may take several polls to read.
+        """
+        if busy_s > self._core.config.timeouts.heartbeat:
+            for member in self._core.run.live:
+                member.reported_s += busy_s
 
     def _poll_s(self, now: float) -> float:
         deadline = self._core.next_deadline(now)

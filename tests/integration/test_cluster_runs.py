@@ -19,6 +19,7 @@ import pytest
 
 from dd_lightning.records import read_tape
 from tests.pages import ROOT
+from tests.ray_cluster import ray_environment
 from tests.slurm_cluster import PREEMPTING, SlurmCluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
@@ -174,8 +175,8 @@ def test_a_time_limit_and_then_a_dead_node_under_a_learner_over_two(slurm, tmp_p
 def test_ray_places_a_learner_anew_when_its_node_dies(tmp_path, monkeypatch) -> None:
     from ray.cluster_utils import Cluster
 
-    monkeypatch.setenv("RAY_raylet_start_wait_time_s", "120")
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    for name, value in ray_environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
     try:
         nodes = [cluster.add_node(num_cpus=0, resources={"gpu_node": 1}) for _ in range(3)]

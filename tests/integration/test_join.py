@@ -15,6 +15,7 @@ from dd_lightning.records.site_reports import final_report
 from dd_lightning.transport import locate, revoke_keys
 from tests.forked import Forked
 from tests.proxies import forwarder
+from tests.ray_cluster import ray_environment
 from tests.sites import commands, status_of, write_run
 from tests.slurm_cluster import SlurmCluster
 from tests.syncer_process import until
@@ -138,7 +139,7 @@ def test_through_the_ray_of_the_site(run, site, tmp_path):
     name, file = site("assert 'RAY_JOB_ID' in os.environ and starts > 1")
     with commands() as start:
         words = ("dd-lightning", "join", file, "ray.num_cpus=1")
-        patient = {"RAY_raylet_start_wait_time_s": "120", "RAY_USAGE_STATS_ENABLED": "0"}
+        patient = ray_environment(tmp_path)
         start(tmp_path, *words, RAY_ADDRESS="local", **patient).ends_with(0)
     assert (tmp_path / "starts").read_text().split() == [name] * 2
     assert final_report(run, name).exit_code == 0

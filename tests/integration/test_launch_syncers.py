@@ -16,6 +16,7 @@ from dd_lightning.syncer.parts import common_files, saved_steps, syncer_folders
 from dd_lightning.theta import read_checkpoint
 from dd_lightning.transport import Ports
 from tests.integration.test_cluster_runs import RUN_S, Launched
+from tests.ray_cluster import ray_environment
 from tests.sites import LOOPBACK, commands
 from tests.slurm_cluster import SlurmCluster
 
@@ -138,8 +139,8 @@ def test_on_slurm_each_is_a_job_that_is_started_again(tmp_path):
 def test_on_ray_they_end_with_a_script(tmp_path, monkeypatch):
     from ray.cluster_utils import Cluster
 
-    monkeypatch.setenv("RAY_raylet_start_wait_time_s", "120")
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    for name, value in ray_environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
     (script := tmp_path / "train.py").write_text(PROGRAM)
     node = {"num_cpus": 3, "include_dashboard": False, "node_ip_address": "127.0.0.1"}
     cluster = Cluster(initialize_head=True, head_node_args=node)

@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from dd_lightning.lab.launch import RunProcesses, check_settings
+from tests.ray_cluster import ray_environment
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -62,8 +63,8 @@ def cluster(tmp_path, monkeypatch):
     import ray
     from ray.cluster_utils import Cluster
 
-    monkeypatch.setenv("RAY_raylet_start_wait_time_s", "120")
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    for name, value in ray_environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
     try:
         for _ in range(3):

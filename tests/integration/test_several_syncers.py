@@ -232,6 +232,16 @@ def test_wrong_addresses_are_told_apart(syncers, given, second, said):
         fit_plain(Regression(), loader(), 4, strategy)
 
 
+def test_a_new_learner_refuses_parts_that_were_resumed_from_different_steps(syncers, monkeypatch):
+    def admitted(plugin, member):
+        return {"resumed_from": ((192, 64)[plugin.run.config.part[0]], 0, False, "")}
+
+    monkeypatch.setattr("dd_lightning.protocol.common_steps.CommonSteps.admitted", admitted)
+    syncers(first=config("0/2"), second=config("1/2"))
+    with pytest.raises(CannotTakePart, match="rollback RUN --to-step 64"):
+        fit_plain(Regression(), loader(), 4, DecoupledDiLoCoStrategy(BOTH, learner=0))
+
+
 PARTS = ("run/shard-0-of-2", "run/shard-1-of-2")
 
 

@@ -23,6 +23,7 @@ class SlowCore:
         self.run = types.SimpleNamespace(
             merges=0, initialized=False, sessions={"s": ("0", 1)}, layout=None
         )
+        self.run.live = [types.SimpleNamespace(reported_s=clock[0])]
         self.checkpoints = types.SimpleNamespace(request_if_due=lambda now: None)
         self.told: list[tuple[str, float]] = []
         self._clock = clock
@@ -78,3 +79,5 @@ def test_leases_are_looked_at_only_as_of_the_last_time_the_channel_was_read(tmp_
     # by the first tick 12 s have gone by, more than a lease, but no later report was read yet
     assert core.told[:3] == [("message", 100.0), ("message", 100.0), ("tick", 100.0)]
     assert core.told[3:5] == [("message", 112.0), ("tick", 112.0)]
+    # a learner whose reports are still unread behind these has lost nothing of its lease
+    assert core.run.live[0].reported_s == clock[0]

@@ -53,7 +53,7 @@ def test_a_launch_warns(machine_with, tmp_path, capsys):
     devices.main()
     said, printed = [], json.loads(capsys.readouterr().out)
     starter = ProcessStarter(check_settings(resolved()), tmp_path, Interrupt(), said.append)
-    starter._start = Mock(bytes_moved=lambda: (0, 0), return_value=Mock(said=printed.get))
+    starter._start = Mock(return_value=Mock(bytes_moved=lambda: (0, 0), said=printed.get))
     starter._deal_gpus()
     assert said[0].startswith("warning: this machine has")
 
