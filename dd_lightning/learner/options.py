@@ -75,6 +75,7 @@ class Options:
             seconds = seconds.total_seconds()
         if not seconds > 0:
             raise SettingError(f"connect_timeout is {connect_timeout!r}; allowed: seconds above 0.")
+        seconds = max(seconds, float(os.environ.get("DD_CONNECT_TIMEOUT") or 0))  # a launcher's
         identity = identify(syncer, learner, key)
         if data not in DATA_MODES:
             raise SettingError(
