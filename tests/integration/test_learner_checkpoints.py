@@ -187,11 +187,12 @@ def test_a_checkpoint_of_another_run_is_refused_with_the_way_out(syncer, tmp_pat
         trainer(20, tmp_path).fit(Regression(), loader(), ckpt_path="last")
 
 
-def test_a_second_learner_in_the_same_folder_is_refused(syncer, tmp_path):
+def test_a_second_learner_in_the_same_folder_gets_its_own(syncer, tmp_path):
     syncer(config())
     trainer(2, tmp_path).fit(Regression(), loader())
-    with pytest.raises(ValueError, match=r"learner '1'.*learner '0'.*default_root_dir"):
-        trainer(2, tmp_path, learner="1").fit(Regression(), loader())
+    syncer(config())
+    (second := trainer(2, tmp_path, learner="1")).fit(Regression(), loader())
+    assert second.checkpoint_callback.dirpath.endswith("learner-1")
 
 
 @pytest.mark.filterwarnings("ignore:.*IterableDataset.*")

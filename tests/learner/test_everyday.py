@@ -213,8 +213,9 @@ def test_a_cell_that_is_run_again_replaces_the_learner_that_it_left_in_the_run()
     while first.steps < 3:
         optimizer.step()
         first.step()
-    with Learner(model, optimizer, max_steps=9, **options("0")) as second:
-        assert (second.steps, second.own_steps) == (3, 3)
+    second = Learner(model, optimizer, max_steps=9, **options("0"))
+    assert (second.steps, second.own_steps) == (3, 3)
+    second.leave()
     with pytest.raises(RuntimeError, match="a newer Learner"):
         first.step()
 
