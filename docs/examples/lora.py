@@ -30,6 +30,7 @@ def main() -> None:
     rows = torch.tensor(ids).unfold(0, LENGTH, LENGTH)
     data = [{"input_ids": row, "labels": row} for row in rows]
 
+    torch.manual_seed(0)  # all learners draw the same adapters
     lora = LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(given.model), lora)
     arguments = TrainingArguments(

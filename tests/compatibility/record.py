@@ -1,15 +1,20 @@
 """Records a release for the compatibility tests. Run it once, with that release's Python:
 
-    RELEASE_VENV/bin/python tests/compatibility/record.py NAME
+    RELEASE_VENV/bin/python tests/compatibility/record.py NAME [PART ...]
 
-`releases/NAME.json` gets what the release offers and the commands that were run, and
-`releases/NAME.tar.xz` interrupted runs: `kit/` of `dd-lightning launch`, with its prepared
-`data/`; `own/` of a syncer and two copies of `train.py`, with its `mirror/`; `mixed/` of the loops
-of `loops.py`. Their keys protect nothing. `streams/` has positions in streamed data. `home/` is a
-run with Aim at the sites `tokyo/` and `paris/`, `rolled/` is `own/` after a rollback, and `sweep/`
-is a finished sweep.
+`releases/NAME.json` gets what the release offers and the commands that were run. Each part is an
+archive `releases/NAME.PART.tar.xz` of runs, most of them interrupted. Their keys protect nothing.
+
+- scripts: `own/` is a syncer with two copies of `train.py` and a `mirror/`, and `rolled/` is that
+  run after a rollback. `mixed/` has the loops of `loops.py`, `streams/` positions in streamed data.
+- kit: `kit/` is a run of `dd-lightning launch`, with its prepared `data/`. `home/` is a run with
+  Aim at the sites `tokyo/` and `paris/`, and `sweep/` is a finished sweep.
+- thin: `thin/` is `dd-lightning run wide.py`, where learner 1 has a thin link.
+- shards: `shards/` has two syncers, with the learners `c/` and `d/` and a cut.
+- study: `study/` is a finished study of good and thin links, and `study.json` is its report.
 """
 
+import contextlib
 import json
 import lzma
 import os
@@ -49,6 +54,17 @@ algorithm.sync_every=8 algorithm.min_learners=3 checkpoint_every_s=1"""
 SITES = f"""launch {TINY} hydra.run.dir=home launcher=sites launcher.sites=[tokyo,paris]
 launcher.listen=tcp://127.0.0.1:0 logger=[csv,aim] trainer.max_steps=120 checkpoint.history=0"""
 SWEEP = f"launch -m {TINY} hydra.sweep.dir=sweep mode=simulate trainer.max_steps=16 seed=1,2"
+THIN = """run --folder thin --network home network.links.default.loss=0
+network.links.default.up_mbit_s=300 +network.links.home_1-cloud.up_mbit_s=1
++network.links.home_1-cloud.down_mbit_s=1.8 algorithm.fragments=2 algorithm.sync_every=8
+algorithm.min_learners=2 checkpoint.every_s=2 checkpoint.keep=1 checkpoint.history=0"""
+SHARDS = """syncer --run-dir shards learners=2 max_steps=120 algorithm.fragments=2
+algorithm.sync_every=8 algorithm.min_learners=2 checkpoint_every_s=1"""
+STUDY = f"""launch -m {TINY} hydra.sweep.dir=study mode=simulate algorithm=auto trainer.max_steps=64
+simulate.parameters=1e8 simulate.step_s=0.5 simulate.syncer_cores=64 evaluate.points=2 network=home
+network.links.default.loss=0 network.links.default.up_mbit_s=1e4
+network.links.default.down_mbit_s=1e4 +network.links.home_1-cloud.up_mbit_s=40,10000
++network.links.home_1-cloud.down_mbit_s=80 study.x_label=uplink seed=1,2"""
 WAIT_S = 300
 
 
@@ -64,11 +80,14 @@ def wait_for_merges(run, count):
         time.sleep(0.05)
 
 
-def record_kit():
+def write_text():
     Path("text").mkdir()
     for number in range(40):
         words = " ".join(f"word{(number * number + i * i) % 97}" for i in range(60))
         Path(f"text/{number}.txt").write_text(f"Document {number}. {words}")
+
+
+def record_kit():
     launcher = subprocess.Popen([*CLI, *KIT.split()])
     try:
         wait_for_merges("kit", 6)
@@ -143,6 +162,44 @@ def record_rollback():
     Path("histories.json").write_bytes(msgspec.json.encode(histories))
 
 
+def record_thin():
+    shutil.copy(HERE / "wide.py", ".")
+    launcher = subprocess.Popen([*CLI, *THIN.split(), "wide.py"])
+    try:
+        wait_for_merges("thin", 60)
+    finally:
+        launcher.send_signal(signal.SIGINT)
+        launcher.wait(WAIT_S)
+
+
+def record_shards():
+    processes = [
+        subprocess.Popen([*CLI, *SHARDS.split(), "--shard", shard], stdout=subprocess.PIPE)
+        for shard in ("0/2", "1/2")
+    ]
+    try:
+        both = ",".join(json.loads(one.stdout.readline())["listening"] for one in processes)
+        for name in "cd":
+            given = os.environ | {"DD_SYNCER": both, "DD_LEARNER": name}
+            processes.append(subprocess.Popen([sys.executable, "train.py", name, "0.2"], env=given))
+        wait_for_merges("shards/shard-1-of-2", 4)
+        call("checkpoint", both)
+        time.sleep(3)  # for checkpoints after the cut
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+    call("export", "shards", "--cut", "c1", "--format", "state_dict", "--out", "shards.pt")
+
+
+def record_study():
+    write_text()
+    subprocess.run([*CLI, *STUDY.split()], check=True, timeout=WAIT_S)
+    with open("study.json", "w") as report, contextlib.redirect_stdout(report):
+        call("report", "study", "--json")
+    shutil.rmtree("data")  # the part `kit` has the same
+
+
 def first_batch():
     """What the release reads first from its prepared data."""
     import yaml
@@ -158,7 +215,7 @@ def is_spare_checkpoint(path):
     """Whether it belongs to a finished job, or is not a learner's newest. Such files are large."""
     if path.parent.name == "checkpoints":
         return path.resolve() != path.with_name("last.ckpt").resolve()
-    return path.parts[0] == "sweep" and path.suffix == ".ckpt"
+    return path.parts[0] in ("sweep", "study") and path.suffix == ".ckpt"
 
 
 def keep(member):
@@ -167,37 +224,55 @@ def keep(member):
     member.uname = member.gname = ""
     left_out = (".log", ".html", "figures", "__pycache__", "train.py", "hydra.yaml", ".csv")
     left_out += ("study.png", "pareto.png", ".svg", "/LOG", "multirun.yaml", ".aim/meta/index")
+    if member.name == "study/study_runs.csv":
+        return member
     if member.name.endswith(left_out) or is_spare_checkpoint(Path(member.name)):
         return None
     return member
 
 
-def main(name):
+def record_scripts():
+    streams.record()
+    record_mixed()
+    record_own()
+    record_rollback()
+
+
+def record_experiments():
+    write_text()
+    record_kit()
+    record_sites()
+    subprocess.run([*CLI, *SWEEP.split()], check=True, timeout=WAIT_S)
+    newest = max(Path("kit/syncer").glob("step-*.ckpt"), key=os.path.getmtime)
+    call("export", str(newest), "--out", "exported.ckpt")
+    torch.save(first_batch(), "validation_batch.pt")
+
+
+PARTS = {
+    "scripts": record_scripts,
+    "kit": record_experiments,
+    "thin": record_thin,
+    "shards": record_shards,
+    "study": record_study,
+}
+
+
+def main(name, *parts):
     os.environ["OMP_NUM_THREADS"] = "1"
-    with tempfile.TemporaryDirectory() as folder:
-        os.chdir(folder)
-        offered = surface.describe()  # first: it imports what `call` needs
-        shutil.copy(HERE / "train.py", ".")
-        streams.record()
-        record_mixed()
-        record_own()
-        record_rollback()
-        record_kit()
-        record_sites()
-        subprocess.run([*CLI, *SWEEP.split()], check=True, timeout=WAIT_S)
-        newest = max(Path("kit/syncer").glob("step-*.ckpt"), key=os.path.getmtime)
-        call("export", str(newest), "--out", "exported.ckpt")
-        torch.save(first_batch(), "validation_batch.pt")
-        with tarfile.open(
-            HERE / "releases" / f"{name}.tar.xz", "w:xz", preset=9 | lzma.PRESET_EXTREME
-        ) as archive:
-            for entry in sorted(os.listdir()):
-                archive.add(entry, filter=keep)
-    commands = {"kit": KIT.split(), "own": OWN.split(), "mixed": MIXED.split()}
-    commands |= {"sites": SITES.split(), "sweep": SWEEP.split()}
-    recorded = {"commands": commands, **offered}
+    commands = {"kit": KIT, "own": OWN, "mixed": MIXED, "sites": SITES, "sweep": SWEEP}
+    commands |= {"thin": THIN, "shards": SHARDS, "study": STUDY}
+    recorded = {"commands": {key: text.split() for key, text in commands.items()}}
+    recorded |= surface.describe()  # before the runs: it imports what `call` needs
     (HERE / "releases" / f"{name}.json").write_text(json.dumps(recorded, indent=1) + "\n")
+    for part in parts or PARTS:
+        with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+            shutil.copy(HERE / "train.py", ".")
+            PARTS[part]()
+            file = HERE / "releases" / f"{name}.{part}.tar.xz"
+            with tarfile.open(file, "w:xz", preset=9 | lzma.PRESET_EXTREME) as archive:
+                for entry in sorted(os.listdir()):
+                    archive.add(entry, filter=keep)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

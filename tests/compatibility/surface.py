@@ -9,6 +9,7 @@ import contextlib
 import functools
 import importlib
 import inspect
+import zlib
 from pathlib import Path
 from unittest import mock
 
@@ -99,9 +100,20 @@ def keys(choice):
         return set(flatten(OmegaConf.to_container(compose("config", choice.split())), ""))
 
 
+def rounding():
+    """A digest of how this torch rounds on this processor. Only where it agrees do replays."""
+    import torch
+
+    x = torch.randn(256, 8, generator=torch.Generator().manual_seed(0))
+    results = (x @ x.T).softmax(1), x.T @ x, x.erf(), x.cos(), x.sum(0), (x.T @ x).inverse()
+    digest = zlib.crc32(b"".join(one.numpy().tobytes() for one in results))
+    return f"{torch.__version__} {torch.backends.cpu.get_cpu_capability()} {digest}"
+
+
 def describe():
     """All of it, as JSON holds it."""
     from dd_lightning.cli import COMMANDS
+    from dd_lightning.records.tape import FIELDS
 
     commands = [name for name in COMMANDS if name not in ("launch", "prepare")]  # Hydra's
     commands += ["keys new", "keys add", "keys revoke"]
@@ -111,6 +123,8 @@ def describe():
         "flags": {name: " ".join(flags(name)) for name in commands},
         "choices": choices(),
         "syncer": sorted(syncer_settings()),
+        "tape": {event: " ".join(fields) for event, fields in FIELDS.items()},
         "keys": {"": sorted(keys(""))}
         | {choice: sorted(keys(choice) - keys("")) for choice in with_keys},
+        "rounding": rounding(),
     }

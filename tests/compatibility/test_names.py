@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from dd_lightning.records.tape import FIELDS
 from tests.compatibility import surface
 from tests.pages import DOCS
 
@@ -90,6 +91,12 @@ def test_hydras_choices_and_keys_exist(release):
 @pytest.mark.parametrize("release", [name for name in RELEASES if "syncer" in RELEASES[name]])
 def test_the_syncers_settings_exist(release):
     assert set(RELEASES[release]["syncer"]) - surface.syncer_settings() == set()
+
+
+@pytest.mark.parametrize("release", [name for name in RELEASES if "tape" in RELEASES[name]])
+def test_the_tape_has_its_events_and_fields(release):
+    then = {(event, one) for event, old in RELEASES[release]["tape"].items() for one in old.split()}
+    assert then - {(event, one) for event, fields in FIELDS.items() for one in fields} == set()
 
 
 def test_a_new_name_is_exported_only_with_an_entry_in_the_api_reference():

@@ -1,8 +1,10 @@
 """What each release stored is exported, reported, replayed and resumed by today's code."""
 
+import csv
 import json
 import os
 import shutil
+import signal
 import subprocess
 import tarfile
 from multiprocessing import forkserver
@@ -20,7 +22,7 @@ from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.syncer.history import read_history
 from dd_lightning.theta import read_checkpoint
-from tests.compatibility import aim_runs, loops, streams
+from tests.compatibility import aim_runs, loops, streams, surface
 from tests.compatibility.test_names import FOLDER, RELEASES
 from tests.compatibility.train import STEPS, Model
 from tests.forked import Forked
@@ -37,7 +39,7 @@ def releases_with(command):
     return pytest.mark.parametrize("release", names, indirect=True)
 
 
-since_0_2, since_0_3 = releases_with("mixed"), releases_with("sites")
+since_0_2, since_0_3, since_0_4 = map(releases_with, ("mixed", "sites", "thin"))
 
 
 @pytest.fixture(
@@ -45,9 +47,10 @@ since_0_2, since_0_3 = releases_with("mixed"), releases_with("sites")
 )
 def release(request, tmp_path, monkeypatch):
     """Its record; the current folder has what it stored."""
-    with tarfile.open(FOLDER / f"{request.param}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # from Python 3.11.4 on
-        archive.extractall(tmp_path)
+    for part in FOLDER.glob(f"{request.param}*.tar.xz"):
+        with tarfile.open(part) as archive:
+            archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
+            archive.extractall(tmp_path)
     forkserver.ensure_running()  # it finds `tests` by the folder that it starts in
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DD_DATA", raising=False)
@@ -79,6 +82,8 @@ def within(old, new):
     """Whether all that `old` has is in `new`, which may have more."""
     if isinstance(old, dict):
         return all(key in new and within(value, new[key]) for key, value in old.items())
+    if isinstance(old, list):
+        return len(old) == len(new) and all(map(within, old, new))
     return new == (pytest.approx(old) if isinstance(old, float) else old)
 
 
@@ -281,3 +286,83 @@ def test_two_sites_resume_with_their_old_files_and_aims_run_goes_on(release, tmp
         assert dict(points).keys() <= dict(now["metrics"][name]).keys(), name
         if name.startswith("train_loss"):
             assert now["metrics"][name][0] == points[0]
+
+
+def state_of(run):
+    return read_checkpoint(newest_checkpoint(Path(run, "syncer"))).state["core"]
+
+
+def assert_keeps_its_fields(then, now):
+    """A syncer's state after a resume has every field that it had, and the same algorithm."""
+    assert then.keys() - now.keys() == set()
+    assert within(then["config"]["algorithm"], now["config"]["algorithm"])
+    for key in ("run_id", "fingerprint", "tensors", "slots", "meaning"):
+        assert within(then[key], now[key]), key
+    assert now["merges"] > then["merges"] and now["tokens_merged"] > then["tokens_merged"]
+
+
+@since_0_4
+def test_a_run_with_a_thin_site_resumes(release, tmp_path):
+    def merges_of_the_thin_site():
+        new = [one for one in events("thin", "merge") if one["epoch"] > then["epoch"]]
+        return sum("1" in one["contributors"] for one in new)
+
+    then, joins = state_of("thin"), len(events("thin", "join"))
+    assert "1" in then["links"]
+    with commands() as run:
+        resume = [*release["commands"]["thin"], "launcher.resume=last", "wide.py"]
+        launcher = run(tmp_path, "dd-lightning", *resume)
+        launcher.until(lambda: merges_of_the_thin_site() >= 6)
+        launcher.process.send_signal(signal.SIGINT)
+        launcher.ends_with(130)
+    came_back = {(one["learner"], one["state_from"]) for one in events("thin", "join")[joins:]}
+    assert came_back >= {("0", "checkpoint"), ("1", "checkpoint")}
+    assert "1" in state_of("thin")["links"] and not events("thin", "guard")
+    assert_keeps_its_fields(then, state_of("thin"))
+
+
+@since_0_4
+@pytest.mark.parametrize("from_cut", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_two_syncers_resume(release, start, from_cut):
+    then = {part: state_of(part) for part in Path("shards").glob("shard-*")}
+    resume = [*release["commands"]["shards"], "--resume", *["--cut", "c1"] * from_cut]
+    processes = [start("dd_lightning.cli", *resume, "--shard", one) for one in ("0/2", "1/2")]
+    listening = [syncer.stdout.readline() for syncer in processes]
+    assert all(listening), Path("errors").read_text()
+    both = ",".join(json.loads(line)["listening"] for line in listening)
+    for name in "cd":
+        file = next(Path(name).glob("**/cuts/*.ckpt")) if from_cut else f"{name}/last.ckpt"
+        given = {"DD_LEARNER": name, "DD_SYNCER": both}
+        processes.append(start("tests.compatibility.train", name, "0.03", str(file), **given))
+    assert [process.wait(WAIT_S) for process in processes] == [0] * 4, Path("errors").read_text()
+    assert len(then) == 2
+    for part, state in then.items():
+        assert_went_on(part, {"c", "d"})
+        assert_keeps_its_fields(state, state_of(part))
+
+
+@since_0_4
+def test_a_cut_of_two_syncers_is_exported_as_then(release):
+    assert main(["export", "shards", "--cut", "c1", "--format", "state_dict", "--out", "now"]) == 0
+    torch.testing.assert_close(torch.load("now"), torch.load("shards.pt"), rtol=0, atol=0)
+
+
+@since_0_4
+def test_a_study_is_reported_with_the_numbers_of_the_release(release, capsys):
+    table = Path("study/study_runs.csv")
+    then = json.loads(Path("study.json").read_text())
+    columns = next(csv.reader(table.read_text().splitlines()))
+    table.unlink()
+    assert main(["report", "study", "--json"]) == 0
+    now = json.loads(capsys.readouterr().out)
+    assert len(then["runs"]) == 4 and then["study"] and within(then, now)
+    assert set(columns) <= set(next(csv.reader(table.read_text().splitlines())))
+
+
+@since_0_4
+@pytest.mark.filterwarnings("ignore")  # those of the run
+def test_a_tape_with_thin_links_is_replayed(release):
+    if surface.rounding() != release["rounding"]:
+        pytest.skip("this torch or processor rounds otherwise than the one that wrote the tape")
+    assert {(one["up_bits"], one["down_bits"]) for one in events("study/0", "link")} == {(1, 2)}
+    assert main(["replay", "study/0"]) == 0
