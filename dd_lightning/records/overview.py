@@ -27,6 +27,7 @@ COLUMNS = {
     "merged": "{merged_share:.0%}",
 }
 MOST_LEARNERS = 16  # that have a line; those that are not training come first
+MOST_ABSENT = 4  # of those lines, if others need the room: the learners that went last
 MOST_ERRORS = 3
 FULL_BITS = 4  # for each element, on a link that carries all it is asked to
 WIDTH = 80
@@ -68,7 +69,10 @@ def overview(status: Status) -> RenderableType:
     learners = {name: _row(one or {}) for name, one in (status.get("learners") or {}).items()}
     names = sorted(learners, key=lambda name: name.zfill(9) if name.isdecimal() else name)
     if len(names) > MOST_LEARNERS:
-        names.sort(key=lambda name: learners[name].get("state") == "training")
+        absent = [name for name in names if learners[name].get("state") in ("lost", "gone")]
+        absent.sort(key=lambda name: learners[name].get("silent_s") or 0.0)
+        older = set(absent[MOST_ABSENT:])
+        names.sort(key=lambda name: (name in older, learners[name].get("state") == "training"))
     lines: list[RenderableType] = [_bar(status), Text(", ".join(_losses(status)))]
     if learners:
         site = {"site": "{site}"} if any(one.get("site") for one in learners.values()) else {}

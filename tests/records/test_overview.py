@@ -70,3 +70,12 @@ def test_the_runs_step_never_goes_back_and_places_late_events(monkeypatch):
     assert steps.step == 220
     assert steps.of({"event": "evaluation", "t_s": 110, "checkpoint_t_s": 30}) == 60
     assert steps.of({"event": "fault", "t_s": 105}) == 210
+
+
+def test_machines_that_are_long_gone_do_not_fill_the_table():
+    learners = {f"old{n}": {"state": "lost", "silent_s": 100.0 - n} for n in range(40)}
+    learners |= {f"new{n}": {"state": "training"} for n in range(20)}
+    console = Console(width=80)
+    with console.capture() as shown:
+        console.print(overview({"learners": learners}))
+    assert shown.get().count("new") == 12 and "old39" in shown.get()
