@@ -40,6 +40,7 @@ from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.joining import Joining, Session
 from dd_lightning.learner.last_download import LastDownload
+from dd_lightning.learner.optimizers import share_muon
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.pacing import Pacing
 from dd_lightning.learner.shards import reshard
@@ -282,7 +283,7 @@ class Learner(Pacing):
         for hook in self._hooks:
             hook.remove()
         self.counter.watch(stepped)
-        self._hooks = self.adapter.hook_steps(stepped, self.before_step)
+        self._hook_into(stepped)
         self.rates.watch(stepped)
 
     @contextlib.contextmanager
@@ -516,7 +517,7 @@ class Learner(Pacing):
             automatic=adapter.needs_loss,
             batches=session.data_position,
         )
-        self._hooks = adapter.hook_steps(optimizers, self.before_step)
+        self._hook_into(optimizers)
         self._begin_schedules(optimizers)
         self._observers = adapter.observers(self)
         self.streams.make_own()
@@ -542,6 +543,12 @@ class Learner(Pacing):
         if not is_same:
             name = self.adapter.options.identity.learner
             raise CannotTakePart(NEW_MODEL.format(learner=name, run=self.welcome.run_id))
+
+    def _hook_into(self, optimizers: Sequence[Optimizer]) -> None:
+        self._hooks = self.adapter.hook_steps(optimizers, self.before_step)
+        if self.group is not None and self.group.size > 1:
+            local_tensors = self._joined.config.algorithm.local_tensors
+            self._hooks += share_muon(self._module, optimizers, local_tensors)
 
     def _begin_checks(self, optimizers: Sequence[Optimizer]) -> None:
         session, module = self._joined, self._module
