@@ -3,7 +3,8 @@
 `Comm` connects `LearnerLink`, which decides, to a channel, which carries bytes: it decodes what
 comes, encodes what goes, and hands messages to the training side. `CommThread` does so over real
 channels in a thread of its own; the training thread puts commands in and takes deliveries out, and
-never waits for the network. A simulation has a `Comm` in virtual time.
+never waits for the network. That thread also sends the heartbeats, so it leaves encoding, decoding
+and logging to workers. A simulation has a `Comm` in virtual time.
 """
 
 from __future__ import annotations
@@ -16,21 +17,28 @@ import threading
 import time
 import uuid
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
 from torch import Tensor
 
+from dd_lightning.cores import usable_cores
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.machine import codec_threads
 from dd_lightning.learner.options import check_codec
-from dd_lightning.learner.transfers import Staging
+from dd_lightning.learner.transfers import Copies, Staging
+from dd_lightning.learner.workers import Worker, WorkerThread
 from dd_lightning.protocol import (
+    ATTACHED,
     CHUNK_BYTES,
     Contributed,
+    Contribution,
     ContributionHeader,
     Deliver,
     Extra,
@@ -39,6 +47,7 @@ from dd_lightning.protocol import (
     Initial,
     LearnerLink,
     Message,
+    Pong,
     Reconnect,
     RoundKey,
     SendToSyncer,
@@ -52,6 +61,7 @@ from dd_lightning.protocol import (
 from dd_lightning.protocol.merge_watch import MergeWatch
 from dd_lightning.transport import (
     WIDEST_BYTES,
+    Encoded,
     KeptPayloads,
     LearnerChannel,
     Pace,
@@ -74,6 +84,7 @@ TIMES_MEASURED = 3.0  # a handshake may take so many times what the fastest one 
 MOST_S = 2.0  # or, after attempts without an answer (a busy machine), so long
 GENEROUS_EVERY = 30  # attempts without an answer: one is as patient as the first, and looks anew
 MOST_PATIENCE_S = 10.0
+MOST_WAITING = 2  # payloads behind the one that is decoded; further ones stay in the network
 PACE = "DD_PACE"  # "true": `Pace` holds uploads below the link's rate
 
 
@@ -98,6 +109,16 @@ class Delivery:
     message: Message
     payload: Any
     arrived_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Decoded:
+    """A fragment in host memory, the same on its way to the device, and the time that both took."""
+
+    message: Fragment
+    tensors: Mapping[str, Tensor]
+    staged: Mapping[str, Tensor]
+    seconds: float
 
 
 class Inbox:
@@ -161,6 +182,9 @@ class Comm(ABC):
         self._codec: PayloadCodec | None = None
         self._theta = ReceivedVersions()
         self._watch = MergeWatch(link)
+        self._threads = 1  # among which a worker divides a fragment
+        self._encoder = self._decoder = self._logger = Worker()
+        self._events: deque[Any] = deque()  # of the channel, behind the fragment that is decoded
         self._backoff_s = BACKOFF_S[0]
 
     # ------------------------------------------------------------------ the training side
@@ -224,10 +248,21 @@ class Comm(ABC):
         self._carry_out()
 
     def receive(self, event: Any) -> None:
-        """The channel has a message, or has ended."""
+        """The channel has a message, or has ended. Events keep their order, except pongs."""
+        if isinstance(getattr(event, "message", None), Pong):  # it measures the round trip
+            self._take(event)
+        else:
+            self._events.append(event)
+            self._take_events()
+
+    def _take_events(self) -> None:
+        while self._events and not self._decoder.is_busy:
+            self._take(self._events.popleft())
+
+    def _take(self, event: Any) -> None:
         message = getattr(event, "message", None)
         if message is None:
-            log.info("reconnecting: %s", event.reason)
+            self._log(logging.INFO, f"reconnecting: {event.reason}")
             self._lose_channel(event.reason)
         else:
             self._watch.heard(message, self.now())
@@ -236,17 +271,20 @@ class Comm(ABC):
 
     def turn(self) -> None:
         """Do what is due: what the link wants, then uploads as far as the channel takes them."""
+        self._take_events()
         self.link.tick(self.now())
         self._carry_out()
         if alarm := self._watch.check(self.now()):
-            log.warning("%s", alarm.text)
+            self._log(logging.WARNING, alarm.text)
             if alarm.redial:
                 self._lose_channel("dialled again, since nothing was merged")
-        self.staging.go_on()
+        if self.staging.has_device and not self._decoder.is_busy:
+            self._decoder.run(self.staging.go_on)
         self._upload()
 
     def close_channel(self) -> None:
         channel, self.channel = self.channel, None
+        self._events.clear()
         if channel is not None:
             channel.close()
 
@@ -269,7 +307,10 @@ class Comm(ABC):
     def _warn_of(self, reason: str) -> None:
         """Why this learner is out of its run for now. One that never was in raises instead."""
         if self.link.generation and self._watch.is_news(reason, self.now()):
-            log.warning("this learner trains on alone and dials again: %s", reason)
+            self._log(logging.WARNING, f"this learner trains on alone and dials again: {reason}")
+
+    def _log(self, level: int, text: str) -> None:
+        self._logger.run(partial(log.log, level, "%s", text))  # its disk or pipe may hang
 
     def _hand_over(self, message: Message, payload: Any) -> None:
         if isinstance(message, Welcome):
@@ -279,39 +320,80 @@ class Comm(ABC):
             tensors = [one.of_run(frozen) for one in as_cut(self._tensors, names)]
             tensors += message.buffers  # the last of a name counts
             check_codec(config.algorithm.codec)
-            self._codec = PayloadCodec(tensors, message.fragments, config.algorithm.codec)
+            self._codec = PayloadCodec(
+                tensors, message.fragments, config.algorithm.codec, self._threads
+            )
             self._backoff_s = BACKOFF_S[0]
         elif isinstance(message, Fragment):
             self.traffic.counts["bytes_received"] += message.payload.num_bytes
-            try:
-                own = self.own.pop(message.fragment, None)
-                message, payload = with_own_bytes(message, payload, own)
-                payload = self._theta.take(self.codec, message, payload)
-            except ValueError as error:
-                self.link.spoilt(message.fragment)
-                self._lose_channel(str(error))
-                return
-            self.traffic.came(message, payload)
-            if message.payload.extra:
-                self.extra = self.extra | {one.name: one for one in message.payload.extra}
-            payload = self.staging.add(payload)
+            own = self.own.pop(message.fragment, None)
+            decode = partial(self._decode, message, payload, own)
+            self._decoder.run(decode, partial(self._deliver, message.fragment))
+            return
         self.inbox.put(Delivery(message, payload, self.now()))
+
+    def _decode(
+        self, message: Fragment, data: memoryview | None, own: Mapping[str, Any] | None
+    ) -> _Decoded | ValueError:
+        """Decode a fragment and begin its copy to the device; in the decoder."""
+        began_s = self.now()
+        try:
+            message, data = with_own_bytes(message, data, own)
+            tensors = self._theta.take(self.codec, message, data)
+        except ValueError as error:
+            return error
+        return _Decoded(message, tensors, self.staging.add(tensors), self.now() - began_s)
+
+    def _deliver(self, fragment: int, decoded: _Decoded | ValueError) -> None:
+        if isinstance(decoded, ValueError):
+            self.link.spoilt(fragment)
+            self._lose_channel(str(decoded))
+            return
+        message = decoded.message
+        self.link.progress.decode_seconds.append(decoded.seconds)
+        self.traffic.came(message, decoded.tensors)
+        if message.payload.extra:
+            self.extra = self.extra | {one.name: one for one in message.payload.extra}
+        self.inbox.put(Delivery(message, decoded.staged, self.now()))
 
     def _upload(self) -> None:
         while self.channel is not None and self._codec is not None and self.channel.can_upload():
+            if self._encoder.is_busy:
+                return
             contribution = self.link.next_upload()
             if contribution is None:
                 extra = self.link.next_extra()
                 if extra is None or not self.channel.send(*extra):
                     return
                 continue
-            encoded = self.codec.encode(contribution)
-            reach("learner.upload_encoded")
-            header = self.link.header(contribution, encoded.payload)
-            if not self.channel.send(header, encoded.data):
-                return  # lost: the syncer asks again
-            if isinstance(header, Initial):
-                self.own[header.fragment] = contribution.values
+            if isinstance(contribution.header, Initial):
+                self.own[contribution.header.fragment] = contribution.values
+            send = partial(self._send, contribution, self.channel, self.link.generation)
+            self._encoder.run(partial(self._encode, contribution), send)
+
+    def _encode(self, contribution: Contribution) -> tuple[Encoded, float]:
+        """Return a contribution's bytes, and the seconds that they took; in the encoder."""
+        if isinstance(contribution.values, Copies):
+            contribution.values.wait()  # the device may be a step behind, which does not count
+        began_s = self.now()
+        return self.codec.encode(contribution), self.now() - began_s
+
+    def _send(
+        self,
+        contribution: Contribution,
+        channel: Channel,
+        generation: int,
+        result: tuple[Encoded, float],
+    ) -> None:
+        """Send what was encoded. If it is lost, here or on its way, the syncer asks again."""
+        link, (encoded, seconds) = self.link, result
+        if isinstance(contribution.header, ContributionHeader):
+            link.progress.encode_seconds.append(seconds)
+        reach("learner.upload_encoded")
+        if channel is not self.channel or (link.phase, link.generation) != (ATTACHED, generation):
+            return
+        header = link.header(contribution, encoded.payload)
+        if channel.send(header, encoded.data):
             self.traffic.sent(header)
             reach("learner.upload_sent")
 
@@ -340,6 +422,7 @@ class CommThread(Comm):
     ) -> None:
         super().__init__(link, tensors, time.monotonic)
         self._dial = dial
+        self._threads = codec_threads(usable_cores())
         self._commands: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._stop = threading.Event()
         self._error: BaseException | None = None
@@ -386,12 +469,14 @@ class CommThread(Comm):
 
     def _run(self) -> None:
         try:
-            self.staging.claim_device()
+            self._start_workers()
             while not (self._stop.is_set() or self.failed):
                 self._connect_if_due()
                 if self.channel is None:
                     until_dial_s = max(0.0, self.dial_at_s - self.now())
                     self._run_commands(min(self._wait_s(), until_dial_s))
+                elif sum(bool(getattr(one, "payload", 0)) for one in self._events) >= MOST_WAITING:
+                    self._run_commands(self._wait_s())
                 else:
                     for event in self.channel.poll(self._wait_s()):
                         self.receive(event)
@@ -404,9 +489,20 @@ class CommThread(Comm):
             log.debug("comm thread failed", exc_info=True)
         finally:
             self.close_channel()
+            for worker in (self._encoder, self._decoder, self._logger):
+                worker.close()
+
+    def _start_workers(self) -> None:
+        self._encoder = WorkerThread("encode", self.call)
+        self._decoder = WorkerThread("decode", self.call)
+        self._logger = WorkerThread("log", self.call)
+        self.staging.threads = self._threads
+        self.staging.claim_device()  # this thread, too, may drop the last tensor of a copy
+        for worker in (self._encoder, self._decoder):
+            worker.run(self.staging.claim_device)
 
     def _wait_s(self) -> float:
-        if self.link.has_uploads:
+        if self.link.has_uploads and not self._encoder.is_busy:
             return self.UPLOAD_POLL_S
         deadline = self.link.next_deadline()
         until = self.POLL_S if deadline is None else deadline - self.now()

@@ -57,6 +57,7 @@ SPACING_S = 0.004  # reports of faster steps are put together
 PING_EVERY_S = 0.5
 MOST_STEPS_KEPT = 1000  # durations, while the syncer is away
 LOSSES = 20
+CODEC_TIMES = 5  # fragments, of which the median time is reported
 ROUND_TRIPS = 64
 
 # --------------------------------------------------------------------- what the driver is to do
@@ -586,6 +587,8 @@ class ProgressReport:
     _pinged_s: float = float("-inf")
     _unanswered: dict[int, float] = field(default_factory=dict)  # ping: when it was sent
     schedule: dict[str, Any] = field(default_factory=dict)  # fields of `Progress` about it
+    encode_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=CODEC_TIMES))
+    decode_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=CODEC_TIMES))
 
     def add(
         self,
@@ -643,6 +646,7 @@ class ProgressReport:
             last_error=last_error,
             **self.schedule,
             reloading=not held.versions,
+            codec_s=max(median(self.encode_seconds or [0.0]), median(self.decode_seconds or [0.0])),
         )
         self.step_seconds.clear()
         self.boundary_seconds.clear()

@@ -243,6 +243,7 @@ class Progress(OfGeneration):
     rate: float | None = None  # the highest learning rate of its last step
     reloading: bool = False  # it waits for all of Θ
     digests: tuple[OptionalName, ...] = ()  # of its own first weights, by fragment
+    codec_s: Seconds = 0.0  # to encode or to decode a fragment, whichever takes longer
 
 
 class ContributionHeader(OfRound, tag="Contribution"):
