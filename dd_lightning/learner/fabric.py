@@ -28,6 +28,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import MOST_SKIPPED, Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.counting import batch_of
+from dd_lightning.learner.data.preparing import one_at_a_time
 from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.folders import path_to_load, path_to_save
@@ -35,7 +36,7 @@ from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.optimizers import parameter_ids
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
-from dd_lightning.learner.wrappers import unwrapped
+from dd_lightning.learner.wrappers import locals_of_caller, unwrapped
 from dd_lightning.lightnings import FABRICS
 
 log = logging.getLogger(__name__)
@@ -175,6 +176,9 @@ class FabricStrategy:
         With `inner="auto"` and one process, become a single-device strategy, as plain Fabric would.
         """
         this: Any = self
+        package = _fabric_classes(self)[0].__module__.partition(".strategies.")[0]
+        if (fabric := locals_of_caller(sys.modules[package].Fabric).get("self")) is not None:
+            fabric.rank_zero_first = functools.partial(_rank_zero_first, fabric)
         if not self._is_auto or this.num_nodes * this.num_processes > 1:
             self._inner._configure_launcher()
             return
@@ -452,6 +456,14 @@ class FabricStrategy:
     def _inner(self) -> Any:
         """The hooks of the user's own strategy."""
         return super()
+
+
+@contextlib.contextmanager
+def _rank_zero_first(fabric: Any, local: bool = False) -> Iterator[None]:
+    """Run Fabric's block, in which the first ranks of learners that share a folder take turns."""
+    turn = contextlib.nullcontext() if fabric.local_rank else one_at_a_time()
+    with type(fabric).rank_zero_first(fabric, local), turn:
+        yield
 
 
 def _set_class(loader: Any, kind: type) -> None:

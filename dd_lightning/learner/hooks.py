@@ -238,7 +238,7 @@ class LearnerHooks(Strategy):
         if self._only_searches:
             return DataSlot(0, 1)
         if self._session is None and not (self._may_join and self._is_fitting):
-            if self._learner is not None and self._learner.has_left:
+            if self._learner is not None and self._learner.is_retired:
                 return self._learner.slot
             return ask_slot(self.options, self.runtime)
         self._join()

@@ -116,8 +116,8 @@ class Learner(Pacing):
             tokenizer: a tokenizer or processor of transformers, to be compared and exported.
             meaning: further values by name in which all learners must agree, such as labels.
             may_differ: fields in which this one may differ from the run; default: DD_MAY_DIFFER.
-            sets_rates: True says that the script computes its learning rates from `steps`, which
-                switches off the warning about rates that are set by hand.
+            sets_rates: True says that the script times its own changes of rates, optimizers and
+                schedulers by `steps`, which switches off the warnings about them.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -771,6 +771,11 @@ class Learner(Pacing):
     def has_left(self) -> bool:
         """Whether this learner was in a run, and is not now."""
         return self.session is None and self._last_welcome is not None
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether this learner has finished, was replaced, or is a copy."""
+        return self.has_finished or bool(self._cannot_join)
 
     def position(self) -> dict[str, Any]:
         """Return `state_dict` without the random states, which leaves only numbers and strings."""

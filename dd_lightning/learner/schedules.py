@@ -23,7 +23,8 @@ SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # options of an optimiz
 BY_OWN_COUNT = (
     "the script {does} at its own step {made}. A learner that is slow, late or rolled back may do "
     "that at another point of the run, so the learning rates may differ. Let it depend on "
-    "`learner.steps` (`trainer.strategy.schedule_step` in Lightning){then}."
+    "`learner.steps` (`trainer.strategy.schedule_step` in Lightning), and say so with "
+    "`sets_rates=True`."
 )
 SETS_RATE = "sets a learning rate by hand, or by a scheduler that the loop was not given,"
 Place = tuple[Optimizer, int]  # a parameter group; its dict is replaced by `load_state_dict`
@@ -44,7 +45,7 @@ class Schedules:
         has_peers: whether the run has other learners. If so, changes that cannot follow the run
             cause a warning even while this learner keeps pace, because slower learners may never
             reach that point of the script.
-        sets_rates: the user says that rates which are set by hand follow the run.
+        sets_rates: the user says that the script times its changes of rates by the position.
 
     Attributes:
         has_strayed: the position has differed from the learner's own steps.
@@ -155,7 +156,6 @@ class Schedules:
                     by_script[place] = rate
                 if not setters:
                     self._set_by_hand.add(place)
-                if not setters and not self._sets_rates:
                     self._name(SETS_RATE, made, is_for_peers=made > 1)  # all make two steps
             self._rates[place] = rate
         return by_script
@@ -277,10 +277,9 @@ class Schedules:
     # ------------------------------------------------------------------ warnings
 
     def _name(self, does: str, made: int, is_for_peers: bool = True) -> None:
-        if does in self._causes:
+        if does in self._causes or self._sets_rates:
             return
-        then = ", and say so with `sets_rates=True`" * (does == SETS_RATE)
-        self._causes[does] = BY_OWN_COUNT.format(does=does, made=made, then=then)
+        self._causes[does] = BY_OWN_COUNT.format(does=does, made=made)
         if self._has_peers and is_for_peers:
             self._say(self._causes[does])
 

@@ -99,8 +99,8 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
         meaning: further values by name in which all learners must agree, beside those that a
             method `weights_meaning()` of the module or the datamodule returns.
         may_differ: fields in which this learner may differ from the run; default: DD_MAY_DIFFER.
-        sets_rates: True says that the module computes its learning rates from `schedule_step`,
-            which switches off the warning about rates that are set by hand.
+        sets_rates: True says that the module times its own changes of rates, optimizers and
+            schedulers by `schedule_step`, which switches off the warnings about them.
 
     Raises:
         ValueError: an argument that is not allowed.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 import signal
+from pathlib import Path
 
 import lightning.pytorch as pl
 import pytest
@@ -14,6 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader, random_split
 
 from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner
+from dd_lightning.learner.data import preparing
 from dd_lightning.protocol import SyncerConfig
 from tests.loops import ADDRESS, Net
 from tests.memory_syncer import memory_syncers
@@ -218,6 +220,22 @@ def test_a_cell_that_is_run_again_replaces_the_learner_that_it_left_in_the_run()
     second.leave()
     with pytest.raises(RuntimeError, match="a newer Learner"):
         first.step()
+
+
+def test_a_second_copy_skips_the_prepare_data_that_the_first_has_run(monkeypatch):
+    class Files(pl.LightningDataModule):
+        def prepare_data(self):
+            Path("data").mkdir()  # raises at a second call
+
+        def train_dataloader(self):
+            return loader(rows=8)
+
+    monkeypatch.setenv("DD_RUN", "config.yaml")
+    monkeypatch.setattr("dd_lightning.lab.RUN_CONFIG", "NOT_SET")  # no callbacks of a run
+    for name in "01":
+        preparing._calls.clear()  # as in a new process
+        trainer_of(name, max_epochs=1).fit(Regression(), Files())
+    assert Path("data").is_dir()
 
 
 def test_a_learner_finds_its_checkpoint_in_a_shared_folder_whose_owner_has_none(tmp_path):

@@ -4,6 +4,7 @@ import time
 from collections import Counter
 
 import pytest
+from lightning.fabric import Fabric
 
 import dd_lightning
 from dd_lightning.learner.data import preparing
@@ -43,9 +44,14 @@ def test_the_hook_runs_again_only_where_it_has_to(monkeypatch, kind, per_node):
     assert len(calls) == (1 if kind == "same" else 2) and "prepare_data" not in vars(data)
 
 
-def test_blocks_do_not_overlap():
+@pytest.mark.parametrize("loop", ["plain", "fabric"])
+def test_blocks_do_not_overlap(loop):
+    strategy = dd_lightning.FabricStrategy("tcp://127.0.0.1:1", package="lightning.fabric")
+    fabric = Fabric(accelerator="cpu", devices=1, strategy=strategy)
+    block = fabric.rank_zero_first if loop == "fabric" else dd_lightning.one_at_a_time
+
     def prepare():
-        with dd_lightning.one_at_a_time():
+        with block(), block():
             events.append("in")
             time.sleep(0.02)
             events.append("out")

@@ -15,6 +15,7 @@ import os
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path, PurePath
 from typing import IO, Any
 
@@ -23,6 +24,7 @@ from dd_lightning.scheduler import RUN_CONFIG
 
 log = logging.getLogger(__name__)
 
+_is_in_block = ContextVar("is_in_block", default=False)  # a nested block must not wait
 _calls: Counter[str] = Counter()  # of each hook in this process
 _in_use: list[IO[bytes]] = []  # locks that say, while this process lives, that its data is ready
 
@@ -35,10 +37,17 @@ def one_at_a_time() -> Iterator[None]:
             data = MNIST("data", download=True)
 
     The first one downloads, and the others then find the files. Make no collective call in the
-    block. Lightning's `prepare_data` needs no such block.
+    block. Lightning's `prepare_data` and Fabric's `rank_zero_first` need no such block.
     """
-    with _turn(_machines_folder(), "block"):
+    if _is_in_block.get():
         yield
+        return
+    outside = _is_in_block.set(True)
+    try:
+        with _turn(_machines_folder(), "block"):
+            yield
+    finally:
+        _is_in_block.reset(outside)
 
 
 def guard_hook(owner: Any) -> None:
