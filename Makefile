@@ -1,55 +1,71 @@
-# `make demo` and `make test` do all set-up on a fresh machine.
-PYTHON ?= python3
+# Each target installs what it needs into .venv. CONTRIBUTING.md says what they do.
 VENV := .venv
 BIN := $(VENV)/bin
-STAMP := $(VENV)/.installed
+# The versions that we test. With `CONSTRAINTS=`, pip keeps what is installed and chooses the rest.
+CONSTRAINTS := constraints.txt
 AIM_PORT ?= 43800
+# Compiling every module would be half of an install. Python compiles and stores those that run.
+export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: setup demo test test-all test-gpu test-floors test-newest lint docs dashboard clean
+.PHONY: demo test test-long test-slow test-all test-gpu test-newest test-floors lint docs \
+	dashboard setup environment constraints clean
+.NOTPARALLEL:
+.DEFAULT_GOAL := setup
 
-setup: $(STAMP)
+# Steps take at least 0.1 s, so that on a fast machine too the killed learner is back before the end.
+demo: install-kit
+	$(BIN)/dd-lightning launch experiment=demo chaos=kill_learner launcher.step_floor_s=0.1 \
+		$$(test -x $(BIN)/aim && echo 'logger=[csv,aim]')
 
-$(STAMP): pyproject.toml
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --editable '.[dev]'
-	touch $(STAMP)
+dashboard: install-kit,aim
+	$(BIN)/dd-lightning dashboard --port $(AIM_PORT)
 
-demo: $(STAMP)
-	@test -x $(BIN)/aim || echo "Aim has no build for this Python: the run gets a report, and no dashboard."
-	$(BIN)/dd-lightning launch experiment=demo $$(test -x $(BIN)/aim && echo 'logger=[csv,aim]')
+docs: install-docs
+	$(BIN)/python scripts/build_docs.py
 
-lint: $(STAMP)
+lint: install-dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/codespell
+	$(BIN)/python -m codespell_lib
 	$(BIN)/python scripts/check_types.py
 
-# Tests that depend on timing run one at a time; then those with these marks, two at a time.
+# --- Tests. tests/suites.py puts each into one of three suites: short, long and slow. ---
+
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest
+IN_PAIRS := -n 2 --dist loadfile --no-loadscope-reorder
+# Tests with these marks run two at a time. The others depend on timing, and run alone.
 TOGETHER := unit or property or virtual or patient
-# Without stored bytecode each of some hundred processes would compile the package anew.
-PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 
-test: ONLY := not slow and
-test: PYTEST += --hypothesis-profile=quick
-test test-all: lint
-	@failed=0; set -x; \
-	$(PYTEST) -m "$(ONLY) not ($(TOGETHER))" || failed=1; \
-	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder -m "$(ONLY) ($(TOGETHER))" || failed=1; \
-	exit $$failed
+test: install-test
+	$(PYTEST) --suite short --hypothesis-profile=quick $(IN_PAIRS)
 
-# What `make test` runs on emulated GPUs, on those of this machine; without any it is skipped.
-test-gpu: $(STAMP)
+test-long: CHOICE := --suite long --hypothesis-profile=quick
+test-slow: CHOICE := --suite slow
+test-all: lint
+test-long test-slow test-all: setup
+	@failed=; \
+	$(PYTEST) $(CHOICE) -m "not ($(TOGETHER))" || failed="$$failed serial"; \
+	$(PYTEST) $(CHOICE) -m "$(TOGETHER)" $(IN_PAIRS) || failed="$$failed parallel"; \
+	test -z "$$failed" || { echo "These parts of $@ failed:$$failed" >&2; exit 1; }
+
+# What the other suites run on emulated GPUs, on those of this machine; without any it is skipped.
+test-gpu: setup
 	TEST_GPUS=real $(BIN)/python -m pytest -rs tests/gpu
 
-# `make test` at the newest versions that pyproject.toml allows: what a new user gets today.
+# What CI runs, at the newest versions that pyproject.toml allows: what `pip install` gives today.
 NEWEST ?= build/newest
+NEWEST_TARGETS ?= test lint test-long
 
 test-newest:
-	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
-	$(NEWEST)/bin/python -m pip install --quiet --upgrade --upgrade-strategy eager --editable '.[dev]'
+	rm -f $(NEWEST)/.installed-*
+	$(MAKE) install-dev VENV=$(NEWEST) CONSTRAINTS= UPGRADE='--upgrade --upgrade-strategy eager'
 	$(NEWEST)/bin/python -m pip list | grep -E '^(torch|lightning|transformers) '
-	touch $(NEWEST)/.installed
-	$(MAKE) test VENV=$(NEWEST)
+	$(MAKE) --keep-going $(NEWEST_TARGETS) VENV=$(NEWEST) CONSTRAINTS=
+
+constraints:
+	versions=$$($(NEWEST)/bin/python -m pip freeze --all --exclude-editable) && \
+	printf '# %s\n%s\n' 'The tested versions. To renew them: make test-newest constraints' \
+		"$$versions" | sed 's/+.*//' > constraints.txt
 
 # The quick tests of the library and the tasks at the lowest versions that they allow.
 FLOORS ?= build/floors
@@ -63,11 +79,11 @@ TASKS := $(wildcard tests/tasks tests/gpu/test_older_and_newer_torch.py) \
 # tests of what came with Lightning 2.6: WeightAveraging, and `weights_only`
 NEWER := weight_averaging or averaged_end or no_plain_values
 FLOORS_INSTALL := $(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST)
-FLOORS_PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
+FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
 	--hypothesis-profile=quick -m "not slow" -k "not ($(NEWER))"
 
 $(FLOORS)/.installed: pyproject.toml
-	test -x $(FLOORS)/bin/python || $(PYTHON) -m venv $(FLOORS)
+	$(MAKE) environment VENV=$(FLOORS)
 	$(FLOORS_INSTALL) --editable '.[kit,vision,data,text,hf,clip,metrics]' \
 		hypothesis 'jsonargparse[signatures]' jsonschema psutil pytest pytest-timeout tensorboard
 	touch $@
@@ -80,11 +96,51 @@ test-floors: $(FLOORS)/.installed
 	$(FLOORS_INSTALL) transformers==5.0.0 'datasets>=5'
 	$(FLOORS_PYTEST) $(TASKS)
 
-docs: $(STAMP)
-	$(BIN)/python scripts/build_docs.py
+# --- Installing ---
 
-dashboard: $(STAMP)
-	$(BIN)/dd-lightning dashboard --port $(AIM_PORT)
+# Everything, and compiled: a test that depends on timing must not wait for a first import. Some
+# packages have files for other Pythons, which do not compile.
+setup: install-dev
+	@echo "Compiling the installed modules."
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
+
+PIP_INSTALL = $(BIN)/python -m pip install --disable-pip-version-check --no-compile \
+	$(addprefix --constraint ,$(CONSTRAINTS)) $(UPGRADE)
+IS_INSTALLED := from importlib.util import find_spec; \
+	exit(not all(map(find_spec, ["dd_lightning", "lightning", "torch"])))
+
+# `install-EXTRAS`. Its stamp says for which folder and requirements they were installed.
+# pip shows a progress bar while it unpacks from version 25.1 on.
+install-%: environment
+	@set -e; wanted=$$(pwd -P | cat - pyproject.toml $(CONSTRAINTS) | cksum); \
+	if ! $(BIN)/python -I -c '$(IS_INSTALLED)'; then rm -f $(VENV)/.installed-*; fi; \
+	if grep -qsx "$$wanted" $(VENV)/.installed-$* $(VENV)/.installed-dev; then exit; fi; \
+	echo "Installing dd-lightning[$*] into $(VENV). PyTorch alone is 3 GB to download, once."; \
+	$(PIP_INSTALL) --quiet 'pip>=25.1'; \
+	$(PIP_INSTALL) --editable '.[$*]'; \
+	echo "$$wanted" > $(VENV)/.installed-$*
+
+PYTHONS := $(if $(PYTHON),"$(PYTHON)",python3 python3.12 python3.11 python3.13 python)
+FITS := import sys; assert (3, 11) <= sys.version_info < (3, 14)
+HAS_PIP = $(BIN)/python -m pip --version
+
+# Keep an environment that works, unless PYTHON names another version. Otherwise make a new one.
+environment:
+	@refuse() { echo "$$@" >&2; exit 1; }; \
+	test "$$(uname -s)" = Linux || refuse "dd_lightning needs Linux, and this is $$(uname -s):" \
+		"use a Linux machine or container, or WSL 2 on Windows."; \
+	if $(BIN)/python -c '$(FITS)' 2>/dev/null \
+		&& { $(HAS_PIP) || { $(BIN)/python -m ensurepip && $(HAS_PIP); }; } >/dev/null 2>&1 \
+		$(if $(PYTHON),&& test "$$($(BIN)/python -V)" = "$$("$(PYTHON)" -V 2>&1)"); then exit; fi; \
+	for python in $(PYTHONS) ""; do \
+		"$$python" -c '$(FITS); import ensurepip' 2>/dev/null && break; \
+	done; \
+	test -n "$$python" || refuse "Found no Python 3.11, 3.12 or 3.13 with its venv module among:" \
+		$(PYTHONS)". Install one (Debian, Ubuntu: python3.X-venv), or give make PYTHON=ITS_PATH."; \
+	test $(VENV) = .venv -o -f $(VENV)/pyvenv.cfg -o -z "$$(ls -A $(VENV) 2>/dev/null)" || \
+		refuse "$(VENV) holds something other than a virtual environment: name another folder."; \
+	echo "Making a new $(VENV) with $$("$$python" -V)."; \
+	"$$python" -m venv --clear $(VENV)
 
 clean:
 	rm -rf build dist *.egg-info .pytest_cache .ruff_cache .mypy_cache .hypothesis

@@ -6,7 +6,7 @@ import importlib
 import sys
 
 from dd_lightning.algorithm import check_choice
-from dd_lightning.errors import ExitCode, report_error
+from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.masking import mask_output
 from dd_lightning.version import __version__
 
@@ -74,6 +74,8 @@ def main(argv: list[str] | None = None) -> int:
     mask_output()
     try:
         check_choice("command", name, COMMANDS)
+        if sys.platform == "win32":
+            raise SettingError("dd-lightning needs Linux, and this is Windows: run it in WSL 2.")
         return importlib.import_module(COMMANDS[name][0]).main(rest) or 0
     except Exception as error:
         return report_error(error)

@@ -13,11 +13,29 @@ from hydra._internal.sources_registry import SourcesRegistry
 from hydra.core.plugins import Plugins
 from hypothesis import settings
 
+from tests import suites
+
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
 for folder in ("benchmarks", "studies", ""):
     sys.path.append(str(Path(__file__).parents[1] / "scripts" / folder))
 settings.register_profile("quick", max_examples=20)  # of `make test`, for what is expensive
+
+
+def pytest_addoption(parser) -> None:
+    parser.addoption("--suite", choices=suites.SUITES, help="only this suite; see tests/suites.py")
+
+
+def pytest_ignore_collect(collection_path, config) -> bool | None:
+    if config.getoption("suite") == "short" and collection_path.suffix == ".py":
+        return suites.has_no_short_test(collection_path) or None
+    return None
+
+
+def pytest_collection_modifyitems(config, items) -> None:
+    if suite := config.getoption("suite"):
+        config.hook.pytest_deselected(items=[one for one in items if suites.suite_of(one) != suite])
+        items[:] = [one for one in items if suites.suite_of(one) == suite]
 
 
 def pytest_configure() -> None:

@@ -208,6 +208,7 @@ def test_the_demo_as_it_was_measured(capsys):
     # `experiment=demo`, seed 1: steps of 95.5 ms, 164.4 MB in 500 steps, effective H 22.9, rho of
     # Ireland and Tokyo 74 and 150 ms (the lowest recent)
     measured_with = ["algorithm.codec=none", "algorithm.clock=own"]
+    measured_with += ["algorithm=short_run", "algorithm.grace_cap=4", "trainer.max_steps=500"]
     assert main([*DEMO, *measured_with, "--step-s", "0.0955", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert found["bytes_per_step"] * 500 == pytest.approx(164.4e6, rel=0.1)

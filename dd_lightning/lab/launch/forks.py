@@ -29,6 +29,8 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import IO, Any, NoReturn
 
+from dd_lightning.errors import SettingError
+
 try:
     import setproctitle
 except ImportError:  # of the extra `kit`; without it `ps` shows the server's command for all forks
@@ -60,6 +62,11 @@ class ForkServer:
     """
 
     def __init__(self, preload: Sequence[str], environment: Mapping[str, str]) -> None:
+        if sys.platform != "linux":  # macOS kills a fork that uses its system libraries
+            raise SettingError(
+                f"starting a run's processes needs Linux, and this system is {sys.platform}: use "
+                "a Linux machine or container."
+            )
         self._socket, theirs = socket.socketpair()
         with theirs:
             self._process = subprocess.Popen(
