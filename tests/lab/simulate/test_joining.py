@@ -1,0 +1,63 @@
+"""What a join costs a billion parameters under the default settings, and that it is replayed."""
+
+import pytest
+import torch
+
+from tests.integration.test_replay import replayed
+from tests.stand_in_runs import FAST, Vectors, play, settings_of
+
+pytestmark = [pytest.mark.integration, pytest.mark.virtual]
+FAULTS = "chaos=plan chaos.not_before=start chaos.faults="
+slow = pytest.mark.slow
+PRETRAINED = torch.randn(512, generator=torch.Generator().manual_seed(0))
+
+
+class PartlyIdle(Vectors):
+    """One trained parameter gets no gradient, so only a rounding error could move it."""
+
+    def __init__(self, own):
+        super().__init__(own)
+        self.idle = torch.nn.Parameter(PRETRAINED.clone())
+
+
+@pytest.fixture(autouse=True)
+def partly_idle(monkeypatch):
+    monkeypatch.setattr("tests.stand_in_runs.Vectors", PartlyIdle)
+
+
+def idle_of(folder):
+    newest = max((folder / "syncer").rglob("*.ckpt"), key=lambda path: path.stat().st_mtime_ns)
+    return torch.load(newest)["state_dict"]["idle"]
+
+
+def test_a_joiner_is_merged_after_about_one_byte_a_parameter(tmp_path, capsys):
+    found = play(
+        settings_of([FAST, (500, 500)], "trainer.max_steps=64 simulate.joins={1:20}"), tmp_path
+    )
+    merges = found.events("merge")
+    wait_s = next(row["t_s"] for row in merges if "1" in row["contributors"]) - 20
+    assert 1 < wait_s * 500e6 / 8 / 1e9 < 1.4
+    assert any(row["downloads"].get("copies") for row in merges) and not found.events("warning")
+    assert idle_of(tmp_path).equal(PRETRAINED)
+    code, replay = replayed(capsys, tmp_path)
+    assert (code, replay["equal"]) == (0, True), replay
+
+
+@slow
+@pytest.mark.filterwarnings("ignore:You're resuming", "ignore:The dirpath has changed")
+@pytest.mark.parametrize("mbit_s", [200, 500])
+@pytest.mark.parametrize(
+    "faults",
+    [
+        "{kind:kill,target:1,at_s:30}",
+        "{kind:kill,target:1,at_s:30},{kind:partition,target:1,at_s:42,seconds:12}",
+        "{kind:kill_syncer,at_s:30}",
+    ],
+    ids=["replaced", "cut while joining", "restart"],
+)
+def test_rounded_weights_stay_out_of_the_model_and_are_replayed(faults, mbit_s, tmp_path, capsys):
+    more = f"trainer.max_steps=130 checkpoint.every_s=20 {FAULTS}[{faults}]"
+    assert play(settings_of([FAST, (mbit_s, mbit_s)], more), tmp_path).events("rounded")
+    torch.testing.assert_close(idle_of(tmp_path), PRETRAINED)
+    code, replay = replayed(capsys, tmp_path)
+    assert (code, replay["equal"]) == (0, True), replay
