@@ -1,9 +1,11 @@
 """The pretraining tasks train and validate as learners on a GPU."""
 
 import math
+from unittest import mock
 
 import pytest
 
+from dd_lightning.algorithm import owners
 from tests.gpu.devices import contexts
 from tests.gpu.learners import fit, syncer
 from tests.small_models import QUICK, SMALL, batch_for, loader, small
@@ -29,6 +31,13 @@ def test_a_task_learns_in_mixed_precision(gpus, task):
     assert gpus.run(trained, task, "adamw", precision="bf16-mixed") == [0]
 
 
+def trained_with_muon(task, **options):
+    with mock.patch.object(owners, "deal", wraps=owners.deal) as deal:
+        found = trained(task, "muon", **options)
+    assert {tuple(call.args[1]) for call in deal.call_args_list} == {(2,)}, "both share the work"
+    return found
+
+
 @pytest.mark.parametrize(("task", "inner"), [("causal_lm", "fsdp2"), ("clip", "ddp")])
 def test_a_task_learns_on_two_gpus(gpus, task, inner):
-    assert gpus.run_ranks(2, trained, task, "muon", inner=inner, devices=2) == [[0], [1]]
+    assert gpus.run_ranks(2, trained_with_muon, task, inner=inner, devices=2) == [[0], [1]]

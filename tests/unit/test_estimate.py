@@ -281,3 +281,20 @@ def test_whitening_counts_where_the_syncer_has_the_threads_for_it(capsys):
     assert "whitened" not in str(enough["advice"])
     assert few["merge_s"] == estimated(1, "rda")["merge_s"]
     assert enough["merge_s"] > estimated(needed, "rda")["merge_s"]
+
+
+def test_rounds_are_no_more_frequent_than_a_learner_can_encode_and_decode():
+    def estimated(sync_every=24, **options):
+        settings = {"learners": 2, "merge_threads": 32, "algorithm": {"sync_every": sync_every}}
+        fast = network(rtt_ms=1.0, mbit_s=1e5)
+        options |= {"memory": 1e12, "device": "gpu"}
+        return estimate_run(8 * 10**9, SyncerConfig.load(settings), fast, 0.4, **options)
+
+    found = estimated()
+    assert found.binding == "learner CPU" and found.steady_h > 40
+    assert "link" not in str(found.advice) and found.learner_cpu_share == pytest.approx(1)
+    advised = int(found.advice[-1].split()[-1])
+    assert estimated(advised).steady_h == pytest.approx(advised)
+    assert estimated(learner_cores=4).steady_h == pytest.approx(24)
+    with pytest.raises(ValueError, match="--learner-cores is 0"):
+        estimated(learner_cores=0)

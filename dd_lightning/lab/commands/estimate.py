@@ -111,6 +111,7 @@ def main(argv: list[str] | None = None) -> int:
         measure if arguments.measure else None,
         1e9 * arguments.gpu_memory_gb,
         layout=layout,
+        learner_cores=arguments.learner_cores,
     )
     goodput = None
     if arguments.chips is not None:
@@ -247,7 +248,8 @@ def _show(
         "GPU beside training"
     )
     host = f"learner: {_size(found.learner_memory)} memory of its host"
-    print(host + on_gpu if found.device_memory else host)
+    cpu = f"; {found.learner_cpu_share:.0%} of a core to encode and decode"
+    print(host + on_gpu * bool(found.device_memory) + cpu)
     if goodput is not None:
         print(f"goodput under failures: {goodput:.1f}%")
 
@@ -301,6 +303,8 @@ def _parser() -> argparse.ArgumentParser:
         help="of the syncer's machine; default: %(default)g")  # fmt: skip
     add("--shards", type=int, default=1, help="syncers that share the model; default: 1")
     add("--merge-threads", type=int, help="of each syncer; default: the setting merge_threads")
+    add("--learner-cores", type=int, default=1, help="that a learner's rank 0 has free for "
+        "encoding and decoding; default: 1")  # fmt: skip
     add("--device", choices=["cpu", "gpu"], help="on which learners train; default: gpu with "
         "--parameters, else cpu")  # fmt: skip
     add("--gpu-memory-gb", type=float, default=DEFAULT_GPU_MEMORY_BYTES / 1e9,

@@ -27,7 +27,12 @@ from dd_lightning.lab.simulate.estimate_links import (
     ways_of,
 )
 from dd_lightning.lab.simulate.stand_in import element_bytes
-from dd_lightning.learner.machine import DEFAULT_GPU_MEMORY_BYTES, gpu_memory_of, host_memory
+from dd_lightning.learner.machine import (
+    DEFAULT_GPU_MEMORY_BYTES,
+    MOST_CODEC_THREADS,
+    gpu_memory_of,
+    host_memory,
+)
 from dd_lightning.protocol import AUTO, LATE_SHARE, Layout, SyncerConfig, room_bytes
 from dd_lightning.protocol.downloads import group_of
 from dd_lightning.protocol.first_download import LEAST_ELEMENTS
@@ -39,7 +44,10 @@ from dd_lightning.syncer import machine
 THETA_BYTES = 4  # an element of Θ on its way to the learners, where it is sent whole
 JOIN_ROUND_TRIPS = 17  # from dialling to joined, measured on a simulated link
 IN_TIME_SHARE = 1 / 6  # of H: a latency that rounds wait for, and that loses little work
-ENCODE_S, DECODE_S = 0.25, 0.25  # a learner's CPU seconds for a GB of float32
+# A learner's CPU seconds for a GB of float32, from scripts/benchmarks/bench_learner_path.py.
+ENCODE_S, DECODE_S = 0.25, 0.25
+TOP_K_S = 6.0  # to encode by the codec topk
+PINNING_S = 0.12  # to copy a download into pinned memory
 # Snapshot or apply at a boundary. On an accelerator it is a copy on the device: 100M elements take
 # about 0.3 ms; what goes to the host leaves beside the next steps.
 COPY_BYTES_S = {"cpu": 2.0e9, "gpu": 1.0e12}
@@ -98,6 +106,7 @@ class Estimate:
     merge: str = ""  # whether and how merges are whitened
     merge_threads: int = 1
     thin_groups: int = 0  # of downlinks; the syncer keeps the weights once more for each
+    learner_cpu_share: float = 0.0  # of one core of rank 0, for encoding and decoding
 
 
 def estimate_run(
@@ -114,6 +123,7 @@ def estimate_run(
     gpu_memory: float = DEFAULT_GPU_MEMORY_BYTES,
     whitening_s: float | None = None,
     layout: Layout | None = None,
+    learner_cores: int = 1,
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -130,11 +140,12 @@ def estimate_run(
         gpu_memory: of one GPU.
         whitening_s: CPU seconds to whiten the whole model; None: computed from its shapes.
         layout: gives the shapes; None: those of a usual transformer.
+        learner_cores: that a learner's rank 0 has free for encoding and decoding.
 
     Raises:
         ValueError: no parameter, step or learner.
     """
-    _check(parameters, config, step_s, steps, memory, gpu_memory, syncers)
+    _check(parameters, config, step_s, steps, memory, gpu_memory, syncers, learner_cores)
     algorithm = config.algorithm
     fragments = algorithm.fragments
     learners, size = config.learners or 1, parameters / fragments
@@ -153,8 +164,10 @@ def estimate_run(
     if network.syncer_mbit_s is not None:  # each syncer has a line of its own
         network = structs.replace(network, syncer_mbit_s=network.syncer_mbit_s / part)
     ways = ways_of(learners, network, up, down, step_s)
-    work_s = merge_s + whole / 1e9 * (ENCODE_S + DECODE_S)
-    rounds = RoundTimes(config, ways, step_s, room, merge_s * part, work_s)
+    cores = min(learner_cores, MOST_CODEC_THREADS)
+    encode_s = whole / 1e9 * (TOP_K_S if codec.name == "topk" else ENCODE_S) / cores
+    host_s = encode_s + whole / 1e9 * (DECODE_S + PINNING_S * (device == "gpu")) / cores
+    rounds = RoundTimes(config, ways, step_s, room, max(merge_s * part, host_s), merge_s + host_s)
     interval_s, in_flight, steady_h = rounds.interval_s, rounds.in_flight, rounds.steady_h
     paced_s = step_s + rounds.stall_s
 
@@ -189,7 +202,7 @@ def estimate_run(
                 rtt_ms=1e3 * way.rtt_s,
                 transfer_up_s=way.up_s,
                 transfer_down_s=way.down_s,
-                rho_s=way.rtt_s + way.alone_s + way.ramp_s + whole / 1e9 * ENCODE_S,
+                rho_s=way.rtt_s + way.alone_s + way.ramp_s + encode_s,
                 latency_steps=latency,
                 staleness=int(latency / steady_h),
                 overwrite_cost=lost,
@@ -224,6 +237,7 @@ def estimate_run(
     shares = {
         "link": max(row.link_share for row in rows),
         "syncer CPU": merge_s / interval_s * part,
+        "learner CPU": host_s / interval_s,
         "boundary": 2 * THETA_BYTES * parameters / steady_h / COPY_BYTES_S[device] / step_s,
         "syncer memory": needed / memory,
     }
@@ -239,6 +253,12 @@ def estimate_run(
         advice.append(f"merges are {merge.describe(strips)}: {merge.remedy(learners, step_s)}")
     if shares["syncer CPU"] > 0.99:
         advice.append("the syncer merges all the time: raise merge_threads, or take --shards")
+    elif shares["learner CPU"] > 0.99:
+        advice.append(
+            f"a learner needs {host_s:.2g} s to encode and decode a fragment: leave its rank 0 "
+            "more free cores (--learner-cores), or raise algorithm.sync_every to "
+            f"{math.ceil(host_s * fragments / step_s / RETURN_USE)}"
+        )
     else:
         advice += _about_pace(rounds, config, step_s, in_flight == room < fragments)
     advice += _about_first_weights(rows, steps * paced_s if steps else math.inf, is_downloaded)
@@ -275,6 +295,7 @@ def estimate_run(
         merge=merge.describe(strips),
         merge_threads=config.threads,
         thin_groups=len(groups),
+        learner_cpu_share=cores * shares["learner CPU"],
     )
 
 
@@ -307,9 +328,11 @@ def _check(
     memory: float,
     gpu_memory: float,
     syncers: int,
+    learner_cores: int,
 ) -> None:
     given = {"parameters": parameters, "step-s": step_s, "steps": 1 if steps is None else steps}
     given |= {"memory-gb": memory / 1e9, "gpu-memory-gb": gpu_memory / 1e9}
+    given["learner-cores"] = learner_cores
     for name, value in given.items():
         if not 0 < value < float("inf"):
             raise SettingError(f"--{name} is {value!r}; allowed: a number above 0.")
