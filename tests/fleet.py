@@ -405,9 +405,8 @@ class Fleet:
         self.move(action, list(action.contributions))
         self.core.merged(action, act.MergeResult("d", None, 0.0), self.now)
 
-    def move(self, action: act.Merge, used: list[Contribution]) -> None:
-        p, total = action.fragment, sum(held.weight for held in used)
-        average = sum(held.weight * self.decoded(held) for held in used) / total
+    def outer_step(self, action: act.Merge, average: torch.Tensor) -> None:
+        p = action.fragment
         outer = self.config.algorithm.outer
         if action.reanchor:
             self.theta[p], self.buffer[p] = average, torch.zeros_like(average)
@@ -416,6 +415,10 @@ class Fleet:
             momentum = outer["momentum"]
             self.buffer[p] = momentum * self.buffer[p] + delta
             self.theta[p] = self.theta[p] - outer["lr"] * (delta + momentum * self.buffer[p])
+
+    def move(self, action: act.Merge, used: list[Contribution]) -> None:
+        p, total = action.fragment, sum(held.weight for held in used)
+        self.outer_step(action, sum(held.weight * self.decoded(held) for held in used) / total)
         self.history[p][action.version] = self.theta[p]
         while len(self.history[p]) > KEPT_VERSIONS:
             del self.history[p][min(self.history[p])]

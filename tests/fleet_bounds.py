@@ -25,6 +25,9 @@ BOUNDS: dict[str, Bound] = {
     # the run
     "core.run.members": lambda m, p: m,
     "core.run.generations": lambda m, p: m,
+    "core.run.learner_tables": lambda m, p: 32,  # all are registered at the start
+    "core.run.learner_tables[]": lambda m, p: m,
+    "core.run.plugins": lambda m, p: 32,
     "core.run.slots": lambda m, p: m,
     "core.run.past": lambda m, p: m,
     "core.run.lost_at": lambda m, p: m,

@@ -165,7 +165,8 @@ class Life:
             if upload.anchor is not None:
                 payload, kind = self.fleet.difference(upload), "delta"
             size = self.fleet.bytes_of(upload, kind)
-            info = msg.Payload(codec="none", kind=kind, parts=(), num_bytes=size, digest="0")
+            parts = (msg.TensorPart("w", "float32", 0, self.fleet.core.run.most_elements),)
+            info = msg.Payload(codec="none", kind=kind, parts=parts, num_bytes=size, digest="0")
             header = self.link.header(upload, info)
             self.fleet.to_syncer(self, header, payload, now)
             self.busy_up = now + self.spec.transfer * self.fleet.size_of(header)
@@ -242,13 +243,7 @@ class Life:
         """After a step; or, while nothing steps (loading, waiting, finished), after a delivery."""
         if not self.alive or self.ended or self.core is None:
             return
-        for out in self.core.boundary(now):
-            if isinstance(out, Contribution):
-                self.link.contribute(out)
-            else:
-                if isinstance(out, msg.Applied):
-                    self.saw_apply(out, now)
-                self.link.say(out)
+        self.apply_and_answer(now)
         if not self.training:
             if self.core.loaded:
                 self.training = True
@@ -270,6 +265,16 @@ class Life:
         elif self.core.loaded and not self.waited:
             self.link.report(self.core.join_state(), now)
         self.pump(now)
+
+    def apply_and_answer(self, now: float) -> None:
+        """Apply what has come, and answer what was asked."""
+        for out in self.core.boundary(now):
+            if isinstance(out, Contribution):
+                self.link.contribute(out)
+            else:
+                if isinstance(out, msg.Applied):
+                    self.saw_apply(out, now)
+                self.link.say(out)
 
     def saw_apply(self, applied: msg.Applied, now: float) -> None:
         """Versions only grow; how old the values were is kept."""

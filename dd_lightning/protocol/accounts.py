@@ -24,6 +24,8 @@ from typing import Any
 
 from dd_lightning.protocol.messages import Join, RoundKey
 
+FORGOTTEN = "(forgotten)"  # stands for all machines that are gone for good (`forgetting.py`)
+
 LossSink = Callable[["Account", int, int, str], None]
 """(account, fragment, tokens, cause), called for every loss that is booked."""
 
@@ -136,11 +138,15 @@ class PastLives:
     def add(self, account: Account) -> None:
         """Take in a closed account."""
         assert account.closed
-        self.lives += 1
-        self.processed += account.odometer
-        for fragment in range(account.fragments):
-            self.merged[fragment] += account.merged[fragment]
-            self.lost[fragment] += account.lost[fragment]
+        self.absorb(PastLives(account.merged, account.lost, 1, account.odometer))
+
+    def absorb(self, other: PastLives) -> None:
+        """Add another sum to this one."""
+        self.lives += other.lives
+        self.processed += other.processed
+        for fragment in range(len(self.merged)):
+            self.merged[fragment] += other.merged[fragment]
+            self.lost[fragment] += other.lost[fragment]
 
     def figures(self, fragment: int) -> dict[str, int]:
         """As an account's; nothing is pending."""
@@ -177,6 +183,7 @@ class DataPositions:
 
     def __init__(self, rows: Iterable[Iterable[int]] = ()) -> None:
         self._of = {slot: position for slot, position in rows}
+        self.confirmed: set[int] = set()  # slots whose reader has joined this start of the syncer
 
     def heard(self, slot: int, position: int) -> None:
         """A report, perhaps a late one: never backward."""
@@ -194,6 +201,7 @@ class DataPositions:
             Where the slot's data goes on, and where this process begins (its own position, if its
             data cannot skip).
         """
+        self.confirmed.add(slot)
         if rewinds:
             self._of[slot] = join.data_position
         self.heard(slot, join.data_position)

@@ -6,12 +6,10 @@ are answered with `Rejoin` and do nothing else.
 
 from __future__ import annotations
 
-import itertools
-import math
-
 from dd_lightning.protocol.accounts import Account
 from dd_lightning.protocol.config import FIXED
 from dd_lightning.protocol.first_upload import FirstUpload
+from dd_lightning.protocol.forgetting import forget_replaced, was_forgotten
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
@@ -21,19 +19,18 @@ from dd_lightning.protocol.messages import (
     Join,
     Refused,
     SendInitial,
-    SlotGiven,
     Welcome,
 )
 from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState
+from dd_lightning.protocol.slots import DataSlots
 from dd_lightning.version import __version__
 
 MOST_IDS = 64  # learner ids whose refusals are counted apart
 OTHERS = "(others)"  # all further ids together
 REVOKED = "its key was revoked"  # cause of a generation's end
-MOST_SHARING = 64  # learners beyond the data slots
 MOST_EPOCHS = 1 << 40
 
 
@@ -45,13 +42,14 @@ class Admission:
         self.run, self.rounds = run, rounds
         self.refused = RefusalRows(run, most=1)
         self._upload = FirstUpload(run)
-        self._promised: dict[str, int] = {}  # data slots of learners that have not joined yet
+        self._slots = DataSlots(run)
         self._layout: Layout | None = None  # of the first join; of many tensors it takes seconds
 
     def join(self, session: str, message: Join, now: float, peer_address: str) -> Member | None:
         """Admit, repeat the answer, or refuse. The member, if this is a new one."""
+        self.run.first_join_s = min(self.run.first_join_s, now)
         if message.asks_slot:
-            self._promise_slot(session, message, now)
+            self._slots.promise(session, message, now)
             return None
         holder = self.run.members.get(message.learner)
         same_process = holder is not None and holder.join.incarnation == message.incarnation
@@ -78,10 +76,16 @@ class Admission:
             # The holder may be dead already; by the end of its lease we know.
             self._refuse(session, message, reason, now, retry_s=self.run.config.timeouts.lease)
             return None
-        if message.learner not in self.run.slots and not self._give_slot(session, message, now):
+        if message.learner not in self.run.slots and not self._slots.give(message, now):
+            reason = (
+                f"all {self.run.config.num_data_slots} data slots are taken "
+                f"({', '.join(sorted(self.run.slots))}); raise algorithm.max_learners"
+            )
+            self._refuse(session, message, reason, now, retry_s=self._slots.retry_s(now))
             return None
         if holder is not None and holder.live:
             self.end(holder, LOST, "re-attached" if same_process else "taken over", now)
+        forget_replaced(self.run, self.rounds.lost_work)
         return self._admit(session, message, now, peer_address, same_process)
 
     def _answer_again(self, holder: Member, session: str, now: float) -> None:
@@ -149,6 +153,11 @@ class Admission:
             return objection
         if why := run.health.kept_out(message):
             return f"it is {why}"
+        if was_forgotten(run, message):
+            return (
+                "it was away so long that other machines have taken its place, and what it had "
+                "not uploaded is lost. Start it anew to let it join as a new learner"
+            )
         if self._is_superseded(message):
             if holder is None:
                 return "another process has joined under this id since, so this one is over"
@@ -168,85 +177,6 @@ class Admission:
             if difference is not None:
                 return f"its model is not the run's: {difference}"
         return run.meaning.objection(message)
-
-    def _promise_slot(self, session: str, message: Join, now: float) -> None:
-        """Tell a learner its data slot before it joins. Others get that slot last."""
-        run, count = self.run, self.run.config.num_data_slots
-        slot = run.slots.get(message.learner)
-        if slot is None:
-            self._free_a_slot(range(count), now)
-            slot = self._choose_slot(message)
-            others = {name: one for name, one in self._promised.items() if one != slot}
-            self._promised = others | {message.learner: slot}
-        given = SlotGiven(run_id=run.run_id, index=slot % count, count=count, seed=run.config.seed)
-        run.say(session, given)
-
-    def _give_slot(self, session: str, message: Join, now: float) -> bool:
-        """Give a newcomer a data slot, or refuse it. In this order: a free one; that of a learner
-        which is gone; unless `max_learners` forbids it, one whose data it shares with another."""
-        run, count = self.run, self.run.config.num_data_slots
-        self._free_a_slot(range(count), now)
-        slot = self._choose_slot(message)
-        if slot >= count and not message.continues:
-            is_limited = run.config.algorithm.max_learners is not None
-            rejoin_s = run.config.timeouts.rejoin
-            may_free = any(now < lost_s + rejoin_s for lost_s in run.lost_at.values())
-            self._free_a_slot(range(count, count + MOST_SHARING), now)
-            slot = self._choose_slot(message)
-            if is_limited or may_free or slot >= count + MOST_SHARING:
-                reason = (
-                    f"all {count} data slots are taken ({', '.join(sorted(run.slots))}); raise "
-                    "algorithm.max_learners"
-                )
-                self._refuse(session, message, reason, now, retry_s=3 * rejoin_s * may_free)
-                return False
-        run.slots[message.learner] = slot
-        self._promised.pop(message.learner, None)
-        if slot >= count:
-            run.warn_once(
-                f"shares {slot}",
-                f"learner {message.learner} was not planned, and all {count} data slots are taken: "
-                f"unless it has data of its own, it repeats that of slot {slot % count}. A run "
-                "that begins with a higher algorithm.max_learners keeps data for more learners",
-            )
-        return True
-
-    def _free_a_slot(self, slots: range, now: float) -> None:
-        """If all of these are taken: that of the learner which is gone longest and not expected
-        back."""
-        run = self.run
-        holders = [learner for learner, slot in run.slots.items() if slot in slots]
-        gone = {
-            learner: member.reported_s
-            for learner in holders
-            if (member := run.members.get(learner)) is not None
-            and not member.live
-            and now >= run.lost_at.get(learner, -math.inf) + run.config.timeouts.rejoin
-        }
-        if gone and len(holders) >= len(slots):
-            del run.slots[min(gone, key=gone.__getitem__)]
-
-    def _choose_slot(self, message: Join) -> int:
-        """The slot that was asked for, else that of the learner's number, else the first free one.
-        Slot n + k of a run with n has the data of slot k, and a position of its own in it."""
-        taken = set(self.run.slots.values())
-        count = self.run.config.num_data_slots
-        promised = {slot for name, slot in self._promised.items() if name != message.learner}
-        if not message.continues and not (taken | promised).issuperset(range(count)):
-            taken |= promised
-        wanted = message.data_slot
-        if wanted is None:
-            wanted = self._promised.get(message.learner)
-        if wanted is None and message.learner.isdecimal():
-            wanted = int(message.learner)
-        slots = itertools.count()
-        if wanted is not None and 0 <= wanted < count:
-            if wanted not in taken:
-                return wanted
-            # one that trains goes on reading that data, whatever it is told
-            if message.continues or taken.issuperset(range(count)):
-                slots = itertools.count(wanted, count)
-        return next(slot for slot in slots if slot not in taken)
 
     def _wrong_part(self, message: Join) -> str | None:
         """Of several syncers: whether the learner takes this one for another. It joins the first
@@ -325,7 +255,9 @@ class Admission:
         for other in run.accounts.values():
             if other.learner == learner and other.incarnation != message.incarnation:
                 other.ended = other.ended or "dead"
-        generation = run.generations[learner] = run.generations.get(learner, 0) + 1
+        run.joins[learner] = run.joins.get(learner, run.generations.get(learner, 0)) + 1
+        generation = run.generations.get(learner, run.forgotten_generation) + 1
+        run.generations[learner] = generation
         account.generation = generation
         run.accounts[message.incarnation] = account
         slot = run.slots[learner]
@@ -345,6 +277,8 @@ class Admission:
             bound=message.bound,
             outbox=FragmentOffers(arrived=dict(enumerate(message.received))),
         )
+        if run.resumed and not message.generation and slot not in run.positions.confirmed:
+            run.survivors.resumes_data(member)
         member.data_position, begins_at = run.positions.admit(
             slot, message, goes_on=holds_work, rewinds=resume is not None
         )
@@ -472,11 +406,13 @@ class Admission:
             if fragment < len(join.pending):
                 self._settle(member, fragment, cause)
             behind = run.versions[fragment][1] - member.versions[fragment][1]
-            if behind > run.config.algorithm.max_stale:
+            is_outdated = run.survivors.is_outdated(fragment, member.versions[fragment])
+            if behind > run.config.algorithm.max_stale or is_outdated:
                 member.outbox.offer(fragment)
                 member.held_pull.discard(fragment)
             elif member.versions[fragment] < run.versions[fragment]:
                 member.withheld.add(fragment)
+        run.survivors.joined(member)
 
     def _settle(self, member: Member, fragment: int, cause: str) -> None:
         """Book as lost the work that the learner no longer holds. Where a round may still merge

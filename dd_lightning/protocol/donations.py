@@ -380,6 +380,10 @@ class Donations(SyncerPlugin):
             StateFailed: self._failed,
         }
 
+    def attach(self, core: Any) -> None:
+        super().attach(core)
+        self.run.by_learner(self._given)
+
     def admitted(self, member: Member) -> dict[str, Any]:
         """Whether a state is promised: to who lacks one, and does not begin at step 0."""
         donated = member.join.wants_state and self.run.initialized and member.start_step > 0

@@ -438,6 +438,8 @@ class RunEnding:
         self.rounds.refused.close()
         if not self.is_moving:
             self._close_accounts()
+            for fragment in range(len(run.versions)):
+                run.survivors.warn_of_loss(fragment, is_final=True)
         status, reason = self.decided
         run.end_problem(WAITING)
         if not self.is_moving and (never_came := self.planned.never_came):
@@ -558,7 +560,7 @@ class RunEnding:
         """When something here falls due."""
         run, timeouts = self.run, self.run.config.timeouts
         step = median_step(run.live) or 0.0
-        times = [lost + run.rejoin_s for lost in run.lost_at.values()]
+        times = [max(run.lost_at.values()) + run.rejoin_s] if run.lost_at else []
         times += [self.schedule.first_joins_by(), run.revoked_s + timeouts.resume]
         if run.restored_training is not None:
             times.append(self.schedule.reanchor_by(now))

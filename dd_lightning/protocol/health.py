@@ -33,6 +33,7 @@ class WatchedRun(Protocol):
     reanchor: set[int]
     progress: int
 
+    def by_learner(self, table: Any) -> Any: ...
     def write_row(self, event: str, **fields: Any) -> None: ...
     def note(self, text: str) -> None: ...
     def report_problem(self, key: str, text: str) -> None: ...
@@ -59,7 +60,7 @@ class Health:
 
     def __init__(self, run: WatchedRun) -> None:
         self.run = run
-        self._records: dict[str, _Record] = {}
+        self._records: dict[str, _Record] = run.by_learner({})
 
     def quarantine(self, member: Member, header: ContributionHeader) -> str | None:
         """Return the reason of the learner's fault if this contribution predates its reload."""
@@ -142,7 +143,7 @@ class Health:
 
     def restore(self, state: dict[str, dict[str, Any]]) -> None:
         """Continue from `state()`."""
-        self._records = {learner: _Record(**row) for learner, row in state.items()}
+        self._records |= {learner: _Record(**row) for learner, row in state.items()}
 
     def _of_process(self, join: Join) -> _Record | None:
         record = self._records.get(join.learner)

@@ -67,6 +67,8 @@ class LastMerge(SyncerPlugin):
         link, thin = links.of(member), sum(links.part(one).takes_turns for one in members)
         if 2 * thin > len(members) and link.up.allowance.share == link.down.allowance.share == 1:
             return False  # most of the last work is worth a wait of less than H steps
+        if any(run.survivors.is_needed(member, one, members) for one in member.withheld):
+            return False
         return links.holds_up(member, members)
 
     def is_complete(self, now: float) -> bool:

@@ -196,6 +196,7 @@ class LearnerLink:
 
     def connected(self, now: float) -> None:
         """A channel stands."""
+        self._retry = JoinRetry()  # a restarted syncer's waits begin anew
         self._heard_s = now
         if self.phase != ENDED:
             self._join(now)

@@ -142,7 +142,7 @@ class Links:
         self.run = run
         self.stretch = 1.0  # rounds are so many times rarer than planned, since all links are thin
         self._step_s = MovingAverage()  # smoothed, so that uneven steps change no allowance
-        self._links: dict[str, Link] = {}
+        self._links: dict[str, Link] = run.by_learner({})
 
     def of(self, member: Member) -> Link:
         """Return that learner's link."""

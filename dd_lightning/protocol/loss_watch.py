@@ -47,7 +47,7 @@ class LossWatch:
         self.run = run
         self.ruined = ""
         self._first: float | None = None  # the run's first loss
-        self._curves: dict[str, _Curve] = {}
+        self._curves: dict[str, _Curve] = run.by_learner({})
 
     def reported(self, member: Member) -> None:
         """Take a sample, if the learner has made a window of steps since the last."""
@@ -79,7 +79,7 @@ class LossWatch:
     def restore(self, state: dict[str, Any]) -> None:
         """Continue from `state()`."""
         self._first = state.get("first")
-        self._curves = {name: _Curve(**row) for name, row in state.get("curves", {}).items()}
+        self._curves |= {name: _Curve(**row) for name, row in state.get("curves", {}).items()}
         self.declare(state.get(RUINED, ""))
 
     def declare(self, ruined: str) -> None:

@@ -24,6 +24,15 @@ class LostWork:
         if settled > account.settled(fragment):
             self.waiting_applies[account.incarnation, fragment, settled] = (member, cut)
 
+    def is_unsettled(self, learner: str) -> bool:
+        """Return whether a round may still merge the learner's work, or book a loss of it."""
+        run = self.run
+        return (
+            any(one.was_asked(learner) or learner in one.awaiting for one in run.book.all())
+            or any(learner in inbox for inbox in run.final_inbox.values())
+            or any(member.learner == learner for member, _ in self.waiting_applies.values())
+        )
+
     def book(self) -> None:
         """Book the losses whose round has closed, and close the accounts of ended processes."""
         run = self.run
@@ -33,13 +42,16 @@ class LostWork:
             if fragment not in busy and not run.is_postponed(cut):
                 member.account.advance(fragment, settled, cause, run.book_loss)
                 del self.waiting_applies[incarnation, fragment, settled]
+        ended = [account for account in run.accounts.values() if account.ended]
+        if not ended:
+            return
         unbooked = {incarnation for incarnation, _, _ in self.waiting_applies}
         held = [held for round_ in run.book.all() for held in round_.ordered()]
         for inbox in run.final_inbox.values():
             held += inbox.values()
         unbooked |= {contribution.incarnation for contribution in held}
-        for account in list(run.accounts.values()):
-            if account.ended and account.incarnation not in unbooked:
+        for account in ended:
+            if account.incarnation not in unbooked:
                 if not account.closed:
                     account.close(run.book_loss)
                 if run.superseded(account):

@@ -54,7 +54,10 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
             part.kept.add(fragment)
     if fragment in run.reanchor:  # uploads are whole then, and the round waits for them
         return [
-            m for m in members if not (links.part(m).takes_turns and links.holds_up(m, members))
+            one
+            for one in members
+            if not (links.part(one).takes_turns and links.holds_up(one, members))
+            or run.survivors.is_needed(one, fragment, members)
         ]
     # Learners' turns are offset from each other, so that every round gets some of them.
     skipped = [one for one in members if _skips(run, one, fragment, number + one.data_slot, now)]

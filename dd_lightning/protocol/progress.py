@@ -73,9 +73,14 @@ class RunProgress:
         self.run = run
         self.end: End | None = None
         self._bunch = 0  # by so many steps the reports may be behind
+        self._tokens_per_s = 0.0  # of the learners whose steps move the run
         self._clocks = 0  # sent in this epoch
-        self._undone: set[str] = set()  # learners that reload, and are then put at the run's step
-        self._not_back: set[str] = set()  # undone ones, until the first syncer has moved them back
+        # learners that reload, and are then put at the run's step
+        self._undone: dict[str, None] = run.by_learner({})
+        # undone ones, until the first syncer has moved them back
+        self._not_back: dict[str, None] = run.by_learner({})
+        # learners that have stepped since the last review: their report, and position before it
+        self._stepped: dict[str, tuple[Member, Progress, int]] = {}
         self._held_at: int | None = None  # the step of a rollback that this start ends for
 
     @property
@@ -103,7 +108,7 @@ class RunProgress:
         """Return where a new process begins its schedule, or None to leave that to the process."""
         run, join = self.run, member.join
         if member.reload:
-            self._undone.add(member.learner)
+            self._undone[member.learner] = None
         if not self.follows(member):
             return None
         self._compare_length(member)
@@ -161,20 +166,31 @@ class RunProgress:
         if pace.lead is None:
             pace.lead = pace.position
             others = (one for one in self._voters(now) if one is not member)
-            if member.join.continues and not any(others):  # it trained through an outage
+            is_ahead = any(run.survivors.carries(member, one) for one in member.withheld)
+            if is_ahead or (member.join.continues and not any(others)):  # through an outage
                 run.progress = max(run.progress, pace.lead)
         else:
             pace.lead += steps
         if pace.position <= pace.lead + 3 * self.slack:
-            self._not_back.discard(member.learner)
+            self._not_back.pop(member.learner, None)
         if run.config.part[0] and member.learner not in self._not_back:
             pace.lead = pace.position
         if steps:
             pace.bunch = steps - 1
-            self._advance(member, now)
-        waits = before == pace.position > self.target(member)  # for the run, as it was told to
-        if self.follows(member) and steps and not waits:
-            self._correct(member, message, now)
+            self._stepped[member.learner] = (member, message, before)
+            if not run.pacer.is_active:
+                self.review(now)
+
+    def review(self, now: float) -> None:
+        """Advance the run by the steps that were reported, and correct those who reported them."""
+        stepped, self._stepped = list(self._stepped.values()), {}
+        if not stepped or self._held_at is not None:
+            return
+        self._advance([member for member, _, _ in stepped], now)
+        for member, message, before in stepped:
+            waits = before == member.pace.position > self.target(member)  # as it was told to
+            if self.follows(member) and member.live and not waits:
+                self._correct(member, message, now)
 
     def taken(self, member: Member, message: ClockTaken, _: Any, now: float) -> None:
         """Record from which step on the learner follows a clock; a replay does the same."""
@@ -202,16 +218,17 @@ class RunProgress:
         ]
         return [one for one in found if self.follows(one)] or found
 
-    def _advance(self, member: Member, now: float) -> None:
+    def _advance(self, stepped: Sequence[Member], now: float) -> None:
         """Advance the run to the step reached by the learners that bring most of the tokens."""
         run = self.run
         if not (voters := [one for one in self._voters(now) if not self.ends(one)]):
             return
+        self._tokens_per_s = sum(map(_tokens_per_s, voters))
         self._bunch = max(one.pace.bunch for one in voters)
         self.run.step_s = -_reached_by_most(voters, lambda one: -one.pace.step_s)
         index, count = run.config.part
         if count > 1 and not self.follows(voters[0]):  # a median could differ between syncers
-            run.progress = max(run.progress, member.pace.position)
+            run.progress = max(run.progress, *(one.pace.position for one in stepped))
             return
         if run.config.budget_tokens is not None and self.follows(voters[0]) and not index:
             run.progress = self.target(voters[0])
@@ -224,7 +241,8 @@ class RunProgress:
             return
         # should it come to set the pace, it goes on from where the run is
         least, most = run.progress - self.slack, run.progress + self.slack + self._bunch
-        member.pace.lead = min(max(member.pace.lead or 0, least), most)
+        for member in stepped:
+            member.pace.lead = min(max(member.pace.lead or 0, least), most)
 
     def is_ahead(self, member: Member) -> bool:
         """Return whether the learner steps much faster than the run. Rounds do not follow it."""
@@ -238,7 +256,7 @@ class RunProgress:
         is_on_its_way = pace.sent is not None and pace.sent != message.clock
         if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
             return
-        ratio, (scale, overtime) = self._slowness(member), self._budget_terms(member, now)
+        ratio, (scale, overtime) = self._slowness(member), self._budget_terms(member)
         target = self.target(member)
         # under a budget more is allowed, since merged tokens come in lumps
         error, slack = pace.position - target, self.slack * (max(2.0, scale) if overtime else 1)
@@ -247,7 +265,7 @@ class RunProgress:
             if ratio == 1:
                 pace.lead = run.progress
 
-    def _budget_terms(self, member: Member, now: float) -> tuple[float, int]:
+    def _budget_terms(self, member: Member) -> tuple[float, int]:
         """Return how a token budget maps to the learner's schedule; (1, 0) without a budget.
 
         The first number is the schedule positions per step of the run. The second is how far beyond
@@ -256,7 +274,7 @@ class RunProgress:
         config, length = self.run.config, member.join.max_steps
         if not config.budget_tokens or not length:
             return 1.0, 0
-        tokens = sum(map(_tokens_per_s, self._voters(now))) * self.run.step_s
+        tokens = self._tokens_per_s * self.run.step_s
         scale = length * tokens / config.budget_tokens or 1.0
         return scale, math.ceil(OVERTIME * length + 2 * config.algorithm.sync_every * scale)
 
@@ -320,16 +338,16 @@ class RunProgress:
             return True
         elif self.run.config.part[0]:
             pace.lead = self.run.progress  # the first of several syncers takes it back
-            self._not_back.add(member.learner)
+            self._not_back[member.learner] = None
         elif pace.sent_back is None or (message.clock or (0, 0)) < pace.sent_back:
             # Any of the repeats will do: over a long round trip, a newer one is always on its way.
             if pace.sent_back is None or now >= pace.sent_s + self.run.config.timeouts.pull_least:
                 pace.lead = self.run.progress
-                scale, overtime = self._budget_terms(member, now)
+                scale, overtime = self._budget_terms(member)
                 self._send(member, now, target, self._slowness(member) * scale, True, overtime)
                 pace.sent_back = pace.sent_back or pace.sent
             return True
-        self._undone.discard(member.learner)
+        self._undone.pop(member.learner, None)
         return False
 
     def _name_missing_steps(self, member: Member, why: str, remedy: str) -> None:
@@ -345,11 +363,12 @@ class RunProgress:
 
     def finished(self, member: Member, now: float) -> None:
         """Record that a learner's loop has ended, and end the run if it has come about as far."""
+        self.review(now)
         run, position = self.run, member.pace.position
         if member.learner in self._undone and position > run.progress + self.slack:
             remedy = "When the run has ended, roll its folder back and resume it"
             self._name_missing_steps(member, "had made its last step already", remedy)
-        self._not_back.discard(member.learner)
+        self._not_back.pop(member.learner, None)
         if not run.config.algorithm.shares_clock or self.ends(member):
             return
         if run.config.budget_tokens is not None and not run.has_met_budget:

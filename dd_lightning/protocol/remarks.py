@@ -21,6 +21,11 @@ class Remarks(SyncerPlugin):
         self._said: Counter[str] = Counter()
         self._digests: dict[str, dict[tuple[str, str], str]] = {}  # by learner, name and shape
 
+    def attach(self, core: Any) -> None:
+        super().attach(core)
+        self.run.by_learner(self._said)
+        self.run.by_learner(self._digests)
+
     def _remark(self, member: Member, message: Remark, _: Any, now: float) -> None:
         text = "".join(one if one.isprintable() else " " for one in message.text)
         key = f"remark {text}"

@@ -12,9 +12,20 @@ from copy import deepcopy
 from dataclasses import asdict
 from typing import Any
 
-from dd_lightning.protocol.accounts import PastLives
+from dd_lightning.protocol.accounts import FORGOTTEN, PastLives
 
-GO_ON = ("generations", "slots", "positions", "accounts", "past", "training", "health", "config")
+GO_ON = (
+    "generations",
+    "forgotten_generation",
+    "joins",
+    "slots",
+    "positions",
+    "accounts",
+    "past",
+    "training",
+    "health",
+    "config",
+)
 
 
 def rolled_back(
@@ -38,11 +49,14 @@ def rolled_back(
     for mark in ("cut", "snapshot", "is_mixed"):  # of the older file alone
         state.pop(mark, None)
     state |= {"epoch": epoch, "finished": [], "plan_done": False}
+    state["records_epoch"] = newest.get("records_epoch", newest["epoch"])
     state |= {"rollbacks": number, "is_rollback": True}
     if step is not None:
         state["progress"] = step
     undone, lost, zeros = _merged(newest), [], [0] * len(state["versions"])
-    undone.subtract(_merged(target))
+    known = state["generations"]
+    for (learner, fragment), tokens in _merged(target).items():
+        undone[learner if learner in known else FORGOTTEN, fragment] -= tokens
     for (learner, fragment), tokens in sorted(undone.items()):
         if tokens:  # booked on the learner's sum: the process that trained them may be long gone
             past = state["past"].setdefault(learner, asdict(PastLives(zeros, zeros)))

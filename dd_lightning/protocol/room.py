@@ -51,7 +51,7 @@ class Room:
         self.run = run
         # bytes of an element, as they came last
         self._of_deltas: float | None = None
-        self._of_values: dict[str, float] = {}  # by learner: each has its own dtype
+        self._of_values: dict[str, float] = run.by_learner({})  # each learner has its own dtype
 
     def saw(self, member: Member, header: ContributionHeader) -> None:
         """A contribution has come: the next ones are like it."""

@@ -14,11 +14,12 @@ from dataclasses import replace
 
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol import participation
-from dd_lightning.protocol.actions import Forget, Merge, MergeResult
+from dd_lightning.protocol.actions import DownloadPlan, Forget, Merge, MergeResult
 from dd_lightning.protocol.downloads import KEPT_CHANGES, Downloads
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
 from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s, slow_ones
 from dd_lightning.protocol.layout import first_transfer_s
+from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.link_warm_up import warm_up_of
 from dd_lightning.protocol.lost_work import LostWork
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
@@ -69,6 +70,9 @@ class Rounds:
         self.missed_pulls: dict[RoundKey, dict[str, SentPull]] = {}  # of the same, by learner
         self.deliveries: dict[int, tuple[int, float, int]] = {}  # fragment: version, when, arrivals
         self.lost_work = LostWork(run)
+        self._merged_at: dict[int, int] = {}  # the run's clock at each fragment's last merge
+        self._applied: set[int] = set()  # fragments that were applied since the last review
+        self._steps_s = (math.inf, 0.0)  # the fastest step and the head start, at the last opening
 
     # ------------------------------------------------------------------ whom a round asks
 
@@ -77,6 +81,8 @@ class Rounds:
         run, number = self.run, self.run.book.next_round
         run.book.next_round += 1
         fragment = run.book.fragment_of(number)
+        if any(run.survivors.carries(member, fragment) for member in asked):
+            run.reanchor.add(fragment)
         # the same head start whoever has a turn, so that the others' merges keep their distance
         answers_s = now if fragment in run.reanchor else answers_at(run, asked, now)
         for member in asked:
@@ -122,6 +128,9 @@ class Rounds:
         run = self.run
         fragment, learners = run.book.fragment_of(number), [*roster, *awaiting]
         assert not run.book.busy(fragment)
+        training = run.in_state(TRAINING)
+        fastest_s = min(filter(None, (one.steps.value for one in training)), default=math.inf)
+        self._steps_s = (fastest_s, head_start_s(run, training))
         round_ = run.book.open[fragment] = Round(
             run.epoch,
             number,
@@ -153,8 +162,14 @@ class Rounds:
 
     def release_thin(self, member: Member, fragment: int) -> None:
         """A learner that was away would upload all that it holds before it gets new weights. Over a
-        thin link that takes too long, and it keeps its work anyway."""
-        if self.run.links.part(member).takes_turns and fragment not in self.run.reanchor:
+        thin link that takes too long, and it keeps its work anyway. Rounded weights are not
+        uploaded either, since their error would enter the model."""
+        if self.run.survivors.carries(member, fragment):
+            return
+        is_rounded = self.downloads.holds_rounded(member, fragment)
+        if (
+            self.run.links.part(member).takes_turns or is_rounded
+        ) and fragment not in self.run.reanchor:
             member.held_pull.discard(fragment)
             if fragment in member.withheld and self.run.links.is_stale(member, fragment):
                 self.downloads.offer(member, fragment)
@@ -192,9 +207,8 @@ class Rounds:
 
     def _pace_of(self, member: Member) -> int:
         """For how many of the fastest learner's steps pulls may reach this one at once."""
-        training = [one for one in self.run.members.values() if one.state == TRAINING]
-        fastest_s = min(filter(None, (one.steps.value for one in training)), default=math.inf)
-        between_s = max(member.steps.value or 0.0, head_start_s(self.run, training))
+        fastest_s, lead_s = self._steps_s
+        between_s = max(member.steps.value or 0.0, lead_s)
         return max(1, round(min(between_s / fastest_s, len(self.run.versions))))
 
     def expect_back(self, member: Member, header: ContributionHeader, now: float) -> None:
@@ -330,6 +344,10 @@ class Rounds:
         """It counts for this round; a difference without a base here is asked for as values."""
         header = held.header
         assert isinstance(header, ContributionHeader)
+        if self.run.survivors.is_outdated(round_.fragment, header.base):
+            self._drop_outdated(held)
+            self.strike(round_, member.learner, now)
+            return
         if self._needs_values(header):
             round_.needs_values.add((member.learner, member.generation))
             self.send_pull(round_, member)
@@ -343,6 +361,15 @@ class Rounds:
             member.held_pull.discard(round_.fragment)
         member.given_up = 0
         self.close_if_ready(round_, now)
+
+    def _drop_outdated(self, held: Contribution) -> None:
+        """Leave out work on weights that lack what survivors have brought back (`survivors.py`)."""
+        member, header = self.run.members[held.learner], held.header
+        record_contribution(self.run, held, "late")
+        if member.generation == header.generation:
+            self._say_closed(member, header.fragment, header.key)
+            if final := member.finals.get(header.fragment):
+                final.done = True
 
     def _time_answer(
         self, member: Member, asked: SentPull | None, header: ContributionHeader, now: float
@@ -370,6 +397,9 @@ class Rounds:
     def _is_still_new(self, held: Contribution) -> bool:
         """Whether an early contribution still holds only unmerged tokens; else it is late."""
         header = held.header
+        if self.run.survivors.is_outdated(header.fragment, header.base):
+            self._drop_outdated(held)
+            return False
         account = self.run.accounts[held.incarnation]
         if account.closed or account.overlaps(header.fragment, header.odometer, header.tokens):
             record_contribution(self.run, held, "late")
@@ -516,17 +546,18 @@ class Rounds:
             run.members[learner].lateness.miss()
             run.links.was_late(run.members[learner], 0.0, now)
             self._say_closed(run.members[learner], round_.fragment, round_.key)
+        floor, newest = self._prefer_survivors(round_), run.versions[round_.fragment][1]
         merge = Merge(
             round_.epoch,
             round_.number,
             round_.fragment,
-            (run.epoch, run.versions[round_.fragment][1] + 1),
+            (run.epoch, max(floor, newest) + 1),
             round_.ordered(),
             round_.reanchor,
             can_defer=len(run.in_state(TRAINING, PAUSED)) > 1 and not round_.reanchor,
             rule=self.choice.rule(),
-            downloads=self.downloads.plan(round_.number, now),
-            stretch=run.links.stretch,
+            downloads=self._plan_downloads(round_, floor, now),
+            stretch=self._stretch(round_.fragment),
             warm_up=warm_up_of(run),
         )
         if self.paused:
@@ -534,6 +565,36 @@ class Rounds:
         else:
             self.merges_out += 1
             run.actions.append(merge)
+
+    def _plan_downloads(self, round_: Round, floor: int, now: float) -> DownloadPlan:
+        run = self.run
+        skips_versions = floor > run.versions[round_.fragment][1]  # then no change leads to it
+        plan = DownloadPlan() if skips_versions else self.downloads.plan(round_.number, now)
+        keeping = set(plan.keeping)
+        if round_.reanchor and run.links.adapts:  # whole uploads may take many steps
+            for learner, held in round_.contributions.items():
+                if run.members[learner].step > held.header.step + run.config.algorithm.sync_every:
+                    keeping.add(learner)
+        return replace(plan, floor=floor, keeping=tuple(sorted(keeping)))
+
+    def _stretch(self, fragment: int) -> float:
+        """Return `Merge.stretch`. If whole rounds of the fragment fell out, as during a re-anchor,
+        the work of all that time is one round's work."""
+        run, clock = self.run, self.run.clock.value
+        passed = (clock - self._merged_at.get(fragment, clock)) / run.config.algorithm.sync_every
+        return passed if passed >= 2 * run.links.stretch else run.links.stretch
+
+    def _prefer_survivors(self, round_: Round) -> int:
+        """Make the round a re-anchor on the contributions that are ahead of the global weights, if
+        it has any. Returns `DownloadPlan.floor`."""
+        survivors, fragment = self.run.survivors, round_.fragment
+        headers = [held.header for held in round_.ordered()]
+        round_.reanchor |= any(survivors.is_ahead(fragment, one.base, one.steps) for one in headers)
+        for given in (round_.contributions, round_.finals) if round_.reanchor else ():
+            for learner, held in list(given.items()):
+                if survivors.is_outdated(fragment, held.header.base, headers):
+                    self._drop_outdated(given.pop(learner))
+        return survivors.source(fragment, headers)[1]
 
     def pause_merges(self) -> bool:
         """Hand out no more merges; whether none is under way any more."""
@@ -574,6 +635,8 @@ class Rounds:
         if used:
             self.deferred.discard(fragment)
             run.merges += 1
+            self._merged_at[fragment] = run.clock.value
+            run.survivors.merged(fragment, [held.header for held in used], merge.version[1])
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key
             run.reanchor.discard(fragment)
@@ -589,6 +652,7 @@ class Rounds:
             self.cancelled = 0  # contributions did come in time
             self._record_cancelled(round_)
         self._offer(round_, fragment)
+        run.survivors.warn_of_loss(fragment)
         self.lost_work.book()
 
     def _count_lone_merges(self, used: Sequence[Contribution]) -> None:
@@ -619,8 +683,13 @@ class Rounds:
         run = self.run
         never_waits = run.config.algorithm.wait == "never"
         for member in run.live:
+            if run.survivors.carries(member, fragment):
+                continue
             self.release_thin(member, fragment)
-            if self._was_left_out(member, round_) and not self.downloads.keeps(member, fragment):
+            if run.survivors.is_outdated(fragment, member.versions[fragment]):
+                member.withheld.discard(fragment)
+                member.held_pull.discard(fragment)
+            elif self._was_left_out(member, round_) and not self.downloads.keeps(member, fragment):
                 member.withheld.add(fragment)
                 member.held_pull.add(fragment)
                 continue
@@ -656,7 +725,8 @@ class Rounds:
             return
         _, closed_s, arrivals = newest
         arrivals += 1
-        if arrivals == min(self.run.config.quorum, max(1, len(self.run.training))):
+        quorum = self.run.config.quorum
+        if arrivals <= quorum and arrivals == min(quorum, max(1, len(self.run.training))):
             self.run.grace.sync.add(now - closed_s)
         self.deliveries[fragment] = (version, closed_s, arrivals)
 
@@ -683,11 +753,18 @@ class Rounds:
                 member.held_pull.discard(message.fragment)
             done = (message.step, message.fragment, message.version)
             run.record_apply(member, member.generation, done)
-            self._forget_older(message.fragment)
         self.lost_work.holds(
             member, message.fragment, message.odometer, message.tokens, message.cut
         )
-        self.lost_work.book()
+        self._applied.add(message.fragment)
+
+    def review_applies(self) -> None:
+        """Drop the versions, and book the work, that the learners have overwritten."""
+        if self._applied:
+            for fragment in sorted(self._applied):
+                self._forget_older(fragment)
+            self._applied.clear()
+            self.lost_work.book()
 
     def _forget_older(self, fragment: int) -> None:
         """Keep of a fragment what the learners have, and what accepted contributions begin at. One
@@ -756,6 +833,8 @@ class Rounds:
         least_s = timeouts.reanchor if is_bounded else timeouts.round
         if round_.reanchor:
             least_s = max(least_s, first_transfer_s(self.run.elements[round_.fragment]))
+            if self.run.survivors.carries(member, round_.fragment):
+                usual_s += self.run.links.of(member).up.seconds(cost(WHOLE_BITS))
         return max(least_s, PATIENCE * usual_s) * 2.0 ** min(member.given_up, MOST_DOUBLED)
 
     def pull_timeout(self, member: Member, step: float) -> float:

@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable, Hashable, Mapping
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from operator import attrgetter
+from typing import Any, TypeVar
 
 from msgspec import structs
 
@@ -35,16 +36,19 @@ from dd_lightning.protocol.meaning import Meaning
 from dd_lightning.protocol.members import (
     FINISHING,
     JOINING,
-    LOST,
     PAUSED,
     TRAINING,
     Member,
     RunClock,
 )
 from dd_lightning.protocol.messages import ApplyDone, Contribution, Join, Message, RoundKey, Version
+from dd_lightning.protocol.pacing import Pacer
+from dd_lightning.protocol.survivors import Survivors
 from dd_lightning.version import __version__
 
 MINUTE_S = 60.0
+MOST_SAID = 256  # warnings, and notes, that the status shows; the tape has all
+Table = TypeVar("Table", bound=dict[str, Any])
 
 # --------------------------------------------------------------------- rounds
 
@@ -356,6 +360,7 @@ class RunState:
         self.epoch = epoch
         self.plugins: list[SyncerPlugin] = []
         self.actions: deque[Action] = deque()  # what the driver is to do
+        self.pacer = Pacer()
         # Θ
         self.layout: Layout | None = None
         self.elements: tuple[int, ...] = ()  # of each fragment
@@ -375,7 +380,11 @@ class RunState:
         # learners
         self.members: dict[str, Member] = {}  # current generation of each learner id
         self.sessions: dict[str, tuple[str, int]] = {}  # to learner and generation
-        self.generations: dict[str, int] = {}
+        self.learner_tables: list[dict[str, Any]] = []  # see `by_learner`
+        self.generations: dict[str, int] = {}  # replaced learners stand in the order of that
+        self.forgotten_generation = 0  # new ids begin above it, since a forgotten one may recur
+        self.joins: dict[str, int] = self.by_learner({})
+        self.first_join_s = math.inf  # when a learner first reached this start of the syncer
         self.slots: dict[str, int] = {}
         self.links = Links(self)
         self.meaning = Meaning()
@@ -402,7 +411,9 @@ class RunState:
         self.early: dict[int, dict[str, Contribution]] = {}  # unasked, for rounds still to open
         self.final_inbox: dict[int, dict[str, Contribution]] = {}  # finals by fragment
         # a restart
+        self.survivors = Survivors(self)
         self.resumed = False  # an earlier epoch of the run has been
+        self.restored_epoch = 0  # in which the checkpoint was written
         self.restored_training: int | None = None  # learners that trained at the checkpoint
         self.lineage_epoch = 0  # last restore from a cut: what learners did before it may be undone
         self.rollbacks = 0
@@ -415,6 +426,11 @@ class RunState:
         self.health, self.loss_watch = Health(self), LossWatch(self)
         self.refusals = 0
         self.fenced = 0  # messages of ended generations, or of none
+
+    def by_learner(self, table: Table) -> Table:
+        """Register a table whose keys are learner ids, so that `forgetting.py` keeps it small."""
+        self.learner_tables.append(table)
+        return table
 
     def _prepare_rounds(self) -> None:
         algorithm = self.config.algorithm
@@ -479,12 +495,15 @@ class RunState:
     def note(self, text: str) -> None:
         """Tell the operator something that is no reason to worry."""
         self.notes.append(text)
+        del self.notes[:-MOST_SAID]
         self.write_row("note", text=text)
 
     def warn_once(self, key: str, text: str) -> None:
         """Tell the operator, once per key."""
         if key not in self.warned:
             self.warned[key] = text
+            for old in [one for one in self.warned if one not in self.problems][:-MOST_SAID]:
+                del self.warned[old]
             self.actions.append(Warn(text))
             self.write_row("warning", text=text)
 
@@ -516,7 +535,8 @@ class RunState:
 
     def in_state(self, *states: str) -> list[Member]:
         """Members in one of these states, by learner id."""
-        return [m for _, m in sorted(self.members.items()) if m.state in states]
+        found = [m for m in self.members.values() if m.state in states]
+        return sorted(found, key=attrgetter("learner"))
 
     @property
     def training(self) -> list[Member]:
@@ -527,23 +547,19 @@ class RunState:
     @property
     def live(self) -> list[Member]:
         """Members neither gone nor lost."""
-        return [m for _, m in sorted(self.members.items()) if m.live]
+        return self.in_state(TRAINING, JOINING, PAUSED, FINISHING)
 
     def expects_rejoin(self, now: float) -> bool:
         """Whether a lost learner may still come back."""
-        return any(
-            now < lost_s + self.rejoin_s
-            for learner, lost_s in self.lost_at.items()
-            if self.members[learner].state == LOST
-        )
+        return bool(self.lost_at) and now < max(self.lost_at.values()) + self.rejoin_s
 
     @property
     def is_cut_off(self) -> bool:
         """Whether nobody is here, and several were lost at the same time: then it is this side that
         could not be reached, and they train on."""
-        lost = [t for learner, t in self.lost_at.items() if self.members[learner].state == LOST]
-        together = [t for t in lost if t >= max(lost) - self.config.timeouts.lease]
-        return len(together) > 1 and not self.live
+        lost = sorted(self.lost_at.values())
+        is_together = len(lost) > 1 and lost[-2] >= lost[-1] - self.config.timeouts.lease
+        return is_together and not self.live
 
     @property
     def rejoin_s(self) -> float:
@@ -679,6 +695,8 @@ class RunState:
             "merges": self.merges,
             "training": len(self.live) - len(self.handed_in),  # who is to come back
             "generations": dict(self.generations),
+            "forgotten_generation": self.forgotten_generation,
+            "joins": dict(self.joins),
             "slots": dict(self.slots),
             "meaning": asdict(self.meaning),
             "positions": self.positions.state(),
@@ -687,6 +705,7 @@ class RunState:
             "finished": sorted(self.finished_learners | self.handed_in),
             "plan_done": self.is_plan_done,
             "reanchor": sorted(self.reanchor),
+            "sources": self.survivors.state(),
             "lineage_epoch": self.lineage_epoch,
             "rollbacks": self.rollbacks,
             "rollback_epoch": self.rollback_epoch,
@@ -718,6 +737,9 @@ class RunState:
         self.progress = state.get("progress", self.clock.furthest)  # absent before 0.3.0
         self.merges = state["merges"]
         self.generations = dict(state["generations"])
+        self.forgotten_generation = state.get("forgotten_generation", 0)  # absent before 0.5.0
+        self.joins.update(state.get("joins", {}))
+        self.restored_epoch = state.get("records_epoch", state["epoch"])
         self.slots = dict(state["slots"])
         self.meaning = Meaning(**state.get("meaning", {}))  # absent in older ones
         self.positions = DataPositions(state.get("positions", ()))  # absent in older ones
@@ -736,5 +758,9 @@ class RunState:
             self.lineage_epoch = self.rollback_epoch = self.epoch
             self.reanchor.clear()
         self.links.restore(state.get("links", {}))  # absent before 0.4.0
+        self.survivors.restore(state)
         self.health.restore(state.get("health", {}))
         self.loss_watch.restore(state.get("loss_watch", {}))
+        for table in (*self.contains, *self.learner_tables):  # a rollback brings back older ones
+            for forgotten in table.keys() - self.generations.keys():
+                del table[forgotten]

@@ -21,7 +21,7 @@ class _SinceMerge:
     merged: int  # tokens, summed over fragments
     step: int
     seen_s: float  # when it was last found connected
-    trained_s: float = 0.0  # pauses and outages do not count
+    trained_s: float = 0.0  # pauses, outages and the wait for survivors' weights do not count
     uploads: int = 0
 
 
@@ -30,7 +30,7 @@ class Stalls:
 
     def __init__(self, run: RunState) -> None:
         self.run = run
-        self._since: dict[str, _SinceMerge] = {}
+        self._since: dict[str, _SinceMerge] = run.by_learner({})
         self._due_s = 0.0
 
     def uploaded(self, member: Member) -> None:
@@ -44,6 +44,7 @@ class Stalls:
             return
         self._due_s = now + CHECK_EVERY_S
         run, lease_s = self.run, self.run.config.timeouts.lease
+        recovers = any(run.survivors.carries(one, p) for one in run.live for p in one.withheld)
         for learner, member in run.members.items():
             key, merged = f"stalled {learner}", sum(member.account.merged)
             since, incarnation = self._since.get(learner), member.join.incarnation
@@ -53,7 +54,7 @@ class Stalls:
                 is_merged = since is not None and since.incarnation == incarnation
                 run.end_problem(key, f"learner {learner} is merged again" if is_merged else "")
             elif member.state in (TRAINING, PAUSED):
-                if member.state == TRAINING and now - since.seen_s <= lease_s:
+                if member.state == TRAINING and now - since.seen_s <= lease_s and not recovers:
                     since.trained_s += now - since.seen_s
                 since.seen_s = now
                 if self._is_stalled(member, since):

@@ -17,6 +17,7 @@ from dd_lightning.protocol.accounts import element_weighted
 from dd_lightning.protocol.config import LATE_SHARE
 from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
+from dd_lightning.protocol.pacing import FEW_LEARNERS
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
 
@@ -34,7 +35,8 @@ class Advice:
 
     def __init__(self, run: RunState, schedule: Schedule) -> None:
         self.run, self.schedule = run, schedule
-        self.snapshots: dict[tuple[str, int], tuple[RoundKey, int]] = {}  # to round and step
+        # by learner and fragment: the round and the step
+        self.snapshots: dict[str, dict[int, tuple[RoundKey, int]]] = run.by_learner({})
         self.latency = MovingAverage()  # snapshot to apply, in steps
         self.began: tuple[int, int] | None = None  # run clock and merges at the first merge seen
         self.merged_s: deque[float] = deque(maxlen=RATE_MERGES)
@@ -47,11 +49,11 @@ class Advice:
     def contributed(self, member: Member, message: ContributionHeader) -> None:
         """Remember at which step the newest snapshot of a fragment was taken."""
         key = (message.epoch, message.round)
-        self.snapshots[(member.learner, message.fragment)] = (key, message.step)
+        self.snapshots.setdefault(member.learner, {})[message.fragment] = (key, message.step)
 
     def applied(self, member: Member, message: Applied) -> None:
         """A merged snapshot has come back to its learner."""
-        taken = self.snapshots.get((member.learner, message.fragment))
+        taken = self.snapshots.get(member.learner, {}).get(message.fragment)
         if message.settled is None or taken is None or taken[0] != message.settled:
             return
         self.latency.add(message.step - taken[1])
@@ -87,7 +89,7 @@ class Advice:
         """Are fragments merged about every H steps?"""
         run = self.run
         self.merged_s.append(now)
-        if self.began is None:
+        if self.began is None or run.reanchor:  # whole uploads say nothing of the usual pace
             self.began = (run.clock.value, run.merges)
         effective, every = self.effective_h, run.config.algorithm.sync_every
         if effective is None or run.merges - self.began[1] < self.window:
@@ -96,7 +98,7 @@ class Advice:
         if run.links.stretch > 1:  # the rounds follow the links, as a note has said
             self.began = None
             return
-        if effective > SPARSE_FACTOR * every and step_s * every > QUICK_S and not run.reanchor:
+        if effective > SPARSE_FACTOR * every and step_s * every > QUICK_S:
             remedy = f"give the links {effective / every:.1f} times the bandwidth"
             remedy += " (if they are not full, give the syncer more CPU time)"
             if self.schedule.room.num_fitting < (wanted := self.schedule.most_in_flight):
@@ -118,6 +120,8 @@ class Advice:
         that differ by `slack` steps can explain."""
         run, pace = self.run, member.pace
         rate = pace.rate = rate if rate is not None and math.isfinite(rate) else None
+        if member.step % max(1, len(run.members) // FEW_LEARNERS) and run.pacer.is_active:
+            return  # a comparison looks at all learners, so a large run makes it less often
         others = [one for one in run.training if one is not member and one.pace.rate is not None]
         rates = [(one.pace.rate or 0.0, one.learner) for one in others if rate is not None]
         far = [one for one in rates if max(one[0], rate) > RATE_FACTOR * min(one[0], rate)]
@@ -279,7 +283,7 @@ def _learner(member: Member, run: RunState, now: float) -> dict[str, Any]:
         "state": member.state,
         "finished": member.learner in run.finished_learners,
         "generation": member.generation,
-        "joins": run.generations.get(member.learner, member.generation),
+        "joins": run.joins.get(member.learner, member.generation),
         "step": member.step,
         "position": member.pace.position,
         "learning_rate": member.pace.rate,

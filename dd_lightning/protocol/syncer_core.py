@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dd_lightning.protocol.accounts import FORGOTTEN
 from dd_lightning.protocol.actions import Action, Merge, MergeResult, SetInitial
 from dd_lightning.protocol.admission import REVOKED, Admission
 from dd_lightning.protocol.checkpoints import Checkpoints
@@ -59,6 +60,7 @@ from dd_lightning.protocol.schedule import Schedule
 from dd_lightning.protocol.stalls import Stalls
 from dd_lightning.protocol.status import Advice, learner_stats, run_status
 
+ROUTINE = (Progress, ContributionHeader, Received, Applied)  # may share a review (`pacing.py`)
 STATS_EVERY_S = 2.0
 PAUSE_STEPS, PAUSE_SECONDS = 10, 5.0  # without a step for the longer of the two: paused
 
@@ -137,7 +139,12 @@ class SyncerCore:
             self._handlers |= plugin.handlers
         versions = [list(v) for v in self.run.versions]
         self.run.write_row(
-            "syncer_start", epoch=epoch, versions=versions, restored_from=self.restored_from
+            "syncer_start",
+            epoch=epoch,
+            versions=versions,
+            restored_from=self.restored_from,
+            ledgers={learner: self.run.ledger(learner) for learner in self.run.generations},
+            forgotten=self.run.ledger(FORGOTTEN) if FORGOTTEN in self.run.past else [],
         )
 
     @property
@@ -176,7 +183,8 @@ class SyncerCore:
         if member is not None:
             member.reported_s = now
             self._handlers[type(message)](member, message, payload, now)
-            self.settle(now)
+            if not (isinstance(message, ROUTINE) and self.run.pacer.puts_off()):
+                self.settle(now)
 
     def _sender(self, session: str, message: Message) -> Member | None:
         """The learner, if this is its current generation; otherwise it is told to join again."""
@@ -289,6 +297,8 @@ class SyncerCore:
 
     def tick(self, now: float) -> None:
         """Time has passed."""
+        if not self.run.pacer.begins_review(now):
+            return
         timeouts = self.config.timeouts
         for member in self.run.live:
             if now >= member.reported_s + timeouts.lease:
@@ -302,6 +312,7 @@ class SyncerCore:
         self.ending.last.after_event(now)
         self.rounds.tick(now)
         self.settle(now)
+        self.run.pacer.reviewed(now, len(self.run.live), self.run.step_s)
 
     def _download_patience_s(self, member: Member) -> float:
         """After so long a fragment counts as lost. A needless repeat would block a thin link."""
@@ -315,8 +326,9 @@ class SyncerCore:
     def next_deadline(self, now: float) -> float | None:
         """When `tick` is needed next. It is `now` itself only when a round's wait is over: pass in
         all that has arrived by then before that tick."""
-        if self.rounds.is_overdue(now):
-            return now
+        pacer = self.run.pacer
+        if pacer.is_owed or self.rounds.is_overdue(now):
+            return max(now, pacer.next_s)
         times = self.rounds.deadlines() + self.schedule.deadlines(now) + self.ending.deadlines(now)
         times += self.admission.refused.deadlines() + self.checkpoints.deadlines()
         if self.admission.initial_deadline is not None:
@@ -522,6 +534,8 @@ class SyncerCore:
     def settle(self, now: float) -> None:
         """Bring rounds, checkpoints, the end and what is to be sent up to date with an event."""
         run = self.run
+        self.progress.review(now)
+        self.rounds.review_applies()
         run.clock.update(one for one in run.training if not self.progress.is_ahead(one))
         if self.ending.decided is None:
             if not self.ending.last.is_due:

@@ -39,13 +39,14 @@ class Candidate:
             return self.contribution.values[name]
         return held[name] - computed(self.moves[name])
 
-    def measured(self, job: Merge, sync_every: int) -> Measured:
+    def measured(self, merges: int, sync_every: int) -> Measured:
         """Return the contribution's sizes for the guard.
 
-        The outer gradient also spans the merges between its base and now.
+        The outer gradient also spans the merges between its base and the global weights, which
+        hold `merges`.
         """
         elements = sum(move.shape.numel() for move in self.moves.values())
-        merges_between = abs(job.version[1] - 1 - self.header.base[1])
+        merges_between = abs(merges - self.header.base[1])
         values = self.contribution.values
         return Measured(
             self.learner,
@@ -71,6 +72,7 @@ def screen(
     candidates: Sequence[Candidate],
     held: Mapping[str, Tensor],
     sync_every: int,
+    merges: int,
 ) -> dict[str, Finding]:
     """Return the guard's findings by learner, and add all other contributions to its history."""
 
@@ -78,7 +80,7 @@ def screen(
         names = list(candidates[0].moves) if buffer is None else [buffer]
         return size_of(held[name] for name in names if name in held)
 
-    measured = [one.measured(job, sync_every) for one in candidates]
+    measured = [one.measured(merges, sync_every) for one in candidates]
     found = {}
     if job.reanchor and not guard.knows(job.fragment):
         # In a rebuilt run the global weights are one learner's, perhaps the faulty one's.

@@ -212,7 +212,7 @@ class Merger:
         held = {name: values[name] for name in parameters}
         everyone, rejected = self._candidates(job, values, parameters)
         compared = self._compare(everyone, parameters)
-        findings = screen(self.guard, job, everyone, values, self._sync_every)
+        findings = screen(self.guard, job, everyone, values, self._sync_every, before.version[1])
         rejected |= {learner: one.reason for learner, one in findings.items()}
         candidates = [one for one in everyone if one.learner not in findings]
         weighty = [one for one in candidates if one.contribution.weight > 0]

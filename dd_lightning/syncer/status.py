@@ -229,6 +229,8 @@ class StatusReport:
     def status(self, now: float) -> dict[str, Any]:
         """Plain JSON values."""
         status = self._core_status(now)
+        for forgotten in self._traffic.keys() - status["learners"].keys():
+            del self._traffic[forgotten]
         for learner, row in status["learners"].items():
             up, down = self.bytes_of(learner, row["generation"])
             up_s, down_s = 0.0, 0.0

@@ -42,6 +42,7 @@ SLOWER = 8  # under loss, a connection may for a while be so many times slower t
 WINDOW = 128  # pieces on their way: enough for 6 Gbit/s over a round trip of 150 ms
 SAID_EVERY = 16  # pieces
 KEPT_S = 60.0  # what had arrived of a payload, after its session
+MOST_CUT_LEARNERS = 256  # whose interrupted download can go on; older entries are forgotten
 MOST_KEPT = 64  # such payloads
 ANSWER_S = 1.0  # a payload that is sent again waits so long to hear what has arrived of it
 _HEAD = struct.Struct("<IQQ")  # of a piece: number of its payload, total bytes, offset
@@ -284,6 +285,8 @@ class Payloads:
         """The session has ended: nothing more leaves, what may come again is kept."""
         if self.sender.digest:
             self._kept.sent_last[self.learner] = self.sender.digest
+            for gone in list(self._kept.sent_last)[:-MOST_CUT_LEARNERS]:
+                del self._kept.sent_last[gone]
         self.sender = Sender(self._send)
         for here, arriving in self._queue:
             if arriving is not None:

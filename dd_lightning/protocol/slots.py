@@ -1,0 +1,130 @@
+"""Gives each learner a data slot, which is its part of the training data.
+
+A newcomer gets a free slot, or else that of a learner which is gone, or else it shares the data of
+another learner. Slot n + k of a run with n slots has the data of slot k, with its own position.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+
+from dd_lightning.protocol.messages import Join, SlotGiven
+from dd_lightning.protocol.run_state import RunState
+
+MOST_SHARING = 64  # learners beyond the data slots
+
+
+class DataSlots:
+    """Keeps `RunState.slots`."""
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        self._promised: dict[str, int] = {}  # slots of learners that have not joined yet
+
+    def promise(self, session: str, join: Join, now: float) -> None:
+        """Tell a learner its data slot before it joins. Others get that slot last.
+
+        While a slot is about to become free there is no answer, and the learner asks again.
+        """
+        run, count = self.run, self.run.config.num_data_slots
+        slot = run.slots.get(join.learner)
+        if slot is None:
+            self._free_one(range(count), join.learner, now)
+            slot = self._choose(join)
+            is_taken = slot >= count or slot in self._promised_to_others(join.learner)
+            if is_taken and self.retry_s(now):
+                return
+            others = {name: one for name, one in self._promised.items() if one != slot}
+            self._promised = others | {join.learner: slot}
+        given = SlotGiven(run_id=run.run_id, index=slot % count, count=count, seed=run.config.seed)
+        run.say(session, given)
+
+    def give(self, join: Join, now: float) -> bool:
+        """Give a learner without a slot its slot. Returns False if there is none for it now."""
+        run, count = self.run, self.run.config.num_data_slots
+        self._take_back(join)
+        if not join.continues:
+            self._free_one(range(count), join.learner, now)
+        slot = self._choose(join)
+        if slot >= count and not join.continues:
+            self._free_one(range(count, count + MOST_SHARING), join.learner, now)
+            slot = self._choose(join)
+            is_limited = run.config.algorithm.max_learners is not None
+            if is_limited or self.retry_s(now) or slot >= count + MOST_SHARING:
+                return False
+        run.slots[join.learner] = slot
+        self._promised.pop(join.learner, None)
+        if slot >= count:
+            run.warn_once(
+                f"shares {slot}",
+                f"learner {join.learner} was not planned, and all {count} data slots are taken: "
+                f"unless it has data of its own, it repeats that of slot {slot % count}. A run "
+                "that begins with a higher algorithm.max_learners keeps data for more learners",
+            )
+        return True
+
+    def retry_s(self, now: float) -> float:
+        """Return for how long it is worth asking again, since a slot may become free; or 0."""
+        waits = [at_s - now for at_s in map(self._free_from_s, self.run.slots) if at_s < math.inf]
+        wait_s = max(waits, default=0.0)
+        return wait_s + 2 * self.run.config.timeouts.rejoin if wait_s > 0 else 0.0
+
+    def _free_from_s(self, learner: str) -> float:
+        """Return from when on the learner is no longer expected back; never while it is here."""
+        run, timeouts = self.run, self.run.config.timeouts
+        if (member := run.members.get(learner)) is None:  # only the checkpoint knows it
+            return run.first_join_s + timeouts.reanchor * (learner not in run.finished_learners)
+        if member.live:
+            return math.inf
+        if learner in run.lost_at:
+            return run.lost_at[learner] + timeouts.rejoin
+        return member.reported_s
+
+    def _free_one(self, slots: range, newcomer: str, now: float) -> None:
+        """If all of these slots are taken, free that of the learner which is gone longest."""
+        run = self.run
+        if not self._promised_to_others(newcomer).union(run.slots.values()).issuperset(slots):
+            return
+        holders = [learner for learner, slot in run.slots.items() if slot in slots]
+        if holders and self._free_from_s(gone := min(holders, key=self._free_from_s)) <= now:
+            self._release(gone)
+
+    def _take_back(self, join: Join) -> None:
+        """Free the slot whose data this learner is already reading, unless its holder is here.
+
+        A restarted syncer may still have the slot under the name of the learner's predecessor.
+        """
+        is_decided = join.generation or join.first_run  # by an earlier start, or the first syncer
+        for learner, slot in list(self.run.slots.items()):
+            if is_decided and slot == join.data_slot and self._free_from_s(learner) < math.inf:
+                self._release(learner)
+
+    def _release(self, learner: str) -> None:
+        run = self.run
+        del run.slots[learner]
+        run.generations[learner] = run.generations.pop(learner)  # the latest to be replaced
+
+    def _promised_to_others(self, learner: str) -> set[int]:
+        return {slot for name, slot in self._promised.items() if name != learner}
+
+    def _choose(self, join: Join) -> int:
+        """Return the slot that was asked for, that of the learner's number, or the first free."""
+        taken = set(self.run.slots.values())
+        count = self.run.config.num_data_slots
+        promised = self._promised_to_others(join.learner)
+        if not join.continues and not (taken | promised).issuperset(range(count)):
+            taken |= promised
+        wanted = join.data_slot
+        if wanted is None:
+            wanted = self._promised.get(join.learner)
+        if wanted is None and join.learner.isdecimal():
+            wanted = int(join.learner)
+        slots = itertools.count()
+        if wanted is not None and 0 <= wanted < count:
+            if wanted not in taken:
+                return wanted
+            # one that trains goes on reading that data, whatever it is told
+            if join.continues or taken.issuperset(range(count)):
+                slots = itertools.count(wanted, count)
+        return next(slot for slot in slots if slot not in taken)

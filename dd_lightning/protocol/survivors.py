@@ -1,0 +1,163 @@
+"""Recovers the training that a restarted syncer's checkpoint lacks, from the learners that hold it.
+
+A *survivor* is a learner that has lived through the restart. The number of a version counts the
+merges in its weights over all starts of the syncer, so versions show who holds the most. The
+re-anchor of a fragment waits for those learners, leaves out all older weights, and continues the
+survivors' count. A survivor that returns later gets another re-anchor if it is still ahead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
+from dd_lightning.protocol.links import LinkedRun, Links
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import ContributionHeader, Version
+
+NEAR = 2  # learners in step with each other may differ by so many merges' worth of training
+MOST_MISSES = 4  # rounds in a row that wait in vain for a survivor, before it is given up
+NOT_RECOVERED = (
+    "the model has lost about {steps} steps in the syncer's restart, in some or all fragments. "
+    "Learner {learner} held them, but could not upload its weights in time. To train them again, "
+    "run `dd-lightning rollback RUN --to-step {saved}`"
+)
+DATA_REPEATS = (
+    "learner {learner} continues its data where the syncer's checkpoint of step {saved} had it. "
+    "The model keeps the training since then, so the batches of that time are trained twice"
+)
+
+
+class RestartedRun(LinkedRun, Protocol):
+    """What `Survivors` uses of the `RunState` that holds it."""
+
+    links: Links
+
+    def warn_once(self, key: str, text: str) -> None: ...
+
+
+class Survivors:
+    """Compares what learners hold with the global weights.
+
+    The *worth* of some weights is their merges, plus one for every H steps that no merge has.
+    """
+
+    def __init__(self, run: RestartedRun) -> None:
+        self.run = run
+        self._saved_step = 0  # of the checkpoint
+        self._has_recovered = False  # merges that the checkpoint lacks
+        # These tables are by fragment.
+        self._sources: dict[int, Version] = {}  # the version that a re-anchor has last recovered
+        self._recovered: dict[int, int] = {}  # the most worth that a survivor has uploaded
+        self._outage: dict[int, int] = {}  # the part of that worth which no version counts
+        self._claims: dict[int, tuple[int, str]] = {}  # the most worth that one has held, and who
+        self._repeating: dict[str, None] = run.by_learner({})  # whose data may repeat
+
+    def joined(self, member: Member) -> None:
+        """Note what a learner that continues its work holds from before this start."""
+        for fragment, version in enumerate(member.versions):
+            if version[0] < self.run.epoch:
+                steps = self._steps(member, fragment) * self.carries(member, fragment)
+                claim = (self._worth(version, steps), member.learner)
+                self._claims[fragment] = max(claim, self._claims.get(fragment, claim))
+
+    def resumes_data(self, member: Member) -> None:
+        """Note that a new process takes its position in the data from the checkpoint."""
+        self._repeating[member.learner] = None
+
+    def carries(self, member: Member, fragment: int) -> bool:
+        """Return whether the learner holds training that the global fragment lacks."""
+        if fragment not in member.withheld or member.given_up >= MOST_MISSES:
+            return False
+        return self.is_ahead(fragment, member.versions[fragment], self._steps(member, fragment))
+
+    def is_ahead(self, fragment: int, version: Version, steps: int) -> bool:
+        """Return whether a version, with so many unmerged steps, calls for a re-anchor."""
+        run, newest = self.run, self.run.versions[fragment][1]
+        if version[0] >= run.epoch or version[1] < newest - run.config.algorithm.max_stale:
+            return False
+        lead = self._worth(version, steps) - newest - self._outage.get(fragment, 0)
+        return version[1] > newest or (lead > NEAR and not self.is_outdated(fragment, version))
+
+    def is_needed(self, member: Member, fragment: int, members: Sequence[Member]) -> bool:
+        """Return whether the learner carries training that no much faster links could upload."""
+        if not self.carries(member, fragment):
+            return False
+        version = member.versions[fragment]
+        least = self._worth(version, self._steps(member, fragment)) - NEAR
+        equals = [
+            one
+            for one in members
+            if self.carries(one, fragment) or fragment not in self._outage
+            if not _lacks(one.versions[fragment], version)
+            if self._worth(one.versions[fragment], self._steps(one, fragment)) >= least
+        ]
+        return not self.run.links.holds_up(member, equals)
+
+    def is_outdated(
+        self, fragment: int, version: Version, beside: Sequence[ContributionHeader] = ()
+    ) -> bool:
+        """Return whether work on this version would pull the model back to before a recovery.
+
+        Args:
+            beside: the contributions to the same round.
+        """
+        return _lacks(version, self.source(fragment, beside))
+
+    def source(self, fragment: int, headers: Sequence[ContributionHeader] = ()) -> Version:
+        """Return the newest version that was recovered, or that these contributions recover."""
+        ahead = [one.base for one in headers if one.base[1] > self.run.versions[fragment][1]]
+        return max(ahead, key=lambda one: one[::-1], default=self._sources.get(fragment, (0, 0)))
+
+    def merged(self, fragment: int, headers: Sequence[ContributionHeader], number: int) -> None:
+        """Record the contributions of a merge, before its version becomes the run's."""
+        run = self.run
+        worth = [self._worth(one.base, one.steps) for one in headers if one.base[0] < run.epoch]
+        self._outage.setdefault(fragment, 0)
+        if worth:
+            self._has_recovered |= number > run.versions[fragment][1] + 1
+            self._sources[fragment] = self.source(fragment, headers)
+            self._recovered[fragment] = max(*worth, self._recovered.get(fragment, 0))
+            self._outage[fragment] = max(max(worth) - number, self._outage[fragment])
+        if self._repeating and self._has_recovered:
+            for learner in self._repeating:
+                run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))
+            self._repeating.clear()
+
+    def warn_of_loss(self, fragment: int, is_final: bool = False) -> None:
+        """Warn if a survivor has held training of the fragment that nobody can upload any more."""
+        run = self.run
+        if fragment not in self._claims:
+            return
+        if not is_final and any(self.carries(one, fragment) for one in run.live):
+            return
+        worth, learner = self._claims.pop(fragment)
+        if (lost := worth - self._recovered.get(fragment, 0)) > NEAR:
+            steps = lost * run.config.algorithm.sync_every
+            text = NOT_RECOVERED.format(steps=steps, learner=learner, saved=self._saved_step)
+            run.warn_once("not recovered", text)
+
+    def state(self) -> list[list[int]]:
+        """Return plain values for a checkpoint."""
+        return [[fragment, *version] for fragment, version in sorted(self._sources.items())]
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Begin with the core's state in a checkpoint, once the run has taken it over."""
+        self._sources = {p: (epoch, number) for p, epoch, number in state.get("sources", ())}
+        self._recovered = {p: number for p, (_, number) in enumerate(self.run.versions)}
+        self._saved_step = self.run.progress
+
+    def _steps(self, member: Member, fragment: int) -> int:
+        """Return the learner's unmerged steps. Those that it makes while the run merges the
+        fragment again do not count, since the model gains as many."""
+        pending, waited = member.join.pending, member.step - member.join.step
+        at_join = pending[fragment][0] if fragment < len(pending) else 0
+        return at_join + waited * (fragment not in self._outage)
+
+    def _worth(self, version: Version, steps: int) -> int:
+        return version[1] + steps // self.run.config.algorithm.sync_every
+
+
+def _lacks(version: Version, source: Version) -> bool:
+    """Return whether `version` lacks merges of `source`, beyond one that was on its way."""
+    return max(0, version[1]) + (version[0] == source[0]) < source[1]

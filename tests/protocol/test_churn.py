@@ -1,0 +1,77 @@
+"""The model keeps its training while machines, links and syncers come and go."""
+
+import pytest
+
+from dd_lightning.protocol import forgetting, pacing
+from tests.fleet_churn import SAYS_LOSS, SAYS_REPEAT, Churn, drawn_churn
+
+pytestmark = pytest.mark.property
+GOOD, THIN = 0.05, 1.5
+
+
+@pytest.fixture(autouse=True)
+def short_memory(monkeypatch):
+    monkeypatch.setattr(forgetting, "MOST_REPLACED", 1)
+
+
+def crashed(links, steps=220):
+    """The syncer and the first site die together, long after the last checkpoint."""
+    churn = Churn(links, steps=steps).run(150)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(0, 5)
+    return churn
+
+
+@pytest.mark.parametrize(("link", "steps"), [(GOOD, 220), (THIN, 220), (THIN, 400)])
+def test_a_restart_keeps_what_the_survivors_hold(link, steps):
+    churn = crashed([GOOD, link], steps).run().check()
+    assert not churn.said(SAYS_LOSS) and churn.said(SAYS_REPEAT)
+    assert min(churn.syncers[0].worth) > 0.75 * steps
+
+
+def test_a_survivor_that_returns_late_still_brings_its_training():
+    churn = crashed([GOOD, GOOD], 300)
+    churn.cut_link(1, 80)
+    assert not churn.run().check().said(SAYS_LOSS)
+
+
+def test_a_second_crash_during_the_recovery_loses_nothing():
+    churn = crashed([GOOD, THIN], 400).run(240)
+    assert 0 < len(churn.syncers[0].core.run.reanchor) < 12
+    churn.restart_syncer(0, 5)
+    assert not churn.run().check().said(SAYS_LOSS)
+
+
+def test_a_survivor_that_dies_during_the_recovery_is_named():
+    churn = crashed([GOOD, THIN], 300).run(240)
+    churn.replace_machine(1, 5)
+    (warning,) = churn.run().check().said(SAYS_LOSS)
+    assert "Learner 1001 held them" in warning
+
+
+def test_syncers_go_back_to_one_step_although_one_was_restarted():
+    churn = Churn([GOOD], syncers=2, steps=330, checkpoint_every_s=128).run(70)
+    churn.restart_syncer(1, 20)
+    churn.run(300).roll_back(100)
+    assert [one.saved["state"]["progress"] for one in churn.syncers] == [128, 128]
+    assert not churn.run().check().said(SAYS_LOSS)
+
+
+def play(seed, monkeypatch, **size):
+    if seed % 2:  # as in a large run
+        monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
+    churn = drawn_churn(seed, **size)
+    print(churn.plan)
+    churn.run().check()
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_drawn_fleets(seed, monkeypatch):
+    play(seed, monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(2, 64))
+def test_many_and_long_drawn_fleets(seed, monkeypatch):
+    play(seed, monkeypatch, **({"steps": 2500, "blows": 12} if seed >= 60 else {}))
