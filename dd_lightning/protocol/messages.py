@@ -19,7 +19,7 @@ import xxhash
 if TYPE_CHECKING:
     from torch import Tensor
 
-PROTOCOL_VERSION = 13
+PROTOCOL_VERSION = 14
 
 BY_STEPS, BY_ITSELF = "steps", "itself"
 """What ends a learner's loop: `max_steps`, so that it can follow the run's progress; or its own
