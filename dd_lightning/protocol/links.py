@@ -40,6 +40,7 @@ IDLE_S = 0.2  # Linux's least retransmission timeout: after a longer pause, TCP 
 FADE = 0.99  # of a link's margin stays with each upload that does not need it
 ALIKE = 2.0  # links whose speeds differ by less than this factor wait for each other
 RETRY_CYCLES = 16  # merges of each fragment, after which a doubtful measurement is made anew
+LEAST_CODED = 1 << 20  # elements; the time to encode fewer only tells how busy a machine is
 MOST_NOTES = 6  # about one learner's link; the tape and the status have every change
 
 
@@ -98,6 +99,7 @@ class Link:
     notes: int = 0
     least_rtt_s: float = math.inf
     margin_s: float = 0.0  # by which recent uploads took longer than its speed explains
+    codec_s: float = 0.0  # the part of a transfer in which the learner encodes or decodes
 
     def latency_s(self, direction: Direction, rtt_s: float) -> float:
         """Return the part of a transfer's time that fewer bytes would not shorten.
@@ -133,6 +135,7 @@ class LinkedRun(WatchedRun, Protocol):
     @property
     def training(self) -> list[Member]: ...
     def in_state(self, *states: str) -> list[Member]: ...
+    def warn_once(self, key: str, text: str) -> None: ...
 
 
 class Links:
@@ -213,6 +216,31 @@ class Links:
             size, earliest_s, now, RETURN_USE * self.interval_s if is_excused else math.inf
         )
 
+    def coded(self, member: Member, codec_s: float) -> None:
+        """Take a learner's time to encode or decode a fragment, and warn if rounds have less."""
+        self.of(member).codec_s = codec_s
+        if codec_s > LEAST_S and member.took_part and codec_s > self.planned_s:
+            self._warn_of_cpu(member)
+
+    def cpu_limit(self, member: Member) -> str:
+        """Return cause and advice if a learner's CPU delays its transfers more than its link."""
+        link, planned_s = self.of(member), self.planned_s
+        is_most = 2 * link.codec_s > max(2 * LEAST_S, planned_s, link.up.turn_s, link.down.turn_s)
+        if not (is_most and planned_s and max(self.run.elements) >= LEAST_CODED):
+            return ""
+        sync_every = math.ceil(2 * self.run.config.algorithm.sync_every * link.codec_s / planned_s)
+        return (
+            f"its CPU takes {link.codec_s:.2g} s to encode or decode a fragment, and a round "
+            f"leaves {planned_s:.2g} s for that. Give its rank 0 more free cores, or take "
+            f"algorithm.sync_every={sync_every} in a new run"
+        )
+
+    def _warn_of_cpu(self, member: Member) -> bool:
+        if cause := self.cpu_limit(member):
+            text = f"learner {member.learner} cannot keep up with the rounds: {cause}"
+            self.run.warn_once(f"cpu {member.learner}", text)
+        return bool(cause)
+
     def is_overloaded(self, member: Member) -> bool:
         """Whether the link cannot carry a full fragment in every round, under any codec."""
         return allowance_for(self.of(member).full_s, self.planned_s) != FULL
@@ -285,6 +313,8 @@ class Links:
         self, member: Member, link: Link, before: Mapping[str, float], now: float
     ) -> None:
         self.run.write_row("link", learner=member.learner, **link.fields())
+        if self._warn_of_cpu(member):
+            return
         is_news = any(int(value) != int(before[name]) for name, value in link.fields().items())
         if is_news and link.notes < MOST_NOTES:  # other bits, or the beginning or end of turns
             link.notes += 1

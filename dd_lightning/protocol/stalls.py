@@ -89,6 +89,8 @@ class Stalls:
         is_refused = member.last_error.startswith(("contribution refused", "round "))
         if since.uploads and is_refused:
             return f"its contributions are refused ({member.last_error})"
+        if cause := run.links.cpu_limit(member):
+            return cause
         if since.uploads:
             remedy = run.links.remedy(member)
             return f"its contributions arrive after their rounds have closed. {remedy}"

@@ -103,6 +103,8 @@ class Advice:
             remedy += " (if they are not full, give the syncer more CPU time)"
             if self.schedule.room.num_fitting < (wanted := self.schedule.most_in_flight):
                 remedy = f"allow the syncer more memory with algorithm.max_in_flight={wanted}"
+            if any(map(run.links.cpu_limit, run.training)):
+                remedy = "give the learners more CPU cores to encode and decode"
             fastest_s = min((one.steps.value or step_s for one in run.training), default=step_s)
             if step_s > SLOW_FACTOR * fastest_s and (median_rho(run.training) or 0.0) < step_s:
                 effective *= fastest_s / step_s  # in steps of most learners, for which rounds wait
@@ -158,7 +160,7 @@ class Advice:
                 "raise algorithm.sync_every: it needs three steps between two merges"
             )
         else:
-            cause = (
+            cause = self.run.links.cpu_limit(member) or (
                 f"its link, over which its uploads come too late. {self.run.links.remedy(member)}"
             )
         self.run.warn_once(

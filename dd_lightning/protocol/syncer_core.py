@@ -434,6 +434,7 @@ class SyncerCore:
         member.seconds_stepping = max(member.seconds_stepping, message.seconds_stepping)
         member.losses = message.losses or member.losses
         member.last_error = message.last_error or member.last_error
+        run.links.coded(member, message.codec_s)
         if message.rtt_ms is not None:
             member.rtt_ms = message.rtt_ms
         if message.ping:

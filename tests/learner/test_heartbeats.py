@@ -119,7 +119,7 @@ def test_an_upload_leaves_after_its_encoding_unless_its_generation_is_over(synce
         assert syncer.comm.next(WAIT_S).message.generation == 2
     syncer.upload(1)
     may_go_on.set()
-    assert syncer.next_sent(Initial).fragment == rejoins
+    assert syncer.next_sent(Initial).fragment == (1 if rejoins else 0)
 
 
 def test_nothing_overtakes_a_fragment_that_is_decoded_and_few_wait_behind_it(syncer, stall):
@@ -134,6 +134,7 @@ def test_nothing_overtakes_a_fragment_that_is_decoded_and_few_wait_behind_it(syn
     assert not syncer.comm.has_news and syncer.events.qsize() > 6
     may_go_on.set()
     assert [syncer.comm.next(WAIT_S).message for _ in range(12)] == 6 * [fragment, pull]
+    assert syncer.hears_heartbeats() and syncer.next_sent(Progress).codec_s > 0
 
 
 def test_a_log_that_hangs_keeps_no_learner_from_its_run(syncer, stall):
