@@ -65,7 +65,7 @@ IN_MAKE_TEST = {
         "validation",
     ),
 }
-"""Rows whose one cell of `make test` is not that of the first column."""
+"""Rows whose one cell of `make test-long` is not that of the first column."""
 
 
 def merges_after_32_micro_batches(run):
@@ -281,7 +281,7 @@ FEATURES = [
 
 
 def cells(rows):
-    """(row, inner, whether it is the row's cell in `make test`)."""
+    """(row, inner, whether it is the row's cell in `make test-long`)."""
     chosen = {name: inner for inner, names in IN_MAKE_TEST.items() for name in names}
     for row in rows:
         for inner in INNER:

@@ -37,7 +37,7 @@ ARRIVALS = {  # the point's nth arrival, where the first says little
     "checkpoint.renamed": 2,
     "checkpoint.told": 2,
 }
-OFTEN = {  # in `make test`
+OFTEN = {  # in `make test-long`
     "merge.stepped",
     "checkpoint.half_written",
 }

@@ -100,7 +100,7 @@ HERE = {name: command for name, command in PRINTED.items() if runs_here(command)
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """Where the commands run; a trace of failures lies there, as docs/goodput.md describes it."""
+    """Where the commands run; a trace of failures lies there, as in docs/failures.md."""
     folder = tmp_path_factory.mktemp("printed")
     (folder / "failures.csv").write_text("time,component,seconds_down\n3600,7,600\n90000,12,60\n")
     return folder

@@ -64,7 +64,8 @@ FIRST_WARNINGS = 5  # at the top of the page
 def question(summary: Summary, series: Series) -> str:
     """The question that such a run answers."""
     if faults := len(series.faults.happened()):
-        return f"Did the run hold up under {_counted(faults, 'fault')}, and what did they cost?"
+        they = "it" if faults == 1 else "they"
+        return f"Did the run hold up under {_counted(faults, 'fault')}, and what did {they} cost?"
     if series.is_data_parallel:
         return "What did data-parallel training come to, and what did it wait for?"
     if summary["learners"] == 1:
