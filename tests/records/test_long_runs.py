@@ -6,11 +6,16 @@ import time
 from statistics import fmean
 
 import pytest
+from bench_fleet import measure
 from fleet_rows import FleetRows
+from virtual_fleet import Fleet, Setting
 
 from dd_lightning.cli import main
 from dd_lightning.lab.launch import finish_run
 from dd_lightning.lab.report import report_run
+from dd_lightning.protocol import SyncerCore
+from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.protocol.run_state import RunState
 from dd_lightning.records import LOGGER_KINDS, TAPE, follower, read_tape, summarize
 from dd_lightning.records.bounded import Downsampled
 from dd_lightning.records.loggers import follow_tape
@@ -136,6 +141,32 @@ def test_a_learner_that_a_restart_remembers_again_counts_once():
     tape.join(9.0, "host-00002", 2)
     for end in range(len(tape.events) - 3, len(tape.events) + 1):
         assert total_of(summarize(tape.events[:end]), "tokens_merged") == at_checkpoint > 0
+
+
+def test_the_totals_are_the_syncers_over_replacements_a_restart_and_a_rollback(monkeypatch):
+    def write_row(run, event, **fields):
+        events.append({"event": event, "t_s": float(len(events)), **fields})
+
+    def check(core):
+        summary = summarize(events)
+        assert_valid(summary)
+        assert total_of(summary, "tokens_merged") == pytest.approx(core.run.tokens_merged)
+        return summary
+
+    events, states = [], []
+    monkeypatch.setattr(RunState, "write_row", write_row)
+    fleet = Fleet(Setting(sites=3, lifetime_s=40, parameters=1e8, step_s=2.0, merge_s=0.0))
+    fleet.run_until(lambda: fleet.core.run.merges > 24)
+    for forgotten in (3, 9):
+        states.append(fleet.core.state())
+        while sum(event["event"] == "forgotten" for event in events) < forgotten:
+            measure(fleet, 20)
+    assert check(fleet.core)["per_learner"].keys() <= fleet.core.run.generations.keys()
+    check(SyncerCore(fleet.core.config, run_id="fleet", epoch=2, restored=states[1]))
+    state, lost = rolled_back(*states, 3, 1)
+    for fields in lost:
+        write_row(None, "lost", **fields)
+    check(SyncerCore(fleet.core.config, run_id="fleet", epoch=4, restored=state))
 
 
 def test_many_restarts_under_one_id_leave_sums(tmp_path):
