@@ -304,7 +304,7 @@ class RunEnding:
             if safe and self.last.is_due and not self._can_get_final_weights(member):
                 run.note(
                     f"learner {member.learner} ends with its own weights, since the final ones "
-                    "would take long over its link. `dd-lightning export` gives the final weights"
+                    "would take long over its link. Use `load_global` or `dd-lightning export`"
                 )
             elif safe and self.last.is_due:  # it leaves with the final weights
                 safe = member.has_final_weights = self._has_all_versions(member)
@@ -328,6 +328,8 @@ class RunEnding:
     def say_released(self, member: Member) -> None:
         """Tell the learner that it may go."""
         released = Released(generation=member.generation, together=member.has_final_weights)
+        if member.finals and not (released.together or self._can_get_final_weights(member)):
+            released = replace(released, lacks=tuple(self.run.versions))
         self.run.say(member.session, released)
 
     def _may_be_cut_off(self, member: Member) -> bool:

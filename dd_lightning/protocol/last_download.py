@@ -25,7 +25,6 @@ class LastDownloads(SyncerPlugin):
     def _send(self, member: Member, message: FragmentWanted, _: Any, now: float) -> None:
         run, fragment = self.run, message.fragment
         if member.released and fragment < len(run.versions):
-            member.withheld.update(range(len(run.versions)))  # it gets no further merges
             version, upto = run.versions[fragment], member.account.merged_upto[fragment]
             to = member.session, member.generation
             run.actions.append(SendFragment(*to, fragment, version, run.made_by[fragment], upto))

@@ -18,8 +18,7 @@ def in_a_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DD_RUN", str(tmp_path / "config.yaml"))
     yield
-    while preparing._in_use:
-        preparing._in_use.pop().close()
+    preparing._close_locks()
 
 
 @pytest.mark.parametrize("per_node", [True, False])

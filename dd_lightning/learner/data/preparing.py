@@ -6,6 +6,7 @@ another living process prepares the data, and after a crash the next copy takes 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import fcntl
 import functools
@@ -128,6 +129,12 @@ def _lock_file(folder: Path, name: str) -> IO[bytes]:
     folder.mkdir(mode=0o700, exist_ok=True)
     digest = hashlib.sha256(os.fsencode(f"{Path.cwd()} {name}")).hexdigest()
     return (folder / digest[:32]).open("a+b")
+
+
+@atexit.register
+def _close_locks() -> None:
+    while _in_use:
+        _in_use.pop().close()
 
 
 def _machines_folder() -> Path:
