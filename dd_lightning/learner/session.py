@@ -46,7 +46,7 @@ SAID_AFTER_S, SAID_EVERY_S = 1.0, 30.0  # that this learner waits for the syncer
 DIVIDING = ("fragments", "fragmentation", "buffers", "local_tensors")
 NOT_DOWNLOADED = (
     "load_global: the connection to the syncer ended before the global weights had come over this "
-    "learner's thin link. `dd-lightning export RUN` reads them from the syncer's checkpoint."
+    "learner's thin link ({}). `dd-lightning export RUN` reads them from the syncer's checkpoint."
 )
 
 
@@ -440,7 +440,7 @@ class LearnerSession:
                 if (delivery := one.comm.inbox.take()) is not None:
                     one.take(delivery)
                 elif has_ended:
-                    raise ConnectionError(NOT_DOWNLOADED)
+                    raise ConnectionError(NOT_DOWNLOADED.format(one.link.last_error or "no error"))
                 else:
                     with contextlib.suppress(CannotTakePart):  # the inbox may hold the rest
                         self._wait_for_delivery(one, "waiting for the global weights")

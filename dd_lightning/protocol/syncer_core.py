@@ -572,7 +572,7 @@ class SyncerCore:
             while (fragment := member.outbox.next(most)) is not None:
                 if self.rounds.downloads.is_clogged(member, now):
                     break
-                if fragment in member.withheld:
+                if fragment in member.withheld or member.released:
                     member.outbox.withdraw(fragment)
                 else:
                     self.rounds.downloads.send(member, fragment, now)
