@@ -4,6 +4,7 @@ and the scripts' parts are tested by name, as `bench_overhead`."""
 from __future__ import annotations
 
 import gc
+import os
 import pickle
 import signal
 import sys
@@ -19,6 +20,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job
     signal.signal(signal.SIGINT, signal.default_int_handler)
 for folder in ("benchmarks", "studies", ""):
     sys.path.append(str(Path(__file__).parents[1] / "scripts" / folder))
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Ray stays on loopback; read at its import
 settings.register_profile("quick", max_examples=20)  # of `make test`, for what is expensive
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 def ray_environment(folder: Path) -> dict[str, str]:
     """Even with its usage statistics off, Ray asks the clouds' metadata addresses where it runs,
     unless the home folder has a cluster's configuration."""
-    home = folder / "ray-home"
+    home = folder.parent / "ray-home"  # one for all tests, since a process reads Ray's token once
     home.mkdir(exist_ok=True)
     (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     return {

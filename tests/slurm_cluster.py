@@ -113,7 +113,7 @@ class SlurmCluster:
         text = CONFIG.format(host=host, port=first, user=user, folder=folder, libraries=libraries)
         for number, name in enumerate(self.nodes, 1):
             own = f"NodeHostname={host} NodeAddr=127.0.0.1 Port={first + number} CPUs=4"
-            text += f"NodeName={name} {own} RealMemory=4000 State=UNKNOWN\n"
+            text += f"NodeName={name} {own} RealMemory=16000 State=UNKNOWN\n"
         (folder / "slurm.conf").write_text(text + more)
         key = folder / "munge.key"
         key.write_bytes(os.urandom(128))

@@ -555,8 +555,16 @@ class RunEnding:
 
     @property
     def _last_words_s(self) -> float:
-        """Finished learners that wait to be released are back sooner than one from a queue."""
-        return min(self.run.config.timeouts.rejoin, self.run.config.timeouts.reanchor)
+        """How long a resumed run waits although all of its learners had finished.
+
+        Those that wait to be released are back soon. New processes come if the syncer stays for
+        them or the run was made longer, and may first be queued or build a large model.
+        """
+        run, config, timeouts = self.run, self.run.config, self.run.config.timeouts
+        has_steps_left = (config.max_steps or 0) > run.progress + config.algorithm.sync_every
+        is_extended = has_steps_left and run.is_plan_done and not run.has_met_budget
+        soon_s = min(timeouts.rejoin, timeouts.reanchor)
+        return max(soon_s, timeouts.stay, timeouts.resume if is_extended else 0.0)
 
     def deadlines(self, now: float) -> list[float]:
         """When something here falls due."""
