@@ -1,6 +1,6 @@
 """Processor time of merging: two learners and a syncer beside two replicas of torchft's DiLoCo.
 
-    python scripts/benchmarks/compare_torchft.py [--steps 128] [--environment FOLDER]
+    python scripts/benchmarks/compare_torchft.py [--steps 128] [--environment FOLDER] [--quick]
 
 All have the same network, of 67 million parameters (`WIDTH=1792` in the environment: 12.9 million),
 on this machine, and merge it every 8 steps. A step only moves the weights a little, and lasts so
@@ -221,11 +221,12 @@ def cpu_s(process: subprocess.Popen[str]) -> float:
     return used.user + used.system
 
 
-def measure_torchft(folder: Path, steps: int) -> Iterator[Cost]:
+def measure_torchft(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost]:
     """DiLoCo and Streaming DiLoCo; the helper is the lighthouse."""
     programs = make_environment(folder)
     python = programs / "python"
-    for name, fragments in (("DiLoCo", 1), ("Streaming DiLoCo", DEPTH)):
+    ways = (("DiLoCo", 1), ("Streaming DiLoCo", DEPTH))
+    for name, fragments in ways[-1:] if quick else ways:
         with socket.create_server(("127.0.0.1", 0)) as free:
             address = f"127.0.0.1:{free.getsockname()[1]}"
         command = [str(programs / "torchft_lighthouse"), "--bind", address, "--min_replicas"]
@@ -237,12 +238,13 @@ def measure_torchft(folder: Path, steps: int) -> Iterator[Cost]:
             yield Cost(f"torchft, {name}", used, cpu_s(lighthouse), merged)
 
 
-def measure_ours(folder: Path, steps: int) -> Iterator[Cost]:
+def measure_ours(folder: Path, steps: int, quick: bool = False) -> Iterator[Cost]:
     """With each of the settings; the helper is the syncer."""
     from dd_lightning.records import TAPE, read_tape  # it is not in the environment of torchft
 
     python = Path(sys.executable)
-    for number, (name, settings) in enumerate(OURS.items()):
+    ways = list(OURS.items())
+    for number, (name, settings) in enumerate(ways[-1:] if quick else ways):
         run = folder / f"{steps}-{number}"
         command = [str(python), "-m", "dd_lightning.cli", "syncer", "--run-dir", str(run)]
         command += ["--listen", "tcp://127.0.0.1:0", *settings, f"algorithm.sync_every={EVERY}"]
@@ -263,6 +265,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--steps", type=int, default=128, help="of each replica")
     parser.add_argument("--environment", type=Path, help="folder for torchft")
+    parser.add_argument("--quick", action="store_true", help="only Streaming DiLoCo and int4")
     parser.add_argument("--replica", choices=REPLICA, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.replica is not None:
@@ -274,7 +277,8 @@ def main() -> None:
         environment = options.environment or folder / "torchft"
         for measure, place in ((measure_torchft, environment), (measure_ours, folder / "runs")):
             lengths = (options.steps // 4, options.steps)
-            for short, long in zip(*(measure(place, steps) for steps in lengths), strict=True):
+            runs = (measure(place, steps, options.quick) for steps in lengths)
+            for short, long in zip(*runs, strict=True):
                 merged = long.merged_gb - short.merged_gb
                 replicas = (long.replicas_s - short.replicas_s) / merged
                 helper_s = (long.helper_s - short.helper_s) / merged
