@@ -38,7 +38,7 @@ class Steps(Toy):
         before, life = self.theta[fragment].sum().item(), self.life
         before = min(before, life.machine.parts[0].position)  # a rebase stacks parallel work
         super().write(fragment, tensors)
-        if not life.core.fragments[fragment].reload and not life.machine.is_reloading:
+        if life.training and not life.machine.is_reloading:
             life.fleet.churn.fell(
                 f"{life.fleet.config.shard} fragment {fragment} of {life.name}",
                 before,
@@ -296,6 +296,10 @@ class Churn:
         assert [one.done and one.done.status for one in self.syncers] == ["finished"] * len(
             self.syncers
         )
+        for name, machine in self.machines.items():
+            assert not (machine.parts[0].alive and self.said([f"Learner {name} held them"]))
+            if self.said([f"steps of learner {name} are not in the model"]):
+                self.falls = [one for one in self.falls if f" of {name} " not in one]
         assert not self.falls or self.said(SAYS_LOSS), self.falls[:3]
         worth = [one for syncer in self.syncers for one in syncer.worth]
         self.check_one_step(worth)

@@ -249,7 +249,10 @@ class Admission:
         holds_work = message.continues and (resume is not None or not message.cut)
         # By its weights too: it may have lost its connection between a welcome and the reload.
         held_epoch = min([message.epoch, *(epoch for epoch, _ in message.versions)])
-        undone = resume is None and message.continues and held_epoch < run.lineage_epoch
+        # The start numbers of an older backup that was rolled back are below the learners'.
+        missed_rollback = message.rollbacks is not None and message.rollbacks < run.rollbacks
+        is_before = missed_rollback or held_epoch < run.lineage_epoch
+        undone = resume is None and message.continues and is_before
         continues = holds_work and not undone and len(message.versions) == len(run.versions)
         account = self._account(message, carries_on=resume is not None)
         for other in run.accounts.values():

@@ -102,7 +102,8 @@ class RunEnding:
         for fragment, final in member.finals.items():
             final.was_dropped, final.done = final.pull is not None and not final.done, True
             self.run.final_inbox.get(fragment, {}).pop(member.learner, None)
-            if member.versions[fragment] != self.run.versions[fragment]:
+            is_current = fragment not in self.run.reanchor  # else its own weights may be newer
+            if is_current and member.versions[fragment] != self.run.versions[fragment]:
                 self.rounds.downloads.offer(member, fragment)
 
     def keeps_waiting(self, member: Member, now: float) -> bool:

@@ -263,7 +263,9 @@ class LearnerLink:
         elif not self.generation and not self.first_join.step:
             self.first_join = replace(self.first_join, start_step=welcome.start_step)
         # for a syncer that has lost its records
-        self.first_join = replace(self.first_join, data_slot=welcome.data_slot)
+        self.first_join = replace(
+            self.first_join, data_slot=welcome.data_slot, rollbacks=welcome.rollbacks
+        )
         if welcome.reload:  # the syncer was away on purpose
             self.last_error = ""
         self._started, self._settings = welcome.started, welcome.config

@@ -209,6 +209,7 @@ class Join(Message):
     uses_adam: bool = True  # for all its parameters; `algorithm.merge=auto` asks
     state_epoch: Count = 0  # in which its checkpoint was written
     can_compare: bool = False  # it answers `Welcome.compare`
+    rollbacks: Count | None = None  # as in its last welcome
 
 
 class Initial(OfGeneration):

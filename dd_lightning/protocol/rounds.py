@@ -40,6 +40,7 @@ from dd_lightning.protocol.overshoot import Overshoot
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.round_rows import record_contribution, record_merge
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
+from dd_lightning.protocol.survivors import Source
 
 KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
@@ -70,7 +71,7 @@ class Rounds:
         self.missed_pulls: dict[RoundKey, dict[str, SentPull]] = {}  # of the same, by learner
         self.deliveries: dict[int, tuple[int, float, int]] = {}  # fragment: version, when, arrivals
         self.lost_work = LostWork(run)
-        self._merged_at: dict[int, int] = {}  # the run's clock at each fragment's last merge
+        self._merged_at: dict[int, int] = {}  # `Round.clock` of each fragment's last merge
         self._applied: set[int] = set()  # fragments that were applied since the last review
         self._steps_s = (math.inf, 0.0)  # the fastest step and the head start, at the last opening
 
@@ -142,6 +143,7 @@ class Rounds:
             degrade=run.config.algorithm.on_lost_quorum == "degrade",
             roster=tuple(roster),
             awaiting=set(awaiting),
+            clock=run.clock.value,
         )
         run.write_row(
             "round_open",
@@ -546,18 +548,18 @@ class Rounds:
             run.members[learner].lateness.miss()
             run.links.was_late(run.members[learner], 0.0, now)
             self._say_closed(run.members[learner], round_.fragment, round_.key)
-        floor, newest = self._prefer_survivors(round_), run.versions[round_.fragment][1]
+        source, newest = self._prefer_survivors(round_), run.versions[round_.fragment][1]
         merge = Merge(
             round_.epoch,
             round_.number,
             round_.fragment,
-            (run.epoch, max(floor, newest) + 1),
+            (run.epoch, max(source.number, newest) + 1),
             round_.ordered(),
             round_.reanchor,
             can_defer=len(run.in_state(TRAINING, PAUSED)) > 1 and not round_.reanchor,
             rule=self.choice.rule(),
-            downloads=self._plan_downloads(round_, floor, now),
-            stretch=self._stretch(round_.fragment),
+            downloads=self._plan_downloads(round_, source, now),
+            stretch=self._stretch(round_),
             warm_up=warm_up_of(run),
         )
         if self.paused:
@@ -566,35 +568,36 @@ class Rounds:
             self.merges_out += 1
             run.actions.append(merge)
 
-    def _plan_downloads(self, round_: Round, floor: int, now: float) -> DownloadPlan:
+    def _plan_downloads(self, round_: Round, source: Source, now: float) -> DownloadPlan:
         run = self.run
-        skips_versions = floor > run.versions[round_.fragment][1]  # then no change leads to it
+        skips_versions = source.number > run.versions[round_.fragment][1]  # no change leads there
         plan = DownloadPlan() if skips_versions else self.downloads.plan(round_.number, now)
         keeping = set(plan.keeping)
         if round_.reanchor and run.links.adapts:  # whole uploads may take many steps
             for learner, held in round_.contributions.items():
                 if run.members[learner].step > held.header.step + run.config.algorithm.sync_every:
                     keeping.add(learner)
-        return replace(plan, floor=floor, keeping=tuple(sorted(keeping)))
+        return replace(plan, floor=source.floor, keeping=tuple(sorted(keeping)))
 
-    def _stretch(self, fragment: int) -> float:
+    def _stretch(self, round_: Round) -> float:
         """Return `Merge.stretch`. If whole rounds of the fragment fell out, as during a re-anchor,
         the work of all that time is one round's work."""
-        run, clock = self.run, self.run.clock.value
+        run, clock, fragment = self.run, round_.clock, round_.fragment
         passed = (clock - self._merged_at.get(fragment, clock)) / run.config.algorithm.sync_every
         return passed if passed >= 2 * run.links.stretch else run.links.stretch
 
-    def _prefer_survivors(self, round_: Round) -> int:
+    def _prefer_survivors(self, round_: Round) -> Source:
         """Make the round a re-anchor on the contributions that are ahead of the global weights, if
-        it has any. Returns `DownloadPlan.floor`."""
+        it has any, and leave out those that they outdate."""
         survivors, fragment = self.run.survivors, round_.fragment
         headers = [held.header for held in round_.ordered()]
         round_.reanchor |= any(survivors.is_ahead(fragment, one.base, one.steps) for one in headers)
+        source = survivors.source(fragment, headers)
         for given in (round_.contributions, round_.finals) if round_.reanchor else ():
             for learner, held in list(given.items()):
-                if survivors.is_outdated(fragment, held.header.base, headers):
+                if source.outdates(held.header.base):
                     self._drop_outdated(given.pop(learner))
-        return survivors.source(fragment, headers)[1]
+        return source
 
     def pause_merges(self) -> bool:
         """Hand out no more merges; whether none is under way any more."""
@@ -635,7 +638,7 @@ class Rounds:
         if used:
             self.deferred.discard(fragment)
             run.merges += 1
-            self._merged_at[fragment] = run.clock.value
+            self._merged_at[fragment] = round_.clock
             run.survivors.merged(fragment, [held.header for held in used], merge.version[1])
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key
@@ -833,6 +836,10 @@ class Rounds:
         least_s = timeouts.reanchor if is_bounded else timeouts.round
         if round_.reanchor:
             least_s = max(least_s, first_transfer_s(self.run.elements[round_.fragment]))
+            bases = (held.header.base for held in round_.contributions.values())
+            epoch, number = member.versions[round_.fragment]
+            if self.run.links.adapts and any(e == epoch and n >= number for e, n in bases):
+                return max(least_s, PATIENCE * usual_s)  # its equal is in, so the wait stays short
             if self.run.survivors.carries(member, round_.fragment):
                 usual_s += self.run.links.of(member).up.seconds(cost(WHOLE_BITS))
         return max(least_s, PATIENCE * usual_s) * 2.0 ** min(member.given_up, MOST_DOUBLED)

@@ -91,6 +91,7 @@ class Round:
     grace_from_s: float | None = None  # no grace window begins before the head start is over
     void: list[str] = field(default_factory=list)  # whose early contribution it cannot take
     bits: dict[str, int] = field(default_factory=dict)  # each `Pull.bits` above 0
+    clock: int = 0  # the run's, when it opened
 
     @property
     def key(self) -> RoundKey:
@@ -754,8 +755,8 @@ class RunState:
         self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones
         self.rollbacks = state.get("rollbacks", 0)
         self.rollback_epoch = state.get("rollback_epoch", 0)
-        if state.get("is_rollback"):  # these weights stand, whatever the learners hold
-            self.lineage_epoch = self.rollback_epoch = self.epoch
+        if state.get("is_rollback"):  # it undoes what was trained before it, and not what since
+            self.lineage_epoch = self.rollback_epoch = min(self.epoch, state["epoch"] + 1)
             self.reanchor.clear()
         self.links.restore(state.get("links", {}))  # absent before 0.4.0
         self.survivors.restore(state)

@@ -53,6 +53,7 @@ class Advice:
 
     def applied(self, member: Member, message: Applied) -> None:
         """A merged snapshot has come back to its learner."""
+        self._name_overwritten(member, message)
         taken = self.snapshots.get(member.learner, {}).get(message.fragment)
         if message.settled is None or taken is None or taken[0] != message.settled:
             return
@@ -66,6 +67,21 @@ class Advice:
                 f"than H/5 of algorithm.sync_every={every}, and an overwrite loses those steps: "
                 f"sync_every >= {math.ceil(late / LATE_SHARE)}, algorithm.apply=auto or a faster "
                 "link would do",
+            )
+
+    def _name_overwritten(self, member: Member, message: Applied) -> None:
+        """Warn if new global weights have replaced many of a learner's steps, for any reason."""
+        run, config = self.run, self.run.config
+        made, tokens = message.step - member.join.step, message.odometer - member.join.odometer
+        if not tokens:  # no step since it has joined again
+            made, tokens = message.step, message.odometer
+        steps = (message.tokens_before - message.tokens) * made // max(1, tokens)
+        is_long = steps * run.step_s > config.timeouts.round / 2
+        if is_long and steps > ROUNDS_SEEN * config.algorithm.sync_every and not message.reload:
+            run.warn_once(
+                f"overwritten {member.learner}",
+                f"about {steps} steps of learner {member.learner} are not in the model: the global "
+                "weights of a fragment have overwritten them, after merges without this learner",
             )
 
     @property

@@ -9,7 +9,7 @@ survivors' count. A survivor that returns later gets another re-anchor if it is 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from dd_lightning.protocol.links import LinkedRun, Links
 from dd_lightning.protocol.members import Member
@@ -26,6 +26,23 @@ DATA_REPEATS = (
     "learner {learner} continues its data where the syncer's checkpoint of step {saved} had it. "
     "The model keeps the training since then, so the batches of that time are trained twice"
 )
+
+
+class Source(NamedTuple):
+    """The version of the survivor on whose weights a fragment was last re-anchored.
+
+    Attributes:
+        floor: versions of any other start lack that training if their number is lower.
+    """
+
+    epoch: int = 0
+    number: int = 0
+    floor: int = 0
+
+    def outdates(self, version: Version) -> bool:
+        """Return whether that version lacks this training, beyond a merge that was on its way."""
+        least = self.number - 1 if version[0] == self.epoch else self.floor
+        return max(0, version[1]) < least
 
 
 class RestartedRun(LinkedRun, Protocol):
@@ -46,11 +63,12 @@ class Survivors:
         self.run = run
         self._saved_step = 0  # of the checkpoint
         self._has_recovered = False  # merges that the checkpoint lacks
+        self._uploaded: set[int] = set()  # fragments into which a survivor was merged
         # These tables are by fragment.
-        self._sources: dict[int, Version] = {}  # the version that a re-anchor has last recovered
+        self._sources: dict[int, Source] = {}
         self._recovered: dict[int, int] = {}  # the most worth that a survivor has uploaded
-        self._outage: dict[int, int] = {}  # the part of that worth which no version counts
-        self._claims: dict[int, tuple[int, str]] = {}  # the most worth that one has held, and who
+        self._outage: dict[int, int] = {}  # the global weights' worth beyond their version
+        self._claims: dict[int, tuple[int, int, str]] = {}  # the best one's merges, worth and id
         self._repeating: dict[str, None] = run.by_learner({})  # whose data may repeat
 
     def joined(self, member: Member) -> None:
@@ -58,7 +76,7 @@ class Survivors:
         for fragment, version in enumerate(member.versions):
             if version[0] < self.run.epoch:
                 steps = self._steps(member, fragment) * self.carries(member, fragment)
-                claim = (self._worth(version, steps), member.learner)
+                claim = (version[1], self._worth(version, steps), member.learner)
                 self._claims[fragment] = max(claim, self._claims.get(fragment, claim))
 
     def resumes_data(self, member: Member) -> None:
@@ -77,7 +95,8 @@ class Survivors:
         if version[0] >= run.epoch or version[1] < newest - run.config.algorithm.max_stale:
             return False
         lead = self._worth(version, steps) - newest - self._outage.get(fragment, 0)
-        return version[1] > newest or (lead > NEAR and not self.is_outdated(fragment, version))
+        has_lead = lead > NEAR and fragment not in self._uploaded
+        return version[1] > newest or (has_lead and not self.is_outdated(fragment, version))
 
     def is_needed(self, member: Member, fragment: int, members: Sequence[Member]) -> bool:
         """Return whether the learner carries training that no much faster links could upload."""
@@ -89,36 +108,40 @@ class Survivors:
             one
             for one in members
             if self.carries(one, fragment) or fragment not in self._outage
-            if not _lacks(one.versions[fragment], version)
+            if not Source(*version, floor=version[1]).outdates(one.versions[fragment])
             if self._worth(one.versions[fragment], self._steps(one, fragment)) >= least
         ]
         return not self.run.links.holds_up(member, equals)
 
-    def is_outdated(
-        self, fragment: int, version: Version, beside: Sequence[ContributionHeader] = ()
-    ) -> bool:
-        """Return whether work on this version would pull the model back to before a recovery.
+    def is_outdated(self, fragment: int, version: Version) -> bool:
+        """Return whether work on this version would pull the model back to before a recovery."""
+        return fragment in self._sources and self._sources[fragment].outdates(version)
 
-        Args:
-            beside: the contributions to the same round.
-        """
-        return _lacks(version, self.source(fragment, beside))
-
-    def source(self, fragment: int, headers: Sequence[ContributionHeader] = ()) -> Version:
-        """Return the newest version that was recovered, or that these contributions recover."""
-        ahead = [one.base for one in headers if one.base[1] > self.run.versions[fragment][1]]
-        return max(ahead, key=lambda one: one[::-1], default=self._sources.get(fragment, (0, 0)))
+    def source(self, fragment: int, headers: Sequence[ContributionHeader]) -> Source:
+        """Return the fragment's `Source` after a merge of these contributions."""
+        (epoch, newest), known = self.run.versions[fragment], self._sources.get(fragment, Source())
+        if not any(self.is_ahead(fragment, one.base, one.steps) for one in headers):
+            return known
+        survivors = [one for one in headers if one.base[0] < epoch]
+        best = max(survivors, key=lambda one: (one.base[1], one.steps))
+        others = [self._worth(one.base, one.steps) for one in headers if one.base[0] == epoch]
+        lead = self._worth(best.base, best.steps) - max(others, default=0)
+        if best.base[1] <= newest and lead <= NEAR:
+            return known
+        return Source(*best.base, floor=max(best.base[1], newest + 1))
 
     def merged(self, fragment: int, headers: Sequence[ContributionHeader], number: int) -> None:
         """Record the contributions of a merge, before its version becomes the run's."""
         run = self.run
         worth = [self._worth(one.base, one.steps) for one in headers if one.base[0] < run.epoch]
-        self._outage.setdefault(fragment, 0)
+        self._sources[fragment] = self.source(fragment, headers)
+        if fragment in run.reanchor:
+            most = max(self._worth(one.base, one.steps) for one in headers)
+            self._outage[fragment] = max(most - number, self._outage.get(fragment, 0))
         if worth:
             self._has_recovered |= number > run.versions[fragment][1] + 1
-            self._sources[fragment] = self.source(fragment, headers)
             self._recovered[fragment] = max(*worth, self._recovered.get(fragment, 0))
-            self._outage[fragment] = max(max(worth) - number, self._outage[fragment])
+            self._uploaded.add(fragment)
         if self._repeating and self._has_recovered:
             for learner in self._repeating:
                 run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))
@@ -131,33 +154,27 @@ class Survivors:
             return
         if not is_final and any(self.carries(one, fragment) for one in run.live):
             return
-        worth, learner = self._claims.pop(fragment)
-        if (lost := worth - self._recovered.get(fragment, 0)) > NEAR:
+        merges, worth, learner = self._claims.pop(fragment)
+        held = merges if fragment in self._uploaded else worth  # all survivors have trained on
+        if (lost := held - self._recovered.get(fragment, 0)) > NEAR:
             steps = lost * run.config.algorithm.sync_every
             text = NOT_RECOVERED.format(steps=steps, learner=learner, saved=self._saved_step)
             run.warn_once("not recovered", text)
 
     def state(self) -> list[list[int]]:
         """Return plain values for a checkpoint."""
-        return [[fragment, *version] for fragment, version in sorted(self._sources.items())]
+        return [[fragment, *source] for fragment, source in sorted(self._sources.items())]
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Begin with the core's state in a checkpoint, once the run has taken it over."""
-        self._sources = {p: (epoch, number) for p, epoch, number in state.get("sources", ())}
+        self._sources = {p: Source(*source) for p, *source in state.get("sources", ())}
         self._recovered = {p: number for p, (_, number) in enumerate(self.run.versions)}
         self._saved_step = self.run.progress
 
     def _steps(self, member: Member, fragment: int) -> int:
-        """Return the learner's unmerged steps. Those that it makes while the run merges the
-        fragment again do not count, since the model gains as many."""
+        """Return the learner's steps since it has last applied the fragment before its join."""
         pending, waited = member.join.pending, member.step - member.join.step
-        at_join = pending[fragment][0] if fragment < len(pending) else 0
-        return at_join + waited * (fragment not in self._outage)
+        return waited + (pending[fragment][0] if fragment < len(pending) else 0)
 
     def _worth(self, version: Version, steps: int) -> int:
         return version[1] + steps // self.run.config.algorithm.sync_every
-
-
-def _lacks(version: Version, source: Version) -> bool:
-    """Return whether `version` lacks merges of `source`, beyond one that was on its way."""
-    return max(0, version[1]) + (version[0] == source[0]) < source[1]

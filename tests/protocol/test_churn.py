@@ -35,6 +35,15 @@ def test_a_survivor_that_returns_late_still_brings_its_training():
     assert not churn.run().check().said(SAYS_LOSS)
 
 
+def test_a_newcomer_does_not_dilute_the_steps_of_a_long_outage():
+    churn = Churn([GOOD, GOOD], steps=300).run(40)
+    churn.syncers[0].core.request_checkpoint(churn.now)
+    churn.run(40.5).restart_syncer(0, 160)
+    churn.replace_machine(0, 160)
+    churn.cut_link(1, 200)
+    assert min(churn.run().check().syncers[0].worth) > 0.85 * 300
+
+
 def test_a_second_crash_during_the_recovery_loses_nothing():
     churn = crashed([GOOD, THIN], 400).run(240)
     assert 0 < len(churn.syncers[0].core.run.reanchor) < 12
@@ -45,8 +54,17 @@ def test_a_second_crash_during_the_recovery_loses_nothing():
 def test_a_survivor_that_dies_during_the_recovery_is_named():
     churn = crashed([GOOD, THIN], 300).run(240)
     churn.replace_machine(1, 5)
-    (warning,) = churn.run().check().said(SAYS_LOSS)
-    assert "Learner 1001 held them" in warning
+    (warning,) = churn.run(280).said(SAYS_LOSS)
+    assert "Learner 1001 held them" in warning and "--to-step 0" in warning
+    churn.roll_back(300)
+    assert min(churn.run().check().syncers[0].worth) > 0.75 * 300
+
+
+def test_a_crash_does_not_repeat_the_last_rollback():
+    churn = Churn([GOOD], steps=150).run(30)
+    churn.roll_back(30)
+    churn.run(150).restart_syncer(0, 5)
+    assert churn.run().check().machines["1000"].batch < 200
 
 
 def test_syncers_go_back_to_one_step_although_one_was_restarted():
