@@ -71,8 +71,9 @@ class RunEnding:
         for member in self.run.in_state(FINISHING):
             if not member.has_handed_in and self.last.goes_without(member):
                 self._leave_out(member)
+                cause = "busy CPU" if self.run.links.cpu_limit(member) else "thin link"
                 self.run.note(
-                    f"the last merge does not wait for the thin link of learner {member.learner}, "
+                    f"the last merge does not wait for the {cause} of learner {member.learner}, "
                     "so the steps since its last uploads are not in the model"
                 )
             self._offer_withheld(member)
