@@ -297,7 +297,8 @@ class Churn:
             self.syncers
         )
         for name, machine in self.machines.items():
-            assert not (machine.parts[0].alive and self.said([f"Learner {name} held them"]))
+            has_stayed = machine.parts[0].alive and not machine.parts[0].cut_until
+            assert not (has_stayed and self.said([f"Learner {name} held them"]))
             if self.said([f"steps of learner {name} are not in the model"]):
                 self.falls = [one for one in self.falls if f" of {name} " not in one]
         assert not self.falls or self.said(SAYS_LOSS), self.falls[:3]

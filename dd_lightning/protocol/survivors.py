@@ -19,8 +19,8 @@ NEAR = 2  # learners in step with each other may differ by so many merges' worth
 MOST_MISSES = 4  # rounds in a row that wait in vain for a survivor, before it is given up
 NOT_RECOVERED = (
     "the model has lost about {steps} steps in the syncer's restart, in some or all fragments. "
-    "Learner {learner} held them, but could not upload its weights in time. To train them again, "
-    "run `dd-lightning rollback RUN --to-step {saved}`"
+    "Learner {learner} held them, but could not upload its weights in time. Unless it returns "
+    "soon, train them again with `dd-lightning rollback RUN --to-step {saved}`"
 )
 DATA_REPEATS = (
     "learner {learner} continues its data where the syncer's checkpoint of step {saved} had it. "
@@ -64,6 +64,7 @@ class Survivors:
         self._saved_step = 0  # of the checkpoint
         self._has_recovered = False  # merges that the checkpoint lacks
         self._uploaded: set[int] = set()  # fragments into which a survivor was merged
+        self._lacking: set[int] = set()  # fragments of whose loss the operator was warned
         # These tables are by fragment.
         self._sources: dict[int, Source] = {}
         self._recovered: dict[int, int] = {}  # the most worth that a survivor has uploaded
@@ -154,12 +155,19 @@ class Survivors:
             return
         if not is_final and any(self.carries(one, fragment) for one in run.live):
             return
-        merges, worth, learner = self._claims.pop(fragment)
+        merges, worth, learner = self._claims[fragment]
         held = merges if fragment in self._uploaded else worth  # all survivors have trained on
         if (lost := held - self._recovered.get(fragment, 0)) > NEAR:
             steps = lost * run.config.algorithm.sync_every
             text = NOT_RECOVERED.format(steps=steps, learner=learner, saved=self._saved_step)
-            run.warn_once("not recovered", text)
+            if not self._lacking:
+                run.warn_once(f"not recovered {learner}", text)
+            self._lacking.add(fragment)
+            return
+        del self._claims[fragment]
+        if self._lacking == {fragment}:
+            run.note("the steps that the model had lost in the syncer's restart are recovered")
+        self._lacking.discard(fragment)
 
     def state(self) -> list[list[int]]:
         """Return plain values for a checkpoint."""

@@ -60,6 +60,13 @@ def test_a_survivor_that_dies_during_the_recovery_is_named():
     assert min(churn.run().check().syncers[0].worth) > 0.75 * 300
 
 
+def test_the_warning_is_taken_back_when_the_survivor_returns():
+    churn = crashed([GOOD, THIN], 450).run(280)
+    churn.cut_link(1, 20)
+    assert churn.run().check().said(SAYS_LOSS) and churn.said(["are recovered"])
+    assert min(churn.syncers[0].worth) > 0.75 * 450
+
+
 def test_a_crash_does_not_repeat_the_last_rollback():
     churn = Churn([GOOD], steps=150).run(30)
     churn.roll_back(30)
