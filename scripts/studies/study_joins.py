@@ -87,7 +87,7 @@ ARMS = {
         settings=WARM_UP,
         patches={"dd_lightning.protocol.downloads.Downloads._is_quick": lambda *_: False},
     ),
-    **{str(mbit_s): Arm(mbit_s, range(60, 660, 150)) for mbit_s in (100, 250, 1000)},
+    **{str(mbit_s): Arm(mbit_s, range(60, 660, 150)) for mbit_s in (100, 250)},
 }
 
 
