@@ -15,6 +15,8 @@ from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Fragment, FragmentWanted, Message, Released, Version
 from dd_lightning.protocol.run_state import SyncerPlugin
 
+PATIENCE = 10  # the link is known to be thin, and earlier downloads may still be queued on it
+
 
 class LastDownloads(SyncerPlugin):
     """The syncer's side: sends a released learner the whole fragments that it asks for."""
@@ -32,7 +34,7 @@ class LastDownloads(SyncerPlugin):
 
 class DownloadingLink(LearnerLink):
     """The learner's side. The download is given up if the connection breaks, or if a fragment takes
-    longer than one of the first weights may."""
+    far longer than one of the first weights may."""
 
     _lacking: dict[int, Version] | None = None  # from the release on
 
@@ -63,7 +65,7 @@ class DownloadingLink(LearnerLink):
 
     def _ask(self, lacking: dict[int, Version], now: float) -> None:
         if lacking:
-            self._connect_by_s = now + self._first_values_s
+            self._connect_by_s = now + PATIENCE * self._first_values_s
             self.send(FragmentWanted(generation=0, fragment=min(lacking)))
         else:
             self.goodbye("finished")

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, random_split
 from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner
 from dd_lightning.learner.data import preparing
 from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol.ending import RunEnding
 from tests.loops import ADDRESS, Net
 from tests.memory_syncer import memory_syncers
 from tests.trainers import QUIET, WAIT_S, Regression, loader
@@ -220,6 +221,16 @@ def test_a_cell_that_is_run_again_replaces_the_learner_that_it_left_in_the_run()
     second.leave()
     with pytest.raises(RuntimeError, match="a newer Learner"):
         first.step()
+
+
+def test_the_last_download_outlives_a_fit_and_lets_the_next_one_join(running, monkeypatch, caplog):
+    monkeypatch.setattr(RunEnding, "_can_get_final_weights", lambda *_: False)  # as if it were thin
+    module, other = Regression(lr=1e-3), Regression(seed=1)
+    for _ in range(2):
+        (fitter := trainer_of(max_steps=16)).fit(module, loader())
+    fitter.strategy.load_global(other)
+    assert "load_global waits" in caplog.text
+    torch.testing.assert_close(dict(other.state_dict()), running.parameters(), atol=5e-3, rtol=0)
 
 
 def test_a_second_copy_skips_the_prepare_data_that_the_first_has_run(monkeypatch):

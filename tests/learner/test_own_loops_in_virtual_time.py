@@ -7,6 +7,7 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 from dd_lightning.learner import Learner
+from dd_lightning.protocol.ending import RunEnding
 from tests.learner import virtual_scripts
 from tests.learner.virtual_scripts import Events, VirtualRun
 
@@ -86,8 +87,16 @@ def test_load_global_at_a_thin_site_gives_the_weights_that_the_others_have(play,
 
 
 @pytest.mark.slow
-def test_load_global_at_a_thin_site_works_while_the_others_train_on(play):
-    run = play(Events(), THIN, width=128, steps=600, stops_at=100)
+def test_the_last_download_may_queue_behind_an_optimizers_state(play):
+    good, thin = (one.training for one in play(Events(), THIN, width=128, steps=600).machines)
+    assert torch.equal(parameters_to_vector(thin.net.parameters()), good.own)
+
+
+def test_load_global_at_a_thin_site_works_while_the_others_train_on(play, monkeypatch):
+    monkeypatch.setattr(RunEnding, "_can_get_final_weights", lambda *_: False)  # as if it were thin
+    far = THIN | {"links": {"a-b": {"rtt_ms": 200, "mbit_s": 100}}}
+    run = play(Events(), far, width=32, steps=150, stops_at=30)
     good, thin = (one.training for one in run.machines)
     loaded = parameters_to_vector(thin.net.parameters())
-    assert thin.ended_s < good.ended_s and (loaded - good.own).norm() < (thin.own - good.own).norm()
+    assert thin.ended_s < thin.ended_s + thin.waited_s < good.ended_s
+    assert (loaded - good.own).norm() < (thin.own - good.own).norm()
