@@ -56,7 +56,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, such as a loader's spawned worker gets with the Trainer."""
         if self._learner is None:
-            return vars(self)
+            return dict(vars(self))
         return vars(self) | {"options": self.options.for_copies(), "_hook": None}
 
     @property

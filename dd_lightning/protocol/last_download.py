@@ -40,7 +40,8 @@ class DownloadingLink(LearnerLink):
 
     def receive(self, message: Message, payload: Any, now: float) -> None:
         is_current = self.phase == ATTACHED and getattr(message, "generation", 0) == self.generation
-        if is_current and isinstance(message, Released) and message.lacks:
+        lacks = getattr(message, "lacks", ()) if self._lacking is None else self._lacking
+        if is_current and isinstance(message, Released) and lacks:
             self._heard_s = now
             if self._lacking is None:  # the syncer repeats the release
                 self._lacking, self._missing = dict(enumerate(message.lacks)), None
@@ -48,6 +49,8 @@ class DownloadingLink(LearnerLink):
                 self._actions.append(Deliver(message))
                 self._ask(self._lacking, now)
             return
+        if is_current and isinstance(message, Released) and self._lacking == {}:
+            self.goodbye("finished")  # not sooner, since the last fragment had to be decoded
         super().receive(message, payload, now)
         if is_current and self._lacking:
             asked = min(self._lacking)
@@ -64,11 +67,9 @@ class DownloadingLink(LearnerLink):
         self._end_if_detached()
 
     def _ask(self, lacking: dict[int, Version], now: float) -> None:
+        self._connect_by_s = now + PATIENCE * self._first_values_s
         if lacking:
-            self._connect_by_s = now + PATIENCE * self._first_values_s
             self.send(FragmentWanted(generation=0, fragment=min(lacking)))
-        else:
-            self.goodbye("finished")
 
     def _end_if_detached(self) -> None:
         """Keep a released learner from joining again."""
