@@ -53,6 +53,7 @@ class Model(pl.LightningModule):
 
 
 if __name__ == "__main__":
+    torch.manual_seed(0)  # all learners draw the same first weights
     samples, model = load_samples(), Model()
     strategy = DecoupledDiLoCoStrategy(data="shard")
     trainer = pl.Trainer(strategy=strategy, devices=1, max_steps=400, max_epochs=-1)
