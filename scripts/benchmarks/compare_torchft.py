@@ -280,6 +280,8 @@ def main() -> None:
             runs = (measure(place, steps, options.quick) for steps in lengths)
             for short, long in zip(*runs, strict=True):
                 merged = long.merged_gb - short.merged_gb
+                if merged <= 0:
+                    raise SystemExit(f"{long.name}: too few merges. It needs two idle cores.")
                 replicas = (long.replicas_s - short.replicas_s) / merged
                 helper_s = (long.helper_s - short.helper_s) / merged
                 together = replicas + helper_s
