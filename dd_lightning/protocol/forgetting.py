@@ -44,7 +44,9 @@ def _forget(run: RunState, learner: str) -> None:
     if learner in run.past:
         total.absorb(run.past.pop(learner))
     run.forgotten_generation = max(run.forgotten_generation, run.generations.pop(learner))
-    for known in (run.members, run.lost_at, *run.contains, *run.learner_tables):
+    run.members.pop(learner, None)
+    run.lost_at.pop(learner, None)
+    for known in [*run.learner_tables, *run.contains]:
         known.pop(learner, None)
     run.finished_learners.discard(learner)
     if run.initial_from == learner:

@@ -238,11 +238,24 @@ class RunProgress:
             reached = min(reached, max(one.pace.position for one in run.members.values()))
         run.progress = max(run.progress, reached)
         if index:
+            self._compare_with_first(voters, reached)
             return
         # should it come to set the pace, it goes on from where the run is
         least, most = run.progress - self.slack, run.progress + self.slack + self._bunch
         for member in stepped:
             member.pace.lead = min(max(member.pace.lead or 0, least), most)
+
+    def _compare_with_first(self, voters: Sequence[Member], reached: int) -> None:
+        """Warn if all learners are new, and the first syncer has put them far behind this one."""
+        run, every = self.run, max(self.run.config.algorithm.sync_every, self.slack)
+        made = max(one.step - one.join.step for one in voters)
+        if every < made <= 2 * every and reached < run.progress - 2 * every:
+            run.warn_once(
+                f"first part lost {run.progress}",
+                f"the first syncer's part of the model lacks the steps from about {reached - made} "
+                f"to {run.progress}, which the other parts now train twice. To take all parts back "
+                f"together, run `dd-lightning rollback` with --to-step {max(0, reached - made)}",
+            )
 
     def is_ahead(self, member: Member) -> bool:
         """Return whether the learner steps much faster than the run. Rounds do not follow it."""

@@ -110,7 +110,8 @@ class Survivors:
             for one in members
             if self.carries(one, fragment) or fragment not in self._outage
             if not Source(*version, floor=version[1]).outdates(one.versions[fragment])
-            if self._worth(one.versions[fragment], self._steps(one, fragment)) >= least
+            if one.versions[fragment][0] == version[0]  # it has trained through the same outage
+            or self._worth(one.versions[fragment], self._steps(one, fragment)) >= least
         ]
         return not self.run.links.holds_up(member, equals)
 

@@ -65,7 +65,7 @@ class Machine:
         self.link.connected(fleet.now)
         self.pump()
 
-    def later(self, at_s: float, what: Callable[..., None], *arguments: Any) -> None:
+    def later(self, at_s: float, what: Callable[..., object], *arguments: Any) -> None:
         """Call `what` at that time, if this machine is still there."""
         self.fleet.at(at_s, lambda: self.name in self.fleet.machines and what(*arguments))
 

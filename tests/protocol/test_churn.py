@@ -82,6 +82,14 @@ def test_syncers_go_back_to_one_step_although_one_was_restarted():
     assert not churn.run().check().said(SAYS_LOSS)
 
 
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_part_that_nobody_holds_any_more_is_named(index):
+    churn = Churn([GOOD], syncers=2, steps=150).run(100)
+    churn.restart_syncer(index, 5)
+    churn.replace_machine(0, 5)
+    assert churn.run().said(["lacks the steps"])
+
+
 def play(seed, monkeypatch, **size):
     if seed % 2:  # as in a large run
         monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
