@@ -566,6 +566,8 @@ class LearnerHooks(Strategy):
             self._interrupted = None
             if error is not None and self._joined.own_steps and not self._joined.has_finished:
                 state = interrupts.in_any_run(self._joined.position())
+                if (counter := self._joined.counter) is not None and not self._automatic:
+                    state["step"] += counter.step_is_open  # its boundary has not come
                 self._interrupted = state, self._trainer_loops.first_step
         self._first = self._cuts = self._restored = self._trainer_loops = None
         self._may_join, self._taken_over = False, ()

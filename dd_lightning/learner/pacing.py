@@ -97,7 +97,8 @@ class Pacing:
         sets_rates = self.adapter.options.sets_rates
         schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers, sets_rates)
         saved_at = self.own_steps + int(self.restored.get("start_step", 0))
-        if self.was_interrupted and not self.has_checkpoint:  # Lightning has made them anew
+        are_new = self.was_interrupted and not self.has_checkpoint  # `fit` has made them anew
+        if are_new and not any(one.is_stepped_by_script for one in schedules.all):
             schedules.begin(self.own_steps, 0 if self.max_steps else saved_at)
         else:
             schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))

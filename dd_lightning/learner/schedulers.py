@@ -205,7 +205,9 @@ class WatchedSchedule(Schedule):
         has_changed = self._signs is not None and self._signs != self._read_signs()
         if self._counter is not None:
             size = self._counter.last_epoch - self.at
-            if size < 0 or size % 1 or (has_changed and not size):
+            # CosineAnnealingWarmRestarts rounds `last_epoch` down, and keeps the rest in `T_cur`
+            fraction = size % 1 or getattr(self._counter, "T_cur", 0) % 1
+            if size < 0 or fraction or (has_changed and not size):
                 self.obstacle = "the script tells it its epoch or step"
                 return True
         elif self._signs is None or self.is_told_its_count:

@@ -149,7 +149,7 @@ class Schedules:
             rate = as_number(group.get("lr"))
             if place not in self._rates:
                 self._added[place] = (self._position + made - self._made, _options(group))
-                self._name("adds a parameter group", made, is_for_peers=False)
+                self._name("adds a parameter group", made)
             elif rate is not None and rate != self._rates[place]:
                 setters = [one for one in stepped if one.has_set(place[1], group)]
                 if all(one.obstacle for one in setters):

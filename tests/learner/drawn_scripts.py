@@ -238,6 +238,8 @@ class Training(pl.LightningModule):
             try:
                 trainer.fit(self, ckpt_path=self.saved and self.machine.checkpoint)
             except Interrupt:
+                if self.has("accumulation_ramp"):  # else Lightning refuses a second fit
+                    trainer.accumulate_grad_batches = 1
                 trainer.fit(self)
 
     def val_dataloader(self):

@@ -35,6 +35,7 @@ REPORTED = {
     "slow end by epochs": (Script(validation="second epoch", saver="third epoch"), Events(2.5)),
     "no validation at the end": (Script(validation="4 batches"), SLOW),
     "interrupted fit": (Script(), Events(interrupt_at=35)),
+    "interrupted by epochs": (Script("manual", "halving", "epoch"), Events(interrupt_at=20)),
     "interrupted loop": (Script("plain", pickles=True), Events(interrupt_at=35)),
     "reads max_steps": (Script(scheduler="linear"), Events(0.6)),
     "rollback at the end": (Script("plain"), Events(rollback=(STEPS - 1, 0))),
