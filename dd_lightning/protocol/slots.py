@@ -13,6 +13,7 @@ from dd_lightning.protocol.messages import Join, SlotGiven
 from dd_lightning.protocol.run_state import RunState
 
 MOST_SHARING = 64  # learners beyond the data slots
+SILENT_S = 5.0  # a newcomer that has not asked again for so long has left the queue
 
 
 class DataSlots:
@@ -21,6 +22,7 @@ class DataSlots:
     def __init__(self, run: RunState) -> None:
         self.run = run
         self._promised: dict[str, int] = {}  # slots of learners that have not joined yet
+        self._queue: dict[str, float] = {}  # when each waiting newcomer asked last, by arrival
 
     def promise(self, session: str, join: Join, now: float) -> None:
         """Tell a learner its data slot before it joins. Others get that slot last.
@@ -30,11 +32,12 @@ class DataSlots:
         run, count = self.run, self.run.config.num_data_slots
         slot = run.slots.get(join.learner)
         if slot is None:
-            self._free_one(range(count), join.learner, now)
+            self._free_one(range(count), join.learner, now, self._line_up(join, now))
             slot = self._choose(join)
             is_taken = slot >= count or slot in self._promised_to_others(join.learner)
             if is_taken and self.retry_s(now):
                 return
+            del self._queue[join.learner]
             others = {name: one for name, one in self._promised.items() if one != slot}
             self._promised = others | {join.learner: slot}
         given = SlotGiven(run_id=run.run_id, index=slot % count, count=count, seed=run.config.seed)
@@ -45,7 +48,7 @@ class DataSlots:
         run, count = self.run, self.run.config.num_data_slots
         self._take_back(join)
         if not join.continues:
-            self._free_one(range(count), join.learner, now)
+            self._free_one(range(count), join.learner, now, self._line_up(join, now))
         slot = self._choose(join)
         if slot >= count and not join.continues:
             self._free_one(range(count, count + MOST_SHARING), join.learner, now)
@@ -55,6 +58,7 @@ class DataSlots:
                 return False
         run.slots[join.learner] = slot
         self._promised.pop(join.learner, None)
+        self._queue.pop(join.learner, None)
         if slot >= count:
             run.warn_once(
                 f"shares {slot}",
@@ -66,9 +70,16 @@ class DataSlots:
 
     def retry_s(self, now: float) -> float:
         """Return for how long it is worth asking again, since a slot may become free; or 0."""
-        waits = [at_s - now for at_s in map(self._free_from_s, self.run.slots) if at_s < math.inf]
-        wait_s = max(waits, default=0.0)
-        return wait_s + 2 * self.run.config.timeouts.rejoin if wait_s > 0 else 0.0
+        config = self.run.config
+        holders = [one for one, slot in self.run.slots.items() if slot < config.num_data_slots]
+        waits = [at_s - now for at_s in map(self._free_from_s, holders) if at_s < math.inf]
+        return max(0.0, *waits) + 2 * max(config.timeouts.rejoin, SILENT_S) if waits else 0.0
+
+    def _line_up(self, join: Join, now: float) -> int:
+        """Put a newcomer into the queue, and return how many others wait ahead of it."""
+        self._queue[join.learner] = now
+        self._queue = {name: at_s for name, at_s in self._queue.items() if now < at_s + SILENT_S}
+        return list(self._queue).index(join.learner)
 
     def _free_from_s(self, learner: str) -> float:
         """Return from when on the learner is no longer expected back; never while it is here."""
@@ -81,14 +92,16 @@ class DataSlots:
             return run.lost_at[learner] + timeouts.rejoin
         return member.reported_s
 
-    def _free_one(self, slots: range, newcomer: str, now: float) -> None:
-        """If all of these slots are taken, free that of the learner which is gone longest."""
+    def _free_one(self, slots: range, newcomer: str, now: float, ahead: int = 0) -> None:
+        """If all of these slots are taken, free that of the learner which is gone longest,
+        provided that enough are left for the newcomers ahead."""
         run = self.run
         if not self._promised_to_others(newcomer).union(run.slots.values()).issuperset(slots):
             return
         holders = [learner for learner, slot in run.slots.items() if slot in slots]
-        if holders and self._free_from_s(gone := min(holders, key=self._free_from_s)) <= now:
-            self._release(gone)
+        gone = [learner for learner in holders if self._free_from_s(learner) <= now]
+        if len(gone) > ahead:
+            self._release(min(gone, key=self._free_from_s))
 
     def _take_back(self, join: Join) -> None:
         """Free the slot whose data this learner is already reading, unless its holder is here.

@@ -16,7 +16,7 @@ from dataclasses import replace
 from virtual_fleet import Fleet, Setting
 
 REPLACEMENTS = 2000
-SHORT_LIFE_S, LONG_LIFE_S = 900.0, 8 * 3600.0
+SHORT_LIFE_S, LONG_LIFE_S = 600.0, 8 * 3600.0
 
 
 def bytes_held(root: object) -> int:

@@ -325,8 +325,8 @@ def test_stop_and_export_say_that_a_syncer_is_away(tmp_path, capsys):
         assert not first.died() and first.process.exitcode == 130
         for one in learners:
             one.kill()
-    assert export.main([str(roles.run), "--format", "state_dict"]) == 0
-    assert "the newest that all syncers have saved" in capsys.readouterr().err
+    assert export.main([str(roles.run), "--format", "state_dict", "--allow-mixed"]) == 0
+    assert "warning: the syncers' parts are of different steps" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -74,6 +74,16 @@ def test_a_replacement_continues_the_data_of_a_machine_that_only_the_checkpoint_
     assert welcome.generation > 1, "the tape has this id from its first machine"
 
 
+def test_the_newcomer_that_has_waited_longest_gets_the_next_slot():
+    fleet = Fleet(Setting(sites=2, **SMALL))
+    measure(fleet, 5)
+    core, gone = fleet.core, fleet.core.run.live[0]
+    core.disconnected(gone.session, 10.0)
+    early, late = (replace(gone.join, learner=name, incarnation=name) for name in "ab")
+    assert answer(core, early, 19.0).retry_s and answer(core, late, 20.5).retry_s
+    assert answer(core, early, 21.0).data_slot == gone.data_slot
+
+
 def test_a_forgotten_process_is_told_to_start_anew(aged):
     fleet, _, (join, *_) = aged
     refused = answer(fleet.core, replace(join, generation=1, epoch=1), fleet.now)
