@@ -53,9 +53,16 @@ def path_to_load(path: Any, learner: str) -> Any:
     return str(own) if own.exists() else path
 
 
-def place_callbacks(callbacks: Iterable[Any], learner: str) -> None:
-    """Point each of Lightning's checkpoint callbacks that has a folder at the learner's own."""
+def place_callbacks(callbacks: Iterable[Any], learner: str, marks: bool = False) -> None:
+    """Point each of Lightning's checkpoint callbacks that has a folder at the learner's own.
+
+    Args:
+        marks: whether to mark a folder that is nobody's. Before a callback's setup, the mark would
+            make Lightning warn that the folder is not empty.
+    """
     for callback in filter(_writes_locally, callbacks):
+        if not (marks or Path(callback.dirpath, OWNER_FILE).exists()):
+            continue
         if (own := own_folder(given := Path(callback.dirpath), learner)) != given:
             callback.dirpath = str(own)
             log.warning("%s is another learner's folder, so this one saves into %s", given, own)
@@ -64,7 +71,7 @@ def place_callbacks(callbacks: Iterable[Any], learner: str) -> None:
 def place_default_callbacks(trainer: Any, learner: str) -> None:
     """Choose the folder before Lightning does, which without a logger is the same for all."""
     root = trainer.default_root_dir
-    if not trainer.loggers and "://" not in str(root):
+    if not trainer.loggers and Path(root, "checkpoints", OWNER_FILE).exists():
         for callback in filter(_writes, trainer.checkpoint_callbacks):
             if getattr(callback, "dirpath", "") is None:
                 callback.dirpath = str(own_folder(Path(root).absolute() / "checkpoints", learner))
@@ -72,7 +79,7 @@ def place_default_callbacks(trainer: Any, learner: str) -> None:
 
 def claim(trainer: Any, learner: str) -> None:
     """Settle the folders that Lightning has chosen, and clear what a killed process left there."""
-    place_callbacks(trainer.checkpoint_callbacks, learner)
+    place_callbacks(trainer.checkpoint_callbacks, learner, marks=True)
     for callback in filter(_writes_locally, trainer.checkpoint_callbacks):
         for left in Path(callback.dirpath).glob(f"*.ckpt*{PARTIAL}"):
             with contextlib.suppress(FileNotFoundError):  # another rank was faster
