@@ -46,6 +46,7 @@ from .donations import Entry as Entry
 from .donations import StateLink as StateLink
 from .donations import StateSource as StateSource
 from .donations import TransferError as TransferError
+from .downloads import KEPT_CHANGES as KEPT_CHANGES
 from .fates import MOST_EXTRA_BYTES as MOST_EXTRA_BYTES
 from .fates import SMALL_CONSTANT_BYTES as SMALL_CONSTANT_BYTES
 from .fates import Fate as Fate
@@ -53,6 +54,7 @@ from .fates import FateReport as FateReport
 from .fates import Why as Why
 from .fates import some_names as some_names
 from .guard import NON_FINITE as NON_FINITE
+from .kept_versions import KEPT_VERSIONS as KEPT_VERSIONS
 from .layout import Layout as Layout
 from .layout import as_cut as as_cut
 from .layout import build_layout as build_layout
@@ -142,8 +144,6 @@ from .read_settings import check_keys as check_keys
 from .read_settings import did_you_mean as did_you_mean
 from .read_settings import read_struct as read_struct
 from .room import room_bytes as room_bytes
-from .rounds import KEPT_CHANGES as KEPT_CHANGES
-from .rounds import KEPT_VERSIONS as KEPT_VERSIONS
 from .rounds import MOST_ROWS as MOST_ROWS
 from .run_state import MINUTE_S as MINUTE_S
 from .run_state import Round as Round

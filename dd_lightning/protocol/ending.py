@@ -172,7 +172,7 @@ class RunEnding:
             self.rounds.release_thin(member, fragment)
             bits = upload_bits(run, member, fragment)
             held = bits or fragment in member.held_pull
-            is_kept = bits or self.rounds.will_keep(fragment, member.versions[fragment])
+            is_kept = bits or self.rounds.kept.will_keep(fragment, member.versions[fragment])
             pull = Pull(
                 generation=member.generation,
                 epoch=run.epoch,

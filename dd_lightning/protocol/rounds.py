@@ -14,15 +14,16 @@ from dataclasses import replace
 
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol import participation
-from dd_lightning.protocol.actions import DownloadPlan, Forget, Merge, MergeResult
-from dd_lightning.protocol.downloads import KEPT_CHANGES, Downloads
+from dd_lightning.protocol.actions import DownloadPlan, Merge, MergeResult
+from dd_lightning.protocol.downloads import Downloads
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
 from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s, slow_ones
+from dd_lightning.protocol.kept_versions import KeptVersions
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.link_warm_up import warm_up_of
 from dd_lightning.protocol.lost_work import LostWork
-from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member, median_step
+from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merge_choice import MergeChoice
 from dd_lightning.protocol.messages import (
     HELD,
@@ -34,7 +35,6 @@ from dd_lightning.protocol.messages import (
     Pull,
     RoundKey,
     Verdict,
-    Version,
 )
 from dd_lightning.protocol.overshoot import Overshoot
 from dd_lightning.protocol.room import Room
@@ -42,7 +42,6 @@ from dd_lightning.protocol.round_rows import record_contribution, record_merge
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 from dd_lightning.protocol.survivors import Source
 
-KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
 MOST_DOUBLED = 3  # times, for a member that was not waited for long enough
@@ -58,6 +57,7 @@ class Rounds:
         self.run = run
         self.room = Room(run)
         self.downloads = Downloads(run)
+        self.kept = KeptVersions(run, self.downloads)
         self.overshoot = Overshoot(run)
         self.choice = MergeChoice(run)
         self.refused = RefusalRows(run, MOST_ROWS)
@@ -179,7 +179,9 @@ class Rounds:
 
     def lacks_base(self, member: Member, fragment: int) -> bool:
         """Whether it is to contribute what it holds, and no difference from that can be merged."""
-        return fragment in member.held_pull and not self._keeps(fragment, member.versions[fragment])
+        return fragment in member.held_pull and not self.kept.keeps(
+            fragment, member.versions[fragment]
+        )
 
     def _is_early(self, number: int, member: Member) -> bool:
         """Whether the member's contribution to that round has come before the round opened."""
@@ -280,7 +282,7 @@ class Rounds:
                 return  # a repeat: once per learner
             self._accept(round_, member, held, now)
         elif header.round >= book.next_round and header.final:
-            is_kept = self.will_keep(fragment, header.base)
+            is_kept = self.kept.will_keep(fragment, header.base)
             if is_kept or header.bits or header.payload.kind != "delta":
                 run.final_inbox.setdefault(fragment, {})[member.learner] = held
             elif fragment in member.finals:
@@ -385,16 +387,7 @@ class Rounds:
     def _needs_values(self, header: ContributionHeader) -> bool:
         """Whether it is a difference from a version that the syncer has no longer."""
         needs_base = header.payload.kind == "delta" and not header.bits
-        return needs_base and not self._keeps(header.fragment, header.base)
-
-    def will_keep(self, fragment: int, base: Version) -> bool:
-        """Whether the next round of the fragment can merge a difference from that version."""
-        return self._keeps(fragment, base, coming=len(self.run.book.of(fragment)))
-
-    def _keeps(self, fragment: int, base: Version, coming: int = 0) -> bool:
-        epoch, newest = self.run.versions[fragment]
-        oldest = max(self.run.kept_from[fragment], newest + coming - KEPT_VERSIONS + 1)
-        return base[0] == epoch and base[1] >= oldest
+        return needs_base and not self.kept.keeps(header.fragment, header.base)
 
     def _is_still_new(self, held: Contribution) -> bool:
         """Whether an early contribution still holds only unmerged tokens; else it is late."""
@@ -765,37 +758,9 @@ class Rounds:
         """Drop the versions, and book the work, that the learners have overwritten."""
         if self._applied:
             for fragment in sorted(self._applied):
-                self._forget_older(fragment)
+                self.kept.forget_older(fragment)
             self._applied.clear()
             self.lost_work.book()
-
-    def _forget_older(self, fragment: int) -> None:
-        """Keep of a fragment what the learners have, and what accepted contributions begin at. One
-        that is still to come may begin earlier: it is then asked for as values."""
-        run = self.run
-        held = [one for member in run.members.values() for one in self._needed(member, fragment)]
-        held += [one.header.base for one in run.final_inbox.get(fragment, {}).values()]
-        early = [one.header for given in run.early.values() for one in given.values()]
-        held += [header.base for header in early if header.fragment == fragment]
-        for round_ in run.book.of(fragment):
-            held += [one.header.base for one in round_.ordered()]
-        oldest = min((version for version in held if version[0] == run.epoch), default=None)
-        if oldest is not None and oldest[1] > run.kept_from[fragment]:
-            run.kept_from[fragment] = oldest[1]
-            run.actions.append(Forget(fragment, oldest))
-
-    def _needed(self, member: Member, fragment: int) -> list[Version]:
-        """Where the learner's next contribution begins, and the next changes that it gets."""
-        epoch, newest = self.run.versions[fragment]
-        applied, oldest_base = member.versions[fragment], (epoch, newest - KEPT_VERSIONS + 1)
-        if self.downloads.is_coarse(member, fragment):
-            return []
-        if not member.live:
-            return [applied] if member.state == LOST and applied >= oldest_base else []
-        needed = [
-            one for one in member.outbox.versions(fragment) if newest - one[1] <= KEPT_CHANGES
-        ]
-        return [*needed, max(applied, oldest_base)] if applied[0] == epoch else needed
 
     # ------------------------------------------------------------------ time
 
