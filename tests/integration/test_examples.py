@@ -7,6 +7,7 @@ import os
 import re
 
 import pytest
+import torch
 
 from tests.forked import Forked
 from tests.pages import DOCS, EXAMPLES, PAGES, arguments_of
@@ -84,6 +85,7 @@ def test_lora_saves_an_adapter_that_lowers_the_loss(tmp_path):
 
     letters = [*sorted(ByteLevel.alphabet()), "<|endoftext|>"]
     tokenizer = GPT2Tokenizer({letter: index for index, letter in enumerate(letters)}, [])
+    torch.manual_seed(0)
     base = GPT2LMHeadModel(GPT2Config(vocab_size=257, n_embd=32, n_layer=1, n_head=2)).eval()
     for part in (tokenizer, base):
         part.save_pretrained(tmp_path / "base")
@@ -92,7 +94,8 @@ def test_lora_saves_an_adapter_that_lowers_the_loss(tmp_path):
     ids = tokenizer("the statement is executed in the same scope", return_tensors="pt").input_ids
     before = base(ids, labels=ids).loss
     (adapter,) = tmp_path.glob("*/outputs/lora/adapter")
-    assert PeftModel.from_pretrained(base, adapter)(ids, labels=ids).loss < before - 0.05
+    after = PeftModel.from_pretrained(base, adapter)(ids, labels=ids).loss
+    assert after < before - 0.05
 
 
 def test_each_program_is_included_by_one_page():
