@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from pydoc_data.topics import topics
 
 import pytest
 import torch
@@ -91,11 +92,11 @@ def test_lora_saves_an_adapter_that_lowers_the_loss(tmp_path):
         part.save_pretrained(tmp_path / "base")
     summary = train(tmp_path, "lora.py", 2, arguments=["--model", str(tmp_path / "base")])
     assert all(one["tokens_merged"] > 0 for one in summary["per_learner"].values())
-    ids = tokenizer("the statement is executed in the same scope", return_tensors="pt").input_ids
+    ids = torch.tensor(tokenizer(topics["types"]).input_ids[:4096]).view(-1, 64)
     before = base(ids, labels=ids).loss
     (adapter,) = tmp_path.glob("*/outputs/lora/adapter")
     after = PeftModel.from_pretrained(base, adapter)(ids, labels=ids).loss
-    assert after < before - 0.05
+    assert after < before - 0.005  # an untrained adapter gains 0, and the plain Trainer 0.04
 
 
 def test_each_program_is_included_by_one_page():
