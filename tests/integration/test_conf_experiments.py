@@ -29,7 +29,7 @@ RECIPES = ("ladder_35m", "ladder_180m", "ladder_1300m", "datacomp_small", "nanov
 
 
 def test_every_experiment_study_and_arm_has_a_run():
-    assert choices("experiment") == {*STUDIES, *PLAIN, *RECIPES, "benchmark"}
+    assert choices("experiment") == {*STUDIES, *PLAIN, *RECIPES, "benchmark", "nanogpt"}
     assert choices("study") == {"compare", "small_text", "tasks"}  # in each of theirs
     ends = {one for name in STUDIES for job in (jobs(name)[0], jobs(name)[-1]) for one in job}
     swept = {one for name in STUDIES for job in jobs(name) for one in job if "arm=" in one}

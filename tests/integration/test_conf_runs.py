@@ -59,8 +59,8 @@ RUNS = [
 ]
 IN_MAKE_TEST = 5  # the first, with every task
 COVERED = ("algorithm", "task", "network", "chaos")
-# test_run_script.py and test_pretraining_runs.py
-OTHER_TASKS = {"script", "causal_lm", "clip", "vlm", "classifier"}
+# test_run_script.py, test_pretraining_runs.py and test_nanogpt.py
+OTHER_TASKS = {"script", "causal_lm", "clip", "vlm", "classifier", "nanogpt"}
 OTHER_LOGGERS = "[aim,tensorboard,wandb]"  # a whole run of test_report_aim.py
 # test_conf_experiments.py; launchers of clusters: test_slurm.py, test_cluster_runs.py
 ELSEWHERE = ("experiment", "study", "arm", "launcher", "method", "condition")  # test_benchmark.py

@@ -32,6 +32,7 @@ FILES = {
 }
 STUDIES = sorted(name for name, values in FILES.items() if "study" in values)
 STUDIES.remove("benchmark")  # which has its own tests
+STUDIES.remove("nanogpt")  # as has this one
 TASKS = {  # of the others: text
     "compare_moe": "text_moe",
     "compare_vision": "vision",
