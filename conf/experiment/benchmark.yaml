@@ -1,7 +1,7 @@
 # @package _global_
 # dd-lightning launch experiment=benchmark
-# Every method of conf/method under every condition of conf/condition, with three seeds, on one
-# fixed text task. With method=NAME only that one is run. See docs/benchmark.md.
+# The methods of conf/method under three conditions, with three seeds, on one fixed text task,
+# beside stored runs of one machine. With method=NAME only that one is run. See docs/benchmark.md.
 defaults:
   - _self_
   - override /study: tasks

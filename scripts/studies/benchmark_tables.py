@@ -1,61 +1,123 @@
-"""Makes the manual's and the README's tables from the benchmark's stored runs."""
+"""Makes the manual's tables from the benchmark's stored runs."""
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import pandas as pd
+import tuning
+from stored_runs import StoredRuns
+from tuning import RATE
 
-from dd_lightning.lab.report.study import markdown
+from dd_lightning.lab.report.study import Spread, markdown
+from dd_lightning.lab.report.study_speed_up import seconds_for
+from dd_lightning.lab.report.study_text import is_tie
 
-BEGIN, END = "<!-- results of benchmark -->", "<!-- end of benchmark -->"
-CONDITIONS = GOOD, UNEQUAL, FAILING = "good_links", "unequal_links", "failing_machines"
-RATE = "task.module.optimizer.lr"
+HOME = Path(__file__).resolve().parents[2]
+PAGE, METHODS = HOME / "docs" / "benchmark.md", HOME / "conf" / "method"
+GOOD, ONE_MACHINE, OURS = "good_links", "one_machine", "decoupled_muon"
+SEARCHED = "# Tuned in"  # begins the line by which `run_benchmark.py` marks a method's file
+NOT_RUN = "not run"
 
 
 def by_method(file: Path) -> dict[str, dict[str, pd.DataFrame]]:
-    """Return each method's runs by condition, in the order of the loss on good links."""
-    runs = pd.read_csv(file)
-    losses = runs[runs.condition == GOOD].groupby("method").validation_loss.mean()
+    """Return each method's runs by condition."""
+    runs = with_speed_up(pd.read_csv(file), file)
     return {
-        method: {one: runs[(runs.method == method) & (runs.condition == one)] for one in CONDITIONS}
-        for method in losses.sort_values().index
+        method: dict(list(runs[runs.method == method].groupby("condition", sort=False)))
+        for method in tuning.METHODS
+        if method in set(runs.method)
     }
 
 
-def full_tables(file: Path) -> str:
-    """Return a table for each condition, with all measures."""
-    parts = []
-    for condition in CONDITIONS:
-        unit, scale = ("GB", 1e9) if condition == UNEQUAL else ("MB", 1e6)
-        rows = []
-        for method, its in by_method(file).items():
-            runs, loss = its[condition], its[condition].validation_loss
-            row = {"method": f"`{method}`", "inner rate": f"{runs[RATE].max():g}"}
-            row["loss"] = f"{loss.mean():.3f} ± {loss.std():.3f}"
-            row["worst seed"] = f"{loss.max():.3f}"
-            row["time (s)"] = f"{runs.training_seconds.mean():,.0f}"
-            row[f"sent ({unit})"] = f"{runs.bytes.mean() / scale:,.1f}"
-            row["tokens (thousands)"] = f"{runs.tokens.mean() / 1e3:,.0f}"
-            rows.append(row)
-        parts.append(f"### {condition.replace('_', ' ').capitalize()}\n\n{markdown(rows)}")
-    versions = ", ".join(pd.read_csv(file).version.unique())
-    return "\n".join([*parts, f"These runs were made with version {versions}.\n"])
+def with_speed_up(runs: pd.DataFrame, file: Path) -> pd.DataFrame:
+    """Add each run's `speed_up` over the benchmark's one machine, or a bound `above` or `below`."""
+    stored, rows = pd.read_csv(file), []
+    for run in runs.to_dict("records"):
+        loss, seconds = run["validation_loss"], run["training_seconds"]
+        alone = stored[stored.method.str.startswith(ONE_MACHINE) & (stored.seed == run["seed"])]
+        times, losses = alone.training_seconds, alone.validation_loss
+        run["speed_up"] = (seconds_for(loss, zip(times, losses, strict=True)) or math.nan) / seconds
+        run["above"] = times.max() / seconds if loss < losses.min() else math.nan
+        run["below"] = times.min() / seconds if loss > losses.max() else math.nan
+        rows.append(run)
+    return pd.DataFrame(rows)
 
 
-def short_table(file: Path) -> str:
-    """Return one row for each method, with the worst seed's loss and time under each condition."""
-    rows = []
-    for method, its in by_method(file).items():
-        row = {"method": f"`{method}`"}
-        for condition, runs in its.items():
-            cell = f"{runs.validation_loss.max():.2f} in {runs.training_seconds.max():,.0f} s"
+def speed_up_cell(runs: pd.DataFrame) -> str:
+    """Return the mean with the worst and best seed, or what is known of each seed."""
+    known, few = runs.speed_up, {1: " (one seed)", 2: " (two seeds)"}.get(len(runs), "")
+    if len(runs) > 1 and known.notna().all():
+        return f"{known.mean():.1f} ({known.min():.1f} to {known.max():.1f}){few}"
+    each = [
+        f"{word}{value:.1f}"
+        for word, values in (("below ", runs.below), ("", known), ("above ", runs.above))
+        for value in sorted(values.dropna())
+    ]
+    return ", ".join(dict.fromkeys(each)) + few if each else NOT_RUN
+
+
+def loss_cell(runs: pd.DataFrame) -> str:
+    """Return the mean loss and its standard deviation."""
+    if (loss := Spread.of(runs.validation_loss)) is None:
+        return NOT_RUN
+    return f"{loss.mean:.3f}" + (f" ± {loss.std:.3f}" if loss.std else "")
+
+
+def verdict(losses: pd.Series, others: pd.Series) -> str:
+    """Return whether the first losses are lower or higher than the others, or tie with them."""
+    one, other = Spread.of(losses), Spread.of(others)
+    if one is None or other is None:
+        return NOT_RUN
+    return "tie" if is_tie(one, other) else "lower" if one.mean < other.mean else "higher"
+
+
+def is_searched(method: str) -> bool:
+    """Return whether a method's file has the result of the common search."""
+    return SEARCHED in (METHODS / f"{method}.yaml").read_text()
+
+
+def loss_table(file: Path) -> str:
+    """Return the losses, except those of published methods whose outer step is not tuned."""
+    stored, rows = by_method(file), []
+    trials = StoredRuns(tuning.RESULTS, trains=False)
+    for method, its in stored.items():
+        searched = is_searched(method)
+        if not searched and not method.startswith(("decoupled", "data_parallel")):
+            continue
+        good = its[GOOD]
+        tuned = f"{len(tuning.trials_of(method, trials))} trials" if searched else "rate only"
+        row = {"method": f"`{method}`", "tuning": tuned, "rate": f"{good[RATE].max():g}"}
+        row["speed-up"] = "" if method.startswith(ONE_MACHINE) else speed_up_cell(good)
+        for condition, ours in stored[OURS].items():
+            cell = loss_cell(its[condition]) if condition in its else ""
+            if cell and method != OURS and searched == is_searched(OURS):
+                cell += f", {verdict(its[condition].validation_loss, ours.validation_loss)}"
             row[condition.replace("_", " ")] = cell
-        rows.append(row | {"GB sent over unequal links": f"{its[UNEQUAL].bytes.max() / 1e9:,.0f}"})
+        rows.append(row)
     return markdown(rows)
 
 
-def write_into(page: Path, tables: str) -> None:
-    """Replace what stands between the benchmark's two marks on a page."""
-    before, rest = page.read_text().split(BEGIN)
-    page.write_text(f"{before}{BEGIN}\n{tables}{END}{rest.split(END)[1]}")
+def cost_table(file: Path) -> str:
+    """Return each method's mean time and traffic under each condition."""
+    stored, rows = by_method(file), []
+    for method, its in stored.items():
+        if not method.startswith(ONE_MACHINE):
+            cells = {one.replace("_", " "): _cost_cell(its.get(one)) for one in stored[OURS]}
+            rows.append({"method": f"`{method}`", **cells, "version": its[GOOD].version.iloc[0]})
+    return markdown(rows)
+
+
+def _cost_cell(runs: pd.DataFrame | None) -> str:
+    if runs is None:
+        return NOT_RUN
+    unit, scale = ("GB", 1e9) if runs.bytes.mean() >= 1e10 else ("MB", 1e6)
+    return f"{runs.training_seconds.mean():,.0f} s, {runs.bytes.mean() / scale:,.0f} {unit}"
+
+
+def write_into(page: Path, tables: str, name: str = "benchmark") -> None:
+    """Replace what stands between the two marks of that name on a page."""
+    begin, end = f"<!-- results of {name} -->", f"<!-- end of {name} -->"
+    before, rest = page.read_text().split(begin)
+    page.write_text(f"{before}{begin}\n{tables}{end}{rest.split(end)[1]}")

@@ -2,32 +2,42 @@
 
 python scripts/studies/run_benchmark.py runs/benchmark [--stages tune run store] [--methods NAME ..]
 
-The same command continues after an interruption: finished runs in the folder are not repeated.
+The same command continues after an interruption. It repeats neither the finished runs in the folder
+nor the trials in docs/results/tuning_runs.jsonl.
 """
 
 from __future__ import annotations
 
 import argparse
-import math
-import re
-import shutil
+import io
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 
-from benchmark_tables import RATE, full_tables, short_table, write_into
+import pandas as pd
+import tuning
+from benchmark_tables import (
+    GOOD,
+    HOME,
+    METHODS,
+    ONE_MACHINE,
+    PAGE,
+    SEARCHED,
+    cost_table,
+    loss_table,
+    write_into,
+)
+from omegaconf import OmegaConf
+from stored_runs import StoredRuns
 
-from dd_lightning.lab.report import read_study, report_study
+from dd_lightning.lab.report import read_study
+from dd_lightning.lab.report.study import runs_csv
 from dd_lightning.records import runs_in
 from dd_lightning.yaml_files import read_yaml
 
-HOME = Path(__file__).resolve().parents[2]
 EXPERIMENT = HOME / "conf" / "experiment" / "benchmark.yaml"
-METHODS, PAGE = HOME / "conf" / "method", HOME / "docs" / "benchmark.md"
-FIRST_RATES = (0.008, 0.016)
-MOST_RATES = 8  # for one method
-TUNING = ("condition=good_links", "seed=11", "task.data.validation_half=tune", "evaluate.points=0")
 STAGES = ("tune", "run", "store")
 
 
@@ -38,71 +48,32 @@ def launch(folder: Path, *settings: str) -> None:
     subprocess.run(command, check=True)
 
 
-def next_rate(losses: Mapping[float, float]) -> float | None:
-    """Return the rate to try next; None once the best one has a worse one on either side."""
-    best = min(sorted(losses), key=losses.__getitem__)
-    return next((rate for rate in (best / 2, best * 2) if rate not in losses), None)
-
-
-def tuning_losses(folder: Path) -> dict[str, dict[float, float]]:
-    """Return each method's loss at each rate; infinite where it diverged."""
-    study = read_study(runs_in(folder))
-    if changed := set(study.swept) - {"method", RATE}:
-        raise SystemExit(f"the runs in {folder} differ in {changed}; give a new folder.")
-    found: dict[str, dict[float, float]] = {}
-    for run in (run for group in study.groups for run in group.runs):
-        loss = run.summary["loss"]["validation"] or math.inf
-        found.setdefault(run.given["method"], {})[run.given[RATE]] = loss
-    return found
-
-
-def tune(folder: Path, methods: Sequence[str], settings: Sequence[str]) -> None:
-    """Find each method's inner rate in factors of two, and write it into the method's file."""
-    wanted = {",".join(map(str, FIRST_RATES)): list(methods)}
-    while wanted:
-        for rates, names in wanted.items():
-            launch(folder, f"method={','.join(names)}", f"{RATE}={rates}", *TUNING, *settings)
-        found, wanted = tuning_losses(folder), {}
-        for method in methods:
-            losses = found[method]
-            if (rate := next_rate(losses)) is None:
-                write_rate(METHODS / f"{method}.yaml", losses)
-            elif len(losses) >= MOST_RATES:
-                raise SystemExit(f"{method} has no best rate among these: {losses}")
-            else:
-                wanted.setdefault(str(rate), []).append(method)
-
-
-def write_rate(file: Path, losses: Mapping[float, float]) -> None:
-    """Put the best rate into a method's file, with the losses around it as a comment."""
-    best = min(sorted(losses), key=losses.__getitem__)
-    half, own, twice = (f"{losses[rate]:.3f}" for rate in (best / 2, best, best * 2))
-    line = f"      lr: {best}  # tuned: loss {own}; {half} at half of it, {twice} at twice"
-    text, count = re.subn(r"(?m)^      lr: .*", line, file.read_text())
-    if count != 1:
-        raise SystemExit(f"{file} needs one line for the inner rate, as the other methods have.")
-    file.write_text(text)
+def write_tuned(file: Path, trials: Sequence[tuple[float, tuning.Point]]) -> None:
+    """Put the best trial's settings into a method's file."""
+    (loss, best), config = trials[0], OmegaConf.load(file)
+    for name, value in {**tuning.METHODS[file.stem].fixed, **best}.items():
+        OmegaConf.update(config, name, value)
+    head = takewhile(lambda line: line.startswith("#"), file.read_text().splitlines(keepends=True))
+    mark = f"{SEARCHED} {len(trials)} trials, of which the best had a loss of {loss:.3f}.\n"
+    file.write_text("".join([*head, OmegaConf.to_yaml(config), mark]))
 
 
 def store(folder: Path, grid: Mapping[str, Sequence[str]]) -> None:
-    """Copy the runs into the package, and their tables and picture to the manual and README.
+    """Copy the runs into the package, and their tables into the manual.
 
-    Rows that were stored before stay, unless `folder` has the same method.
+    They replace all stored rows of their methods, and the other methods' rows stay.
     """
-    runs, rows_file = runs_in(folder), EXPERIMENT.with_suffix(".csv")
-    report = report_study(folder, runs, {"stored": str(rows_file) if rows_file.exists() else None})
-    methods = {row["settings"]["method"] for row in report.json["rows"]}
-    counts = [len(row["seeds"]) for row in report.json["rows"]]
-    if counts != [len(grid["seed"])] * len(grid["condition"]) * len(methods):
-        raise SystemExit(f"nothing is stored: runs are missing or differ. See {folder}/study.html")
-    if untuned := [
-        one for one in methods if "# tuned" not in (METHODS / f"{one}.yaml").read_text()
-    ]:
-        raise SystemExit(f"nothing is stored: the rates of {', '.join(untuned)} are not tuned.")
-    shutil.copyfile(folder / "study_runs.csv", rows_file)
-    shutil.copyfile(folder / "figures" / "study.png", PAGE.parent / "results" / "benchmark.png")
-    write_into(PAGE, full_tables(rows_file))
-    write_into(HOME / "README.md", short_table(rows_file))
+    file = EXPERIMENT.with_suffix(".csv")
+    study = read_study(runs_in(folder), {"stored": None})
+    old, new = (pd.read_csv(one, dtype=str) for one in (file, io.StringIO(runs_csv(study))))
+    for method, runs in new.groupby("method"):
+        conditions = [GOOD] if method.startswith(ONE_MACHINE) else grid["condition"]
+        wanted = sorted((one, seed) for one in conditions for seed in grid["seed"])
+        if sorted(zip(runs.condition, runs.seed, strict=True)) != wanted:
+            raise SystemExit(f"nothing is stored: runs of {method} are missing or differ.")
+    pd.concat([old[~old.method.isin(new.method)], new[old.columns]]).to_csv(file, index=False)
+    write_into(PAGE, loss_table(file))
+    write_into(PAGE, cost_table(file), "costs")
 
 
 def main() -> None:
@@ -111,14 +82,20 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path, help="for the runs")
     parser.add_argument("--stages", nargs="+", choices=STAGES, default=STAGES)
-    parser.add_argument("--methods", nargs="+", choices=grid["method"], default=grid["method"])
-    parser.add_argument("--jobs", type=int, default=2, help="runs at a time")
+    parser.add_argument("--methods", nargs="+", choices=tuning.METHODS, default=tuning.METHODS)
+    parser.add_argument("--jobs", type=int, default=2, help="runs at a time, after the tuning")
     given = parser.parse_args()
-    jobs = f"hydra.launcher.n_jobs={given.jobs}"
     if "tune" in given.stages:
-        tune(given.folder / "tuning", given.methods, [jobs])
+        trials = StoredRuns(tuning.RESULTS)
+        for method in given.methods:
+            write_tuned(METHODS / f"{method}.yaml", tuning.trials_of(method, trials))
     if "run" in given.stages:
-        launch(given.folder / "runs", f"method={','.join(given.methods)}", jobs)
+        alone = [one for one in given.methods if one.startswith(ONE_MACHINE)]
+        others = [one for one in given.methods if one not in alone]
+        jobs = f"hydra.launcher.n_jobs={given.jobs}"
+        for methods, settings in ((alone, [f"condition={GOOD}"]), (others, [])):
+            if methods:
+                launch(given.folder / "runs", f"method={','.join(methods)}", *settings, jobs)
     if "store" in given.stages:
         store(given.folder / "runs", grid)
 

@@ -45,7 +45,11 @@ def summary_of(command: str) -> dict[str, Any]:
 
 def train(command: str) -> float:
     """Return the final validation loss of the run with these arguments; inf if it diverged."""
-    loss = summary_of(command)["loss"]["validation"]
+    return _loss_in(summary_of(command))
+
+
+def _loss_in(summary: Mapping[str, Any]) -> float:
+    loss = summary["loss"]["validation"]
     return math.inf if loss is None else float(loss)
 
 
@@ -61,17 +65,38 @@ class StoredRuns:
         if not trains and not file.exists():
             print(f"{file} does not exist. Make the runs first, without --show.", file=sys.stderr)
         rows = map(json.loads, file.read_text().splitlines()) if file.exists() else ()
-        self.losses: dict[str, float] = {row["launch"]: row["loss"] for row in rows}
+        self._rows: dict[str, dict[str, Any]] = {row["launch"]: row for row in rows}
+
+    @property
+    def losses(self) -> dict[str, float]:
+        """The loss of each stored run, by its arguments."""
+        return {command: row["loss"] for command, row in self._rows.items()}
 
     def loss(self, overrides: Overrides) -> float | None:
         """Return the run's loss; None if it is not stored, and none are made."""
+        return self.figures(overrides).get("loss")
+
+    def figures(self, overrides: Overrides) -> dict[str, Any]:
+        """Return the run's line of the file; it is empty if there is none, and none are made."""
         command = command_of(overrides)
-        if command not in self.losses and self.trains:
+        if command not in self._rows and self.trains:
             began = time.process_time()
-            self.losses[command] = loss = round(train(command), 4)
-            row = {"loss": loss, "cpu_s": round(time.process_time() - began), "launch": command}
+            row = self._rows[command] = self.measure(command)
+            row |= {"cpu_s": round(time.process_time() - began), "launch": command}
             self.file.parent.mkdir(parents=True, exist_ok=True)
             with self.file.open("a") as file:
                 print(json.dumps(row), file=file)
-            print(f"{loss:.4f} {command}", file=sys.stderr, flush=True)
-        return self.losses.get(command)
+            print(f"{row['loss']:.4f} {command}", file=sys.stderr, flush=True)
+        return self._rows.get(command, {})
+
+    def measure(self, command: str) -> dict[str, Any]:
+        """Make the run with these arguments, and return what is stored of it."""
+        return {"loss": round(train(command), 4)}
+
+
+class TimedRuns(StoredRuns):
+    """Also stores each run's virtual seconds."""
+
+    def measure(self, command: str) -> dict[str, Any]:
+        summary = summary_of(command)
+        return {"loss": round(_loss_in(summary), 4), "seconds": round(summary["seconds"], 2)}

@@ -1,18 +1,30 @@
-"""`experiment=benchmark`: its grid, the search for a rate, and that a run repeats exactly."""
+"""`experiment=benchmark`: its grid, its tuning, its studies, and that a run repeats exactly."""
 
 from __future__ import annotations
 
 import csv
+import math
 import os
-import runpy
 import shutil
 import subprocess
 import sys
+from pkgutil import resolve_name
 
 import pytest
-from benchmark_tables import RATE, by_method, full_tables, short_table
+import study_speed_up as speed_up
+from benchmark_tables import by_method, cost_table, loss_table, verdict
+from hydra import compose, initialize_config_module
+from omegaconf import OmegaConf
+from run_benchmark import write_tuned
+from stored_runs import command_of
+from study_heuristics import HEURISTICS, PatchedRuns
+from study_heuristics import table as heuristics_table
+from tuning import METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, search
 
+from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.report.stored_rows import benchmark_file
+from dd_lightning.lab.report.stored_settings import flatten
+from dd_lightning.protocol.automatic import decide
 from dd_lightning.yaml_files import read_yaml
 from tests.pages import ROOT
 
@@ -21,25 +33,68 @@ MEASURES = ("validation_loss", "training_seconds", "bytes", "tokens")
 ROW = {"method": "decoupled", "condition": "unequal_links", "seed": "1"}
 
 
-def test_it_sweeps_every_method_and_condition():
+def composed(*settings):
+    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
+        config = compose("config", ["experiment=benchmark", *settings])
+    return flatten(check_settings(OmegaConf.to_container(config, resolve=True)).values)
+
+
+def test_every_method_has_a_search_and_those_of_four_machines_are_swept():
     swept = read_yaml(ROOT / "conf/experiment/benchmark.yaml")["hydra"]["sweeper"]["params"]
-    for group in ("method", "condition"):
-        assert {*swept[group].split(",")} == {one.stem for one in ROOT.glob(f"conf/{group}/*.yaml")}
+    assert {*METHODS} == {one.stem for one in ROOT.glob("conf/method/*.yaml")}
+    assert {*swept["method"].split(",")} == {one for one in METHODS if "one_machine" not in one}
+    assert {*swept["condition"].split(",")} == {*by_method(benchmark_file())["decoupled_muon"]}
 
 
-def test_tuning_goes_on_until_the_best_rate_lies_between_two_others(tmp_path):
-    script = runpy.run_path(str(ROOT / "scripts/studies/run_benchmark.py"))
-    losses = {0.008: 3.0, 0.016: float("inf")}
-    while (rate := script["next_rate"](losses)) is not None:
-        losses[rate] = 2 + abs(rate - 0.002)
-    assert sorted(losses) == [0.001, 0.002, 0.004, 0.008, 0.016]
+@pytest.mark.parametrize("name", [one for one in METHODS if METHODS[one].fixed])
+def test_published_methods_are_tuned_at_our_interval(name):
+    given = command_of({**METHODS[name].fixed, **METHODS[name].start})
+    values = composed(f"method={name}", *given.split())
+    ours = decide({"outer": {}}, ["sync_every"], values["trainer.max_steps"], 4)
+    assert values["algorithm.sync_every"] == ours["sync_every"]
+
+
+@pytest.mark.parametrize(
+    ("condition", "changed"),
+    [
+        ("slow_machine", "simulate.speeds"),
+        ("kills", "chaos.faults"),
+        ("thin_links", "network.name"),
+    ],
+)
+def test_a_condition_changes_one_thing(condition, changed):
+    good = {"simulate.speeds": None, "chaos.faults": [], "network.name": "lan"}
+    values = composed(f"condition={condition}")
+    assert [name for name in good if values[name] != good[name]] == [changed]
+
+
+def test_the_search_finds_the_best_point_and_more_trials_continue_it():
+    best = {RATE: 0.002, OUTER_RATE: 1.0, OUTER_MOMENTUM: 0.6}
+
+    def loss_at(point):
+        return math.inf if point[RATE] > 0.01 else sum(abs(point[k] / best[k] - 1) for k in best)
+
+    few, many = (search(loss_at, METHODS["diloco"].start, trials) for trials in (4, 100))
+    assert len(few) == 4 and all(len({point[name] for _, point in few}) == 2 for name in best)
+    assert many[0] == (0, best) and len(many) < 20 and all(one in many for one in few)
+
+
+def test_the_best_trial_goes_into_the_methods_file(tmp_path):
     file = shutil.copyfile(ROOT / "conf/method/muloco.yaml", tmp_path / "muloco.yaml")
-    script["write_rate"](file, losses)
-    assert read_yaml(file)["task"]["module"]["optimizer"] == {"kind": "muon", "lr": 0.002}
+    for rate in (0.45, 1.0):
+        write_tuned(file, [(3.0, {OUTER_RATE: rate}), (4.0, {OUTER_RATE: 0.2})])
+    assert read_yaml(file)["algorithm"]["outer"]["lr"] == 1 and "int4" in file.read_text()
+    assert file.read_text().startswith("# @package") and file.read_text().count("2 trials") == 1
 
 
-def test_each_method_is_stored_with_three_seeds_at_its_tuned_rate():
+def test_a_lead_within_the_noise_is_a_tie():
+    others = [[3.1, 3.2, 3.3], [3.5, 3.6, 3.7], [2.0, 2.1, 2.2], [9.0]]
+    assert [verdict([3.0, 3.1, 3.2], one) for one in others] == ["tie", "lower", "higher", "tie"]
+
+
+def test_each_stored_method_has_three_seeds_at_its_tuned_rate():
     stored = by_method(benchmark_file())
+    assert {*stored} == {*METHODS}
     for file in ROOT.glob("conf/method/*.yaml"):
         rate = read_yaml(file)["task"]["module"]["optimizer"]["lr"]
         for runs in stored[file.stem].values():
@@ -47,8 +102,23 @@ def test_each_method_is_stored_with_three_seeds_at_its_tuned_rate():
 
 
 def test_the_pages_show_the_stored_runs():
-    assert full_tables(benchmark_file()) in (ROOT / "docs/benchmark.md").read_text()
-    assert short_table(benchmark_file()) in (ROOT / "README.md").read_text()
+    runs = speed_up.measure(speed_up.RESULTS.parent, speed_up.MACHINES, [1, 2, 3], trains=False)
+    for table in (loss_table(benchmark_file()), cost_table(benchmark_file()), speed_up.table(runs)):
+        assert table in (ROOT / "docs/benchmark.md").read_text()
+    assert speed_up.table(runs, losses=False) in (ROOT / "README.md").read_text()
+
+
+def test_a_heuristic_is_patched_out_for_its_own_runs_only(tmp_path, monkeypatch):
+    def summary_of(command):
+        assert "without" not in command
+        given = [item for one in HEURISTICS.values() for item in one.patches.items()]
+        patched = sum(resolve_name(f"dd_lightning.{name}") is value for name, value in given)
+        return {"loss": {"validation": 3 + patched}, "seconds": 1}
+
+    monkeypatch.setattr("stored_runs.summary_of", summary_of)
+    names = [name for name, removal in HEURISTICS.items() if removal.patches]
+    table = heuristics_table(PatchedRuns(tmp_path / "runs.jsonl"), names, [1, 2])
+    assert table.count("| 3.000 | 4.000 | lower |") == len(names)
 
 
 def measures_in(file):

@@ -1,0 +1,15 @@
+# @package _global_
+# One machine that trains 4 times as long.
+defaults:
+- override /algorithm: data_parallel
+mode: simulate
+learners: 1
+trainer:
+  max_steps: 1920
+task:
+  module:
+    optimizer:
+      kind: muon
+      lr: 0.016
+      muon_momentum: 0.8
+# Tuned in 7 trials, of which the best had a loss of 3.123.

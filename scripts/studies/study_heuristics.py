@@ -1,0 +1,134 @@
+"""What does each heuristic of `algorithm=auto` gain, under the condition that it exists for?
+
+python scripts/studies/study_heuristics.py [--without whitening warm_up] [--seeds 21 22 23] [--show]
+
+Four learners train a small mixture of experts in virtual time, with all heuristics and without
+one. No heuristic was fitted on this model or these seeds. Stored runs are not made again; give
+another --folder to repeat them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any
+from unittest.mock import patch
+
+import pandas as pd
+import tuning
+from benchmark_tables import GOOD, NOT_RUN, loss_cell, verdict
+from stored_runs import Overrides, StoredRuns, TimedRuns
+from study_merges import adaptive
+from study_rates import parser_of
+from tuning import RATE
+
+from dd_lightning.lab.report.study import markdown
+
+RESULTS = tuning.RESULTS.with_name("heuristic_runs.jsonl")
+WITHOUT = "without"  # among a stored run's arguments: the heuristic that was patched out
+TASK: Overrides = {
+    "experiment": "benchmark",
+    "task": "text_moe",
+    "task.module.gpt.depth": 1,
+    "task.data.batch_size": 4,
+    "evaluate.points": 0,
+}
+LOW_RATE, LOW_RATE_DIVISOR = "low_rate", 32
+CONDITIONS: dict[str, Overrides] = {
+    GOOD: {"condition": GOOD},
+    LOW_RATE: {"condition": GOOD},
+    "thin_links": {"condition": "thin_links"},
+    "slow_machine": {"condition": GOOD, "simulate.speeds": "[1,1,1,0.33]"},
+    "uneven_steps": {"condition": GOOD, "simulate.jitter": 0.5},
+    "late_merges": {"condition": GOOD, "network.links.lan-lan.rtt_ms": 800},
+    "busy_syncer": {"condition": GOOD, "simulate.parameters": 1e9, "simulate.syncer_cores": 64},
+    "broken_learner": {"condition": GOOD, "chaos": "poison_huge", "chaos.not_before": "start"},
+}
+
+
+@dataclass(frozen=True)
+class Removal:
+    """How a heuristic is taken out: by settings, or else by replacing names of the package."""
+
+    condition: str
+    settings: Overrides = field(default_factory=dict)
+    patches: Mapping[str, Any] = field(default_factory=dict)
+
+
+HEURISTICS = {
+    "outer_step": Removal(GOOD, {tuning.OUTER_RATE: 1.0, tuning.OUTER_MOMENTUM: 0.0}),
+    "whitening": Removal(GOOD, adaptive("whitens:false")),
+    "stretch": Removal(LOW_RATE, patches={"algorithm.whitening.MOST_STRETCH": 1.0}),
+    "agreement": Removal(LOW_RATE, patches={"algorithm.merge.MOST_EXTENSION": 0.0}),
+    "strips": Removal("busy_syncer", adaptive("whitens:false")),
+    "slow_length": Removal("slow_machine", patches={"syncer.module.length_gain": lambda *_: 1.0}),
+    "head_start": Removal("slow_machine", patches={"protocol.head_start.SLOW": 1e9}),
+    "grace": Removal("uneven_steps", {"algorithm.grace_rule": "none"}),
+    "probes": Removal("uneven_steps", patches={"algorithm.grace.PROBE_SAMPLES": 0}),
+    "late_apply": Removal("late_merges", {"algorithm.apply": "overwrite"}),
+    "bits_and_turns": Removal("thin_links", {"algorithm.codec": "int4"}),
+    "kept_work": Removal("thin_links", patches={"syncer.module.fit_own_work": lambda *a: a[:2]}),
+    "warm_up": Removal("thin_links", patches={"protocol.link_warm_up.weight_at": lambda *_: 1.0}),
+    "guard": Removal("broken_learner", {"algorithm.max_norm_ratio": "null"}),
+}
+
+
+class PatchedRuns(TimedRuns):
+    """Makes a run that ends in `without=NAME` under the patches of that heuristic."""
+
+    def measure(self, command: str) -> dict[str, Any]:
+        command, _, name = command.partition(f" {WITHOUT}=")
+        with ExitStack() as stack:
+            for target, value in HEURISTICS[name].patches.items() if name else ():
+                stack.enter_context(patch(f"dd_lightning.{target}", value))
+            return super().measure(command)
+
+
+def arms_of(name: str) -> list[Overrides]:
+    """Return the settings with a heuristic and those without it, but no rate or seed."""
+    removal = HEURISTICS[name]
+    whole = {**TASK, **CONDITIONS[removal.condition]}
+    return [whole, {**whole, **removal.settings, **({WITHOUT: name} if removal.patches else {})}]
+
+
+def measure(runs: StoredRuns, arm: Overrides, condition: str, seeds: Sequence[int]) -> pd.DataFrame:
+    """Return the loss and time of each seed, at a rate that is tuned on good links.
+
+    A heuristic that acts on good links may only act like another rate, so there each arm is tuned.
+    """
+    tuned = {**(arm if condition == GOOD else TASK), **tuning.TUNING}
+    rows = []
+    if trials := tuning.search(lambda point: runs.loss(tuned | point), {RATE: 0.016}):
+        rate = trials[0][1][RATE] / (LOW_RATE_DIVISOR if condition == LOW_RATE else 1)
+        found = (runs.figures({**arm, RATE: rate, "seed": seed}) for seed in seeds)
+        rows = [(run["loss"], run["seconds"]) for run in found if run]
+    return pd.DataFrame(rows, columns=["validation_loss", "seconds"])
+
+
+def table(runs: StoredRuns, names: Sequence[str], seeds: Sequence[int]) -> str:
+    """Return a row for each heuristic."""
+    rows = []
+    for name in names:
+        condition = HEURISTICS[name].condition
+        kept, removed = (measure(runs, arm, condition, seeds) for arm in arms_of(name))
+        row = {"heuristic": name, "condition": condition}
+        row |= {"loss with it": loss_cell(kept), "without it": loss_cell(removed)}
+        row["its loss is"] = verdict(kept.validation_loss, removed.validation_loss)
+        if len(kept) and kept.equals(removed):
+            row["its loss is"] = "the same: it never acted"
+        longer = removed.seconds.mean() / kept.seconds.mean()
+        rows.append(row | {"time without it": NOT_RUN if pd.isna(longer) else f"{longer - 1:+.0%}"})
+    return markdown(rows)
+
+
+def main() -> None:
+    parser = parser_of(__doc__, [21, 22, 23])
+    parser.add_argument("--without", nargs="+", choices=HEURISTICS, default=list(HEURISTICS))
+    given = parser.parse_args()
+    runs = PatchedRuns(given.folder / RESULTS.name, trains=not given.show)
+    print(table(runs, given.without, given.seeds))
+
+
+if __name__ == "__main__":
+    main()
