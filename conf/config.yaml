@@ -38,7 +38,6 @@ checkpoint:  # of the syncer
   keep_every_tokens: null  # a snapshot that stays for good, whenever so many more are merged
   mirror_every_s: null  # between two copies to launcher.mirror; null: 600, or 20 times a given every_s
 objective: validation_loss  # what a run returns to a sweeper: a measure, or a list of some
-
 hydra:
   job: {name: launch, chdir: false}
   run: {dir: "outputs/${now:%Y-%m-%d}/${now:%H-%M-%S}"}

@@ -19,8 +19,8 @@ from msgspec import structs
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import forgetting
 from dd_lightning.protocol import messages as msg
-from dd_lightning.protocol.common_steps import SavedStep, common_checkpoint
 from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.protocol.saved_steps import SavedStep, common_checkpoint
 from tests.fleet_learner import BOUNDARY, Spec, Toy
 from tests.fleet_links import DecodingLife, LinkFleet
 

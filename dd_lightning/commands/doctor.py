@@ -111,7 +111,7 @@ def packages() -> dict[str, list[str]]:
         requirements = ()  # a checkout that was never installed
     for requirement in requirements:
         name, extra = re.match(r"([\w.-]+)(?:.*extra == \"(.+)\")?", requirement).groups()
-        if extra not in ("all", "dev", "docs"):
+        if extra not in ("all", "dev", "docs", "test"):
             found.setdefault(extra or "", []).append(name)
     return found
 

@@ -34,8 +34,8 @@ from dd_lightning.protocol import (
     SyncerConfig,
     Welcome,
 )
-from dd_lightning.protocol.common_steps import SavedStep, are_of_one_step
 from dd_lightning.protocol.messages import SnapshotTaken, TakeSnapshot
+from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Keeps the checkpoints of a run's syncers at common steps, and finds those that belong together.
+"""Keeps the checkpoints of a run's syncers at common steps.
 
 The syncers do not talk to each other, but they count the same steps (`progress.py`). Each saves
 when the run passes a multiple of its *stride*: the power of two that is nearest to its interval
@@ -9,91 +9,21 @@ stride are still common to all.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass
-from typing import Any, TypeVar
+from collections.abc import Mapping
+from dataclasses import astuple
+from typing import Any
 
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import SnapshotTaken, TakeSnapshot, Version
 from dd_lightning.protocol.run_state import RunState, SyncerPlugin
+from dd_lightning.protocol.saved_steps import SavedStep
 
-Key = TypeVar("Key")
 ORDER_SPREAD_S = 0.5  # a stop or a rollback reaches all syncers within this time
 PART_LOST = (
     "this syncer's part of the model lacks the steps from {lost} to {reached}: no learner that "
     "trained them has come back to it. The other parts have them. To repeat them for the whole "
     "model, run `dd-lightning rollback` with --to-step {lost}"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class SavedStep:
-    """Says at which point of the run one syncer has saved its part of the model.
-
-    Attributes:
-        tolerance: by how many steps another syncer's part may differ. It is 0 for a periodic
-            checkpoint. For any other, as at a stop, it is about `sync_every`, which is also how far
-            the fragments of a single syncer are apart.
-        is_mixed: after an outage only some of its fragments had caught up, so it fits no other.
-        finished_by: identifies the last work of the learners, if all of them had finished.
-    """
-
-    step: int
-    tolerance: int = 0
-    is_mixed: bool = False
-    finished_by: str = ""
-
-    @classmethod
-    def of(cls, state: Mapping[str, Any]) -> SavedStep:
-        """Read it from the core's state in a checkpoint of any release."""
-        step = next(state[name] for name in ("progress", "furthest", "clock") if name in state)
-        last = state["accounts"] if state["finished"] and not state["training"] else ()
-        return cls(
-            int(step),
-            state.get("step_tolerance", state["config"]["algorithm"]["sync_every"]),
-            state.get("is_mixed", False),
-            " ".join(sorted(f"{one['incarnation']}:{one['odometer']}" for one in last)),
-        )
-
-
-def are_of_one_step(parts: Sequence[SavedStep]) -> bool:
-    """Return whether these checkpoints, one of each syncer, form one model."""
-    if len(parts) == 1 or (parts[0].finished_by and len({one.finished_by for one in parts}) == 1):
-        return True
-    steps = [one.step for one in parts]
-    is_near = max(steps) - min(steps) <= min(one.tolerance for one in parts)
-    return is_near and not any(one.is_mixed for one in parts)
-
-
-def common_checkpoint(
-    histories: Sequence[Mapping[Key, SavedStep]], at_most: int | None = None
-) -> list[Key] | None:
-    """Return the key of each syncer's part of the newest common checkpoint, or None.
-
-    Args:
-        histories: the checkpoints of each syncer, newest first.
-        at_most: only checkpoints at or before this step count.
-    """
-    allowed = [
-        {key: one for key, one in history.items() if at_most is None or one.step <= at_most}
-        for history in histories
-    ]
-    if not all(allowed):
-        return None
-    for key, first in allowed[0].items():
-        keys = [key, *(_nearest(history, first) for history in allowed[1:])]
-        if are_of_one_step([history[one] for history, one in zip(allowed, keys, strict=True)]):
-            return keys
-    return None
-
-
-def _nearest(history: Mapping[Key, SavedStep], wanted: SavedStep) -> Key:
-    def distance(key: Key) -> tuple[bool, bool, int]:
-        one = history[key]
-        fits = are_of_one_step([wanted, one])
-        return not fits, one.finished_by != wanted.finished_by, abs(one.step - wanted.step)
-
-    return min(history, key=distance)
 
 
 class CommonSteps(SyncerPlugin):

@@ -21,8 +21,8 @@ import torch
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
-from dd_lightning.protocol.common_steps import SavedStep
 from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.protocol.saved_steps import SavedStep
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape_parts import copy_tape

@@ -6,8 +6,8 @@ import pytest
 
 from dd_lightning.protocol import CopyToMirror, Start, SyncerCore, WriteCheckpoint
 from dd_lightning.protocol import messages as msg
-from dd_lightning.protocol.common_steps import SavedStep, common_checkpoint
 from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.protocol.saved_steps import SavedStep, common_checkpoint
 from dd_lightning.syncer.history import CheckpointInfo, thinned
 from tests.scripted_core import TOKENS, ScriptedCore
 

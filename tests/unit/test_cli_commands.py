@@ -123,7 +123,7 @@ def test_doctor_explains_every_timeout():
 def test_doctor_knows_the_packages_of_pyproject():
     found, extras = doctor.packages(), PROJECT["optional-dependencies"]
     assert set(found.pop("")) == {"dd-lightning", *map(package, PROJECT["dependencies"])}
-    assert found.keys() == extras.keys() - {"all", "dev", "docs"}
+    assert found.keys() == extras.keys() - {"all", "dev", "docs", "test"}
     for name, packages in found.items():
         assert sorted(packages) == sorted(map(package, extras[name]))
 

@@ -28,7 +28,7 @@ def sample_weights(module: nn.Module) -> dict[str, Tensor]:
     return {
         canonical_name(name): copied_sample(one, ELEMENTS).cpu()
         for name, one in module.named_parameters()
-        if is_plain(one) and not one.is_meta
+        if not nn.parameter.is_lazy(one) and is_plain(one) and not one.is_meta
     }
 
 
