@@ -189,7 +189,7 @@ class RunProgress:
         self._advance([member for member, _, _ in stepped], now)
         for member, message, before in stepped:
             waits = before == member.pace.position > self.target(member)  # as it was told to
-            if self.follows(member) and member.live and not waits:
+            if self.follows(member) and member.live and (not waits or self._is_in_overtime(member)):
                 self._correct(member, message, now)
 
     def taken(self, member: Member, message: ClockTaken, _: Any, now: float) -> None:
@@ -273,10 +273,19 @@ class RunProgress:
         target = self.target(member)
         # under a budget more is allowed, since merged tokens come in lumps
         error, slack = pace.position - target, self.slack * (max(2.0, scale) if overtime else 1)
-        if not -slack <= error <= slack + self._bunch or (overtime and message.clock is None):
+        needs_overtime = overtime and (message.clock is None or self._is_in_overtime(member))
+        if needs_overtime or not -slack <= error <= slack + self._bunch:
             self._send(member, now, target, ratio * scale, error > 3 * slack, overtime)
             if ratio == 1:
                 pace.lead = run.progress
+
+    def _is_in_overtime(self, member: Member) -> bool:
+        """Return whether the learner is at its last position, and trains on for the budget.
+
+        It then ends by itself unless new clocks keep coming.
+        """
+        last = (member.join.max_steps or math.inf) - 1
+        return self.run.config.budget_tokens is not None and member.pace.position >= last
 
     def _budget_terms(self, member: Member) -> tuple[float, int]:
         """Return how a token budget maps to the learner's schedule; (1, 0) without a budget.
