@@ -5,7 +5,7 @@ from __future__ import annotations
 from dd_lightning.protocol.actions import Forget
 from dd_lightning.protocol.downloads import KEPT_CHANGES, Downloads
 from dd_lightning.protocol.members import LOST, Member
-from dd_lightning.protocol.messages import Version
+from dd_lightning.protocol.messages import ContributionHeader, Version
 from dd_lightning.protocol.run_state import RunState
 
 KEPT_VERSIONS = 4  # of a fragment, which the syncer keeps so that differences can be anchored
@@ -32,11 +32,12 @@ class KeptVersions:
         that is still to come may begin earlier: it is then asked for as values."""
         run = self.run
         held = [one for member in run.members.values() for one in self._needed(member, fragment)]
-        held += [one.header.base for one in run.final_inbox.get(fragment, {}).values()]
-        early = [one.header for given in run.early.values() for one in given.values()]
-        held += [header.base for header in early if header.fragment == fragment]
-        for round_ in run.book.of(fragment):
-            held += [one.header.base for one in round_.ordered()]
+        uploads = [one for given in run.early.values() for one in given.values()]
+        uploads += run.final_inbox.get(fragment, {}).values()
+        uploads += [one for round_ in run.book.of(fragment) for one in round_.ordered()]
+        for header in (one.header for one in uploads):
+            if isinstance(header, ContributionHeader) and header.fragment == fragment:
+                held.append(header.base)
         oldest = min((version for version in held if version[0] == run.epoch), default=None)
         if oldest is not None and oldest[1] > run.kept_from[fragment]:
             run.kept_from[fragment] = oldest[1]
