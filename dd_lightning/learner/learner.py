@@ -474,7 +474,7 @@ class Learner(Pacing):
         if self.own_steps:
             self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
         is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
-        if is_new and welcome.generation > 1 and welcome.initialized:
+        if is_new and welcome.generation > 1 and not welcome.is_new_id and welcome.initialized:
             log.warning(
                 "this learner was in run %s before: its model takes over that run's weights. To "
                 "train a new model from its own weights, start a new run",

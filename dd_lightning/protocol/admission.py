@@ -474,6 +474,7 @@ class Admission:
             waits_for_room=needs_places_ahead(run),
             started=run.start.began_ms,
             release=__version__,
+            is_new_id=run.joins[member.learner] == 1,
         )
         run.say(member.session, Welcome(**fields | member.welcome))
         if hands_in and self._has_some_initial:

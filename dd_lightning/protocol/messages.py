@@ -455,6 +455,7 @@ class Welcome(Message):
     compare: bool = False  # its first download waits for `Progress.digests`
     # of one of several syncers: the `SavedStep` that it was resumed from, until training goes on
     resumed_from: tuple[int, int, bool, str] | None = None
+    is_new_id: bool = False  # the run knows of no earlier join under this id
 
 
 class Refused(Message):

@@ -120,7 +120,7 @@ class RunProgress:
         if not run.initialized or (run.start.rebuilt_ms and not run.started):  # only learners know
             run.progress = max(run.progress, own)
         target, length = self.target(member), join.max_steps or math.inf
-        if target >= length and not own and member.generation == 1:
+        if target >= length and not own and run.joins[member.learner] == 1:
             run.warn_once(
                 f"after the end {member.learner}",
                 f"learner {member.learner} came when the run had made its {length} steps, so it "

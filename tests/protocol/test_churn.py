@@ -67,6 +67,14 @@ def test_the_warning_is_taken_back_when_the_survivor_returns():
     assert min(churn.syncers[0].worth) > 0.75 * 450
 
 
+def test_replaced_machines_are_forgotten_also_across_a_restart():
+    churn = Churn([GOOD, GOOD], steps=200, checkpoint_every_s=10)
+    for at_s in range(10, 180, 25):
+        churn.at(at_s, lambda _: churn.replace_machine(0, 1))
+    churn.run(80).restart_syncer(0, 2)
+    assert "1000" not in churn.run().check().syncers[0].core.state()["generations"]
+
+
 def test_a_crash_does_not_repeat_the_last_rollback():
     churn = Churn([GOOD], steps=150).run(30)
     churn.roll_back(30)
