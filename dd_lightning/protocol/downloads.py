@@ -144,7 +144,18 @@ class Downloads:
             tuple(sorted(traced)),
             tuple(learner for learner in off_main if learner not in sizes),
             tuple(one.learner for one in live if self._keeps_work(one, fragment)),
+            self._floor(fragment, copies),
         )
+
+    def _floor(self, fragment: int, copies: Sequence[CoarseCopy]) -> int:
+        """Return `Fragment.floor`, so that nobody mixes across a keyframe of the main copy.
+
+        The next upload would pass the keyframe's rounding error off as work.
+        """
+        if any(one.name == MAIN for one in copies):
+            return self.run.versions[fragment][1] + 1
+        keyframe = self._fragments[fragment].chain_from
+        return keyframe + 1 if keyframe else 0
 
     def _leaves_main(self, member: Member, fragment: int, now: float) -> bool:
         """Whether the learner is not to get the next main copy. Its downlink is then thin, or it

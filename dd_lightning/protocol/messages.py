@@ -511,7 +511,7 @@ class Fragment(OfGeneration):
         False  # of a coarse copy: one change leads here from `since`, however old that is
     )
     keep: bool = False  # the learner keeps its unmerged work on top of it
-    floor: int = 0  # weights of fewer merges lack training that this has, and are not mixed in
+    floor: int = 0  # weights of fewer merges are outdated or rounded, and are not mixed in
 
 
 class Pull(OfRound):

@@ -570,7 +570,7 @@ class Rounds:
             for learner, held in round_.contributions.items():
                 if run.members[learner].step > held.header.step + run.config.algorithm.sync_every:
                     keeping.add(learner)
-        return replace(plan, floor=source.floor, keeping=tuple(sorted(keeping)))
+        return replace(plan, floor=max(plan.floor, source.floor), keeping=tuple(sorted(keeping)))
 
     def _stretch(self, round_: Round) -> float:
         """Return `Merge.stretch`. If whole rounds of the fragment fell out, as during a re-anchor,

@@ -23,8 +23,8 @@ NOT_RECOVERED = (
     "soon, train them again with `dd-lightning rollback RUN --to-step {saved}`"
 )
 DATA_REPEATS = (
-    "learner {learner} continues its data where the syncer's checkpoint of step {saved} had it. "
-    "The model keeps the training since then, so the batches of that time are trained twice"
+    "learner {learner} continues its data from a checkpoint. The model has kept later training, so "
+    "some of its batches since about step {saved} may be trained twice"
 )
 
 
