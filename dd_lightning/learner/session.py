@@ -34,7 +34,7 @@ from dd_lightning.protocol import (
     SyncerConfig,
     Welcome,
 )
-from dd_lightning.protocol.messages import SnapshotTaken, TakeSnapshot
+from dd_lightning.protocol.messages import Remark, SnapshotTaken, TakeSnapshot
 from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step
 
 log = logging.getLogger(__name__)
@@ -205,6 +205,7 @@ class LearnerSession:
                 one.values.prepare(self._optimizers)
         self._check_parts()
         self._check_steps()
+        self._check_first_part()
 
     def _load_others(self) -> None:
         self._join_others()
@@ -252,6 +253,26 @@ class LearnerSession:
                 f"{steps}). Take them to a common one with `dd-lightning rollback RUN --to-step "
                 f"{min(steps)}`, and start the learners again"
             )
+
+    def _check_first_part(self) -> None:
+        """Warn if only the first syncer has gone back to a checkpoint.
+
+        The other syncers see such a loss of their own in the learners' steps. The first one does
+        not, because it sets those steps.
+        """
+        first, *others = (one.welcome for one in self.syncers if one.welcome is not None)
+        if first.resumed_from is None:
+            return
+        saved = SavedStep(*first.resumed_from).step
+        steps = [one.reached for one in others if one.rollbacks == first.rollbacks]
+        if (reached := max(steps, default=0)) > saved + self.config.algorithm.sync_every:
+            text = (
+                f"the first syncer's part of the model lacks the steps from {saved} to {reached}, "
+                "which other parts have. Unless a learner that trained them comes back, repeat "
+                f"them for the whole model with `dd-lightning rollback RUN --to-step {saved}`"
+            )
+            log.warning("%s", text)
+            self._first.say(Remark(generation=0, text=text))
 
     def exchange(self, state: InnerState) -> None:
         """Make the inner optimizer known; wait for another learner's state if one was promised."""

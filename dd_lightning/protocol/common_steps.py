@@ -53,7 +53,7 @@ class CommonSteps(SyncerPlugin):
         self._has_new_member = True
         self._has_survivor |= member.join.continues
         if self._resumed_from is None or self._stale or self._has_survivor:
-            return {}
+            return {"reached": self.run.progress}
         return {"resumed_from": astuple(self._resumed_from)}
 
     def after_event(self, now: float) -> None:

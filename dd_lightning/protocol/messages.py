@@ -456,6 +456,7 @@ class Welcome(Message):
     # of one of several syncers: the `SavedStep` that it was resumed from, until training goes on
     resumed_from: tuple[int, int, bool, str] | None = None
     is_new_id: bool = False  # the run knows of no earlier join under this id
+    reached: int = 0  # of one of several syncers that sends no `resumed_from`: the run's step
 
 
 class Refused(Message):

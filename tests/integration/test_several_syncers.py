@@ -242,6 +242,18 @@ def test_a_new_learner_refuses_parts_that_were_resumed_from_different_steps(sync
         fit_plain(Regression(), loader(), 4, DecoupledDiLoCoStrategy(BOTH, learner=0))
 
 
+@pytest.mark.parametrize("reached", [66, 192])
+def test_a_new_learner_says_if_only_the_first_part_has_gone_back(syncers, monkeypatch, reached):
+    def admitted(plugin, member):
+        is_first = plugin.run.config.part[0] == 0
+        return {"resumed_from": (64, 0, False, "")} if is_first else {"reached": reached}
+
+    monkeypatch.setattr("dd_lightning.protocol.common_steps.CommonSteps.admitted", admitted)
+    first, _ = syncers(first=config("0/2"), second=config("1/2"))
+    fit_plain(Regression(), loader(), 4, DecoupledDiLoCoStrategy(BOTH, learner=0))
+    assert ("lacks the steps from 64" in str(first.events("warning"))) == (reached == 192)
+
+
 PARTS = ("run/shard-0-of-2", "run/shard-1-of-2")
 
 
