@@ -286,6 +286,7 @@ def _one_status(parts: Sequence[Mapping[str, Any]], away: Sequence[OSError]) -> 
     whole = {
         **parts[0],
         **{name: sum(part[name] for part in parts) for name in RUN_SUMS},
+        **{name: sum(part.get(name, 0) for part in parts) for name in ("bytes_up", "bytes_down")},
         **{name: [one for part in parts for one in part[name]] for name in LISTS},
         "tokens_merged": fmean(part["tokens_merged"] for part in parts),
         "checkpoint": max((part["checkpoint"] for part in parts), key=_age_s),

@@ -212,10 +212,13 @@ class StatusReport:
         self._core_status, self._wire_bytes, self._odd = core_status, wire_bytes, odd
         self._began_s = began_s
         self._traffic: dict[str, _Traffic] = {}  # by learner
+        self._up = self._down = 0  # bytes over all learners' connections of this start
 
     def attached(self, learner: str, generation: int, session: str) -> None:
         """A learner was welcomed."""
-        self._traffic[learner] = _Traffic(generation, session)
+        before = self._traffic.get(learner)
+        counted = before.total if before and before.session == session else (0, 0)
+        self._traffic[learner] = _Traffic(generation, session, counted)
 
     def bytes_of(self, learner: str, generation: int) -> tuple[int, int]:
         """(up, down) of that generation's connection; of one that ended, the last that was told."""
@@ -223,7 +226,10 @@ class StatusReport:
         if found is None or found.generation != generation:
             return (0, 0)
         with contextlib.suppress(KeyError):
-            found.total = self._wire_bytes(found.session)
+            up, down = self._wire_bytes(found.session)
+            self._up += up - found.total[0]
+            self._down += down - found.total[1]
+            found.total = (up, down)
         return found.total
 
     def status(self, now: float) -> dict[str, Any]:
@@ -242,6 +248,8 @@ class StatusReport:
         malformed, refused = self._odd()
         return status | {
             "uptime_s": now - self._began_s,
+            "bytes_up": self._up,
+            "bytes_down": self._down,
             "malformed": malformed,
             "refused_queries": refused,
             "merges_of_start": self.merges,

@@ -136,3 +136,10 @@ def test_merges_a_minute_and_effective_h():
     assert status["merges_per_min"] == pytest.approx(60, rel=0.25)  # one each second
     later = core.core.status(core.now + 61)
     assert later["merges_per_min"] == 0.0
+
+
+def test_the_traffic_of_a_learner_stays_in_the_total_when_it_joins_again(core):
+    report = board(core, {"0": 10, "1": 20, "again": 5})
+    assert report.status(core.now)["bytes_up"] == 30
+    report.attached("1", 1, "again")
+    assert "up 35 B" in plain_line(report.status(core.now))
