@@ -1,11 +1,11 @@
-"""Quantizes float32 numbers to 2 bits or 1 bit, in the rows and with the calls of `rounding.py`.
+"""Quantizes rows of float32 numbers to 2 bits or 1 bit. The interface is that of `rounding.py`.
 
 With so few levels, a grid from the least number to the greatest would lose almost everything. The
 levels are therefore symmetric about zero, and scaled by the row's mean magnitude:
 
     number ≈ scale · (2 · code − top),  where top = 2^bits − 1
 
-A row's grid is its scale as a float32 whose lowest byte is zero, so every product is exact. If a
+Each row stores one float32 scale. Its lowest byte is zero, so that this product is exact. If a
 row takes w bytes, code i lies in byte i mod w, and the earlier codes take the lower bits.
 
 The NumPy functions and the compiled loops give the same bits. Magnitudes are summed as integers,

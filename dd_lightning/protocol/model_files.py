@@ -37,7 +37,10 @@ class FilesLink(LinkPlugin):
 
 
 class FilesCollector(SyncerPlugin):
-    """The syncer's side: asks a learner that agrees with the run, and another if that one goes."""
+    """Fetches the model's files from a learner whose model settings are those of the run.
+
+    If that learner leaves before it has sent them all, the syncer asks another.
+    """
 
     def __init__(self) -> None:
         self.handlers = {FilesPart: self._take}

@@ -339,7 +339,10 @@ class RunProgress:
             self._hold(member, step, now)
 
     def _hold(self, member: Member, step: int, now: float) -> None:
-        """Keep a learner at a step. Its position creeps on, so it ends if no syncer comes back."""
+        """Tell a learner to stay at this step of its schedule while it trains on.
+
+        Its position still advances very slowly, so that its loop ends if no syncer comes back.
+        """
         if self.follows(member) and now >= member.pace.sent_s + self.run.config.timeouts.pull_least:
             left = max(1, (member.join.max_steps or 0) - step)
             pace = min(1.0, left * (member.pace.step_s or JITTER_S) / HOLD_S)

@@ -434,7 +434,7 @@ def _is_sound(copy: Copy) -> bool:
 
 
 def _not_undone(copies: Iterable[Copy], run_dir: Path) -> list[CheckpointInfo]:
-    """Return the copies' checkpoints, except those that a rollback has undone since."""
+    """Return the mirrored checkpoints, except those that a rollback in `run_dir` has discarded."""
     undone = {path.name for path in (run_dir / "syncer" / UNDONE).rglob("*.ckpt")}
     return [one for copy in copies for one in copy.history if one.file not in undone]
 

@@ -1,7 +1,8 @@
-"""`--resume --from-learners`: a syncer without any checkpoint asks its learners what the run was.
+"""Rebuilds a run whose syncer has lost all checkpoints (`--resume --from-learners`).
 
-It listens until one joins that holds weights of the run, and answers nobody. The start that follows
-has that run's id and settings, and takes the global weights from such a learner.
+The syncer first only listens, until a learner that holds the run's weights tries to join. That
+learner's message gives the run's id and settings. The syncer then starts with these, and takes the
+global weights from such a learner.
 """
 
 from __future__ import annotations
