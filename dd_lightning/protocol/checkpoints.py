@@ -48,6 +48,7 @@ class Job:
     longest_s: float = 0.0  # of those that succeeded
     failures: int = 0  # in a row
     retry_s: float = 0.0  # it does not begin before
+    moved_s: float = 0.0  # when it was last seen to make progress
 
     def is_due(self, now: float) -> bool:
         """Return whether the job is wanted, is not in flight, and has waited out its back-off."""
@@ -99,6 +100,7 @@ class Checkpoints:
         self._snapshot_merges = -1
         self._copy_due_s = 0.0
         self._is_mirror_behind = False
+        self._tensors_left = 0
 
     def request(self) -> None:
         """Request a checkpoint, which is written as soon as no merge is under way."""
@@ -229,9 +231,18 @@ class Checkpoints:
             (DISK, self.write, self.last_write_s(flush_s)),
             (MIRROR, self.copy, self.last_copy_s(flush_s)),
         ):
-            if job.in_flight and now > job.began_s + within_s:
+            if job.in_flight and now > max(job.began_s, job.moved_s) + within_s:
                 text = f"writing the {key} takes more than {within_s:.0f} s: its storage may hang"
                 self.run.report_problem(key, text)
+
+    def saw_write(self, tensors_left: int, now: float) -> None:
+        """Record how far the disk is, so that a slow write is not taken for one that hangs.
+
+        The progress of a retry does not count, since a full disk may fail halfway for ever.
+        """
+        if tensors_left < self._tensors_left and not self.write.failures:
+            self.write.moved_s = now
+        self._tensors_left = tensors_left
 
     def written(self, state: dict[str, Any], now: float) -> None:
         """Record that the checkpoint with this state is on disk, and plan the next one."""
@@ -282,7 +293,7 @@ class Checkpoints:
         )
 
     def last_write_s(self, least_s: float) -> float:
-        """Return the time allowed for the final checkpoint, by earlier writes or by its size."""
+        """Return how long the final checkpoint may show no progress, as during its fsync."""
         return max(least_s, 3 * self.write.longest_s, self.run.whole_state_s)
 
     def last_copy_s(self, least_s: float) -> float:

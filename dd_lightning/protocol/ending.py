@@ -516,11 +516,11 @@ class RunEnding:
         return now < run.rests_since_s + patience_s
 
     def _waits_for_checkpoint(self, now: float) -> bool:
-        """Whether the last one is still to come. It is given up after `timeouts.flush`: what was
-        merged since the one before it is lost then, and the run has failed."""
+        """Whether the last one is still to come. It is given up after `timeouts.flush` without
+        progress: what was merged since the one before it is lost then, and the run has failed."""
         run = self.run
-        if self.ending_s is None:
-            self.ending_s = now
+        since_s = now if self.ending_s is None else self.ending_s
+        self.ending_s = max(since_s, self.checkpoints.write.moved_s)
         within_s = self.checkpoints.last_write_s(run.config.timeouts.flush)
         if not self.checkpoints.request_last():
             return False

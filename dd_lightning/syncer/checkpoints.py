@@ -94,6 +94,11 @@ class Unwritten:
         self._needed.add(begin)
         return True
 
+    @property
+    def tensors_left(self) -> int:
+        """How many tensors are not in the file yet."""
+        return len(self._left)
+
     def in_the_way(self) -> dict[int, int]:
         """Bytes of those that it `needs` and has not written yet, by where their memory begins."""
         left = {begin: self._left.get(begin) for begin in self._needed}
@@ -186,6 +191,10 @@ class BackgroundCheckpointIO(TorchCheckpointIO):
             self._awaited.clear()
         for tensor in unwritten(changed):
             tensor.data = tensor.detach().clone()
+
+    def tensors_left(self) -> int:
+        """Return how many tensors are still to be written; from any thread."""
+        return sum(write.tensors_left for write in list(self._writes))
 
     def _bytes_in_the_way(self) -> int:
         """Two writes may share a tensor."""

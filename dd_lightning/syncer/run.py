@@ -219,6 +219,7 @@ class SyncerRun:
             self._runtime,
         )
         self.server.begin_copy = self._begin_copy
+        self.server.tensors_left = self._checkpoint_io.tensors_left
         self._module: SyncerModule | None = None
         if restored is not None:
             held, extra = restored.state.pop("held", None), restored_extra(restored.state)

@@ -140,6 +140,7 @@ class SyncerServer:
 
     Attributes:
         begin_copy: starts a copy to the mirror, whose end is given to `deliver`.
+        tensors_left: returns how many tensors of checkpoints are still to be written.
         watch: is given each status.
         rollback: takes an operator's order; None: nobody would start this syncer again.
     """
@@ -161,6 +162,7 @@ class SyncerServer:
         self.outcome: Done | None = None
         self.error: BaseException | None = None
         self.begin_copy: Callable[[], None] = lambda: None
+        self.tensors_left: Callable[[], int] = lambda: 0
         self.watch: Callable[[dict[str, Any]], None] = lambda status: None
         self._core, self._channel, self._stream, self._feed = core, channel, stream, feed
         self.rollback: LiveRollback | None = None
@@ -273,6 +275,7 @@ class SyncerServer:
             if self._aborted is not None:
                 self._give_up("failed", f"training failed: {self._aborted}", now)
                 break
+            self._core.checkpoints.saw_write(self.tensors_left(), now)
             self._end_if_asked(now)
             self._core.checkpoints.request_if_due(now)
             self._core.tick(now)
@@ -427,7 +430,7 @@ class SyncerServer:
         if self._end_by_s is None:
             self._end_by_s = now + timeout_s
             (self._core.move if status == MOVED else self._core.stop)(reason, now)
-        elif now >= self._end_by_s:
+        elif now >= max(self._end_by_s, self._core.checkpoints.write.moved_s + timeout_s):
             log.error("the last checkpoint is not written %g s after %s (timeouts.shutdown); "
                       "the one before it stands", timeout_s, reason)  # fmt: skip
             self._give_up(status, f"{reason}, without a last checkpoint", now)

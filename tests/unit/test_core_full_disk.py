@@ -124,3 +124,24 @@ def test_the_last_checkpoint_may_take_as_long_as_large_ones_do() -> None:
     checkpoints = driven.core.checkpoints
     checkpoints.written({"merges": 0, "finished": []}, checkpoints.write.began_s + 100.0)
     assert checkpoints.last_write_s(3.0) == 300.0 and checkpoints.last_write_s(400.0) == 400.0
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_the_end_waits_while_a_first_try_at_the_last_checkpoint_progresses(has_failed) -> None:
+    class Slow(ScriptedCore):
+        def one(self, action: act.Action) -> None:
+            if not isinstance(action, act.WriteCheckpoint):
+                super().one(action)
+
+    driven = Slow(1).started("0")
+    driven.core.stop("asked", driven.now)
+    driven.carry_out()
+    if has_failed:
+        driven.core.not_checkpointed("the disk is full.", driven.now)
+    flush_s = driven.core.config.timeouts.flush
+    for left in range(8, 0, -1):
+        driven.core.checkpoints.saw_write(left, driven.now)
+        driven.advance(flush_s / 2)
+    assert (driven.done is not None) == has_failed
+    driven.advance(flush_s)
+    assert driven.done.status == "failed"
