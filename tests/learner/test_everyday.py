@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 import signal
+import time
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -18,6 +19,7 @@ from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learne
 from dd_lightning.learner.data import preparing
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
+from dd_lightning.protocol.learner_core import LearnerCore
 from tests.loops import ADDRESS, Net
 from tests.memory_syncer import memory_syncers
 from tests.trainers import QUIET, WAIT_S, Regression, loader
@@ -221,6 +223,23 @@ def test_a_cell_that_is_run_again_replaces_the_learner_that_it_left_in_the_run()
     second.leave()
     with pytest.raises(RuntimeError, match="a newer Learner"):
         first.step()
+
+
+def test_a_new_learner_that_makes_no_step_is_not_held_by_an_open_round(running, monkeypatch):
+    optimizer = torch.optim.SGD((model := Net()).parameters())
+    first = Learner(model, optimizer, max_steps=400, **options("0"))
+    with monkeypatch.context() as patch:  # as if the pull came after its last step
+        patch.setattr(LearnerCore, "_can_answer", lambda *_: False)
+        while not (first.done or running.events("round_open")):
+            optimizer.step()
+            first.step()
+            time.sleep(0.02)
+    asked, *_ = running.core.run.book.open.values()
+    with Learner(model, optimizer, max_steps=400, **options("0")) as second:
+        assert not second.done and "0" in asked.unanswered
+        began_s = running.now()
+    assert running.now() - began_s < 5
+    assert asked.number in [row["round"] for row in running.events("round_cancelled")]
 
 
 def test_the_last_download_outlives_a_fit_and_lets_the_next_one_join(running, monkeypatch, caplog):
