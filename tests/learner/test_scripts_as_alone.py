@@ -9,6 +9,7 @@ import zipfile
 import pytest
 
 from dd_lightning.cli import main
+from dd_lightning.learner.schedulers import NOT_BY_STEP
 from dd_lightning.syncer.history import checkpoint_at, read_history
 from tests.learner.drawn_scripts import SECOND_PHASE, STEPS, Script, training_of
 from tests.learner.virtual_scripts import Events, VirtualRun
@@ -137,6 +138,17 @@ def test_common_scripts_have_exactly_their_plain_rates(play, name):
     run, plain = play(script, events), training_of(script).run()
     check(run, plain)
     assert wrong_rates(run, plain) == []
+
+
+def test_a_scheduler_that_lags_after_an_interrupt_within_an_epoch_is_warned_of(play):
+    script = Script("manual", "halving", "epoch")
+    run, plain = play(script, Events(interrupt_at=35)), training_of(script).run()
+    warned = [text for text in run.warnings if "train on the same batches" not in text]
+    assert warned == ["learner 1: " + NOT_BY_STEP.format(name="StepLR")]
+    # Lightning begins the epoch again, so the script steps its scheduler five steps later
+    wrong = [(learner, step.position, step.rates) for learner, step, _ in wrong_rates(run, plain)]
+    late = (*range(40, 45), *range(50, 55))
+    assert wrong == [(1, position, plain.rates[position - 5].rates) for position in late]
 
 
 @pytest.mark.slow
