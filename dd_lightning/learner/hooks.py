@@ -99,6 +99,7 @@ class LearnerHooks(Strategy):
 
     runtime: Runtime | None = None  # None: the real clock, and sockets
     _learner: Learner | None = None  # of the fit that runs, or of the last one
+    _finished: Learner | None = None  # of the fit before, until this one begins to train
     _restored: dict[str, Any] | None = None  # our part of a checkpoint that was loaded, maybe empty
     _data_restored = False  # a LightningDataModule had a state in it
     _interrupted: tuple[dict[str, Any], int] | None = None  # the last fit's state and first step
@@ -177,12 +178,13 @@ class LearnerHooks(Strategy):
         Raises:
             ValueError: no fit has finished, or the module is another one or in FSDP1's shards.
         """
-        if self._learner is None or not self._learner.has_finished:
+        learner = self._finished or self._learner  # Lightning skips a fit that has no steps left
+        if learner is None or not learner.has_finished:
             raise SettingError(
                 "load_global: no fit has finished; allowed: after `trainer.fit`. "
                 "`dd-lightning export RUN` reads the global weights of any run."
             )
-        self._learner.load_global(module)
+        learner.load_global(module)
 
     # ------------------------------------------------------------------ beginning
 
@@ -266,6 +268,8 @@ class LearnerHooks(Strategy):
             sees_every_batch=True,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
+        if self._learner is not None and self._learner.has_finished:
+            self._finished = self._learner
         learner = self._learner = Learner(
             module, self.optimizers, max_steps=max_steps, scaler=scaler, adapter=adapter
         )
@@ -367,6 +371,7 @@ class LearnerHooks(Strategy):
                 self._joined.pause()
             return
         trainer, learner = self._trainer, self._joined
+        self._finished = None
         if self._restored:
             checkpoints.go_on(learner.restored, trainer, self._data_restored)
         learner.streams.make_own()

@@ -514,7 +514,9 @@ class RunEnding:
         if run.rests_since_s is None:
             run.rests_since_s = now
             if patience_s not in (0, STAY_UNTIL_STOPPED_S):
-                run.note(f"{self._outcome()[1]}; the syncer waits up to {patience_s:g} s for more")
+                is_long = patience_s > STAY_UNTIL_STOPPED_S
+                limit = f"{patience_s / 86400:g} days" if is_long else f"{patience_s:g} s"
+                run.note(f"{self._outcome()[1]}; the syncer waits up to {limit} for more")
         return now < run.rests_since_s + patience_s
 
     def _waits_for_checkpoint(self, now: float) -> bool:

@@ -252,6 +252,24 @@ def test_the_last_download_outlives_a_fit_and_lets_the_next_one_join(running, mo
     torch.testing.assert_close(dict(other.state_dict()), running.parameters(), atol=5e-3, rtol=0)
 
 
+def test_load_global_works_after_a_fit_that_had_no_steps_left(running):
+    module, other, fitter = Module(Probe()), Module(Probe()), trainer_of(max_steps=4)
+    for steps in (4, 4, 8):
+        fitter.fit_loop.epoch_loop.max_steps = steps
+        fitter.fit(module, DataLoader(ROWS))
+        fitter.strategy.load_global(other)
+        weights = dict(other.named_parameters())
+        torch.testing.assert_close(weights, running.parameters(), atol=1e-3, rtol=0)
+        assert pickle.loads(pickle.dumps(fitter)).global_step == steps
+
+
+def test_a_syncer_that_stays_long_says_so_in_days(monkeypatch):
+    with memory_syncers(monkeypatch) as start:
+        staying = start(SyncerConfig.load({"learners": 1, "timeouts": {"stay": 365 * 86400}}))
+        plain("0", ROWS[:16], [], Probe())
+        assert "waits up to 365 days" in str(staying.events("note"))
+
+
 def test_a_second_copy_skips_the_prepare_data_that_the_first_has_run(monkeypatch):
     class Files(pl.LightningDataModule):
         def prepare_data(self):
