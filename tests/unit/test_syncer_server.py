@@ -24,7 +24,9 @@ class SlowCore:
             merges=0, initialized=False, sessions={"s": ("0", 1)}, layout=None
         )
         self.run.live = [types.SimpleNamespace(reported_s=clock[0])]
-        self.checkpoints = types.SimpleNamespace(request_if_due=lambda now: None)
+        self.checkpoints = types.SimpleNamespace(
+            request_if_due=lambda now: None, saw_write=lambda left, now: None
+        )
         self.told: list[tuple[str, float]] = []
         self._clock = clock
         self._done = False
