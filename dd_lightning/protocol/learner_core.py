@@ -283,7 +283,8 @@ class LearnerCore:
 
     def attach(self, welcome: Welcome) -> None:
         """Admitted, perhaps again."""
-        self._enter(welcome.epoch)
+        if welcome.keeps_owed:
+            self._enter(welcome.epoch)
         self.pace = welcome.pace
         self.schedule.attach(welcome, self.step)
         for state, merged_upto in zip(self.fragments, welcome.merged_upto, strict=True):
@@ -291,6 +292,8 @@ class LearnerCore:
             state.times, state.lost = 0, -1  # it may have arrived before the connection closed
             state.awaited = None  # its round may have closed meanwhile, and nobody would tell us
             state.settle(merged_upto, self.step, self.odometer)
+        # After settling, so that what is owed does not depend on when we have heard of a merge.
+        self._enter(welcome.epoch)
 
     def stepped(self, tokens: int) -> None:
         """An inner step was done, on so many tokens since the one before."""

@@ -41,6 +41,8 @@ from dd_lightning.syncer import Merger, Theta
 from dd_lightning.theta import parameters_sha256
 from dd_lightning.transport import PayloadCodec, Published, encode_values
 
+KEPT_OWED = ("", "0.1.0", "0.2.0", "0.3.0", "0.4.0")  # the releases of `Welcome.keeps_owed`
+
 
 class ReplaySyncer:
     """Θ under the run's own rules, and what the syncer would say to each life.
@@ -115,6 +117,7 @@ class ReplaySyncer:
             pace=layout.num_fragments,  # no limit: the tape says what a boundary does
             peer_address="",
             donated=join is script.joins[0] and script.waits_for_state,
+            keeps_owed=row.get("release", "") in KEPT_OWED,
         )
 
     def fragment(
