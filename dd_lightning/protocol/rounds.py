@@ -356,7 +356,11 @@ class Rounds:
             round_.needs_values.add((member.learner, member.generation))
             self.send_pull(round_, member)
             return
-        self._time_answer(member, round_.unanswered.pop(member.learner, None), header, now)
+        asked = round_.unanswered.pop(member.learner, None)
+        struck = round_.struck.pop(member.learner, None)
+        if struck and struck.generation == header.generation and not header.final:
+            asked = asked or struck  # a link that has collapsed may give no other measurement
+        self._time_answer(member, asked, header, now)
         if round_.quorum_s is not None:
             member.lateness.add(now - round_.quorum_s)
         target = round_.finals if header.final else round_.contributions
@@ -476,7 +480,9 @@ class Rounds:
 
     def strike(self, round_: Round, learner: str, now: float) -> None:
         """The round goes on without that learner."""
-        if round_.unanswered.pop(learner, None) is not None:
+        if (asked := round_.unanswered.pop(learner, None)) is not None:
+            if not asked.is_deferred:
+                round_.struck[learner] = asked
             self.close_if_ready(round_, now)
 
     def strike_from_all(self, member: Member, now: float) -> None:

@@ -92,6 +92,7 @@ class Round:
     void: list[str] = field(default_factory=list)  # whose early contribution it cannot take
     bits: dict[str, int] = field(default_factory=dict)  # each `Pull.bits` above 0
     clock: int = 0  # the run's, when it opened
+    struck: dict[str, SentPull] = field(default_factory=dict)  # sent, but no longer waited for
 
     @property
     def key(self) -> RoundKey:
