@@ -43,6 +43,9 @@ class LastMerge(SyncerPlugin):
             max(end.tell_s, one.stepped_s) + max(timeouts.round, PATIENCE * (one.steps.value or 0))
             for one in busy
         ]
+        # a run of very few steps can end while some of its first learners load their weights
+        first = [one for one in run.in_state(JOINING) if not one.start_step]
+        times += [one.joined_s + timeouts.round for one in first]
         return times + [
             at_s + min(timeouts.rejoin, timeouts.lease) for at_s in run.lost_at.values()
         ]

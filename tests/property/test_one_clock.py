@@ -171,6 +171,11 @@ def test_a_learner_that_misses_the_last_merge_is_named_and_not_merged_alone():
     assert any("learner 2 was paused or disconnected" in text for text in fleet.warnings)
 
 
+def test_the_last_merge_of_one_step_waits_for_a_learner_that_still_loads_its_weights():
+    fleet = fleet_of(spec(steps=1), spec(steps=1, start=0.01, down=0.2)).run()
+    assert fleet.share_merged("1") == 1 and not fleet.warnings
+
+
 def test_another_length_is_named_at_the_join_and_where_it_is_cut_off():
     joined, cut = fleet_of(spec(steps=20), spec(steps=200)).run().warnings
     assert "learner 1 has max_steps=200, the run has 20" in joined
