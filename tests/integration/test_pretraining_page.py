@@ -198,6 +198,12 @@ def test_vlm_learns_from_a_faulty_server_and_transformers_gives_its_outputs(here
 
 def test_a_classifier_learns_and_torchvision_gives_its_outputs(here):
     sizes = ["task.module.image_size=32", "task.module.min_crop=0.7", "task.data.batch_size=8"]
+    # A third is held out. The default 5 % are four images, which cannot measure an accuracy.
+    for number, photo in enumerate(sorted(here.glob("photos/*/*.png"))):
+        folder = here / ("seen" if number % 3 else "unseen") / photo.parent.name
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / photo.name).write_bytes(photo.read_bytes())
+    sizes += ["task.data.train=seen", "task.data.validation=unseen"]
     summary, loaded = train_and_export(here, "classifier", *sizes, "trainer.max_steps=48", *SMALL)
     assert summary["metrics"]["accuracy"] > 0.8
     ours = load_trained(here / "runs/classifier").module
