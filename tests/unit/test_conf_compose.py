@@ -39,7 +39,7 @@ def test_the_groups_are_those_promised():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", [f"{g}={c}" for g in GROUPS for c in choices(g)])
-def test_every_choice_composes_and_passes_the_checks(choice):
+def test_every_choice_composes_and_passes_the_checks(choice, tmp_path):
     more = ["mode=simulate"] if choice.startswith("algorithm=data_parallel") else []
     more += [f"task.script={__file__}"] if choice == "task=script" else []
     if "train" in resolved(choice, *more)["task"].get("data", {}):  # the user's own files
@@ -49,6 +49,9 @@ def test_every_choice_composes_and_passes_the_checks(choice):
             f"task.module.{one}" for one in ("vision=tiny", "language=tiny", "pretrained=false")
         ]
     more += ["task.module.tokenizer=bytes"] if "ladder" in choice else []  # needs no download
+    if "nanogpt" in choice:
+        (text := tmp_path / "input.txt").write_text("To be, or not to be. " * 50)
+        more += [f"task.data.path={text}"]
     more += ["launcher.sites=[east,west]"] if choice == "launcher=sites" else []
     settings = check_settings(with_sites(resolved(choice, *more)))
     if choice != "task=script":  # which says by itself what is wrong with it
