@@ -46,6 +46,15 @@ for steps in map(int, sys.argv[1:]):  # a second `fit` finds its syncer still th
     trainer.fit(model, loader)
 print("tested", trainer.test(model, loader, verbose=False)[0]["loss"] < 0.1)
 """
+# A learner that starts seconds late would join near the end, and never reach the step of its kill.
+START_TOGETHER = """
+    def on_train_start(self):
+        import os, pathlib, time
+        pathlib.Path(os.environ["DD_LEARNER"] + ".ready").touch()
+        for _ in range(600):
+            if len(list(pathlib.Path().glob("*.ready"))) < 2:
+                time.sleep(0.1)
+"""
 
 
 def run(folder, *arguments):
@@ -71,7 +80,7 @@ def test_a_program_that_does_not_take_part_is_told_its_strategy(tmp_path):
 
 @pytest.mark.timeout(TIMEOUT_S + 10)
 def test_a_learner_is_killed_and_all_finish(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "train.py").write_text(SCRIPT.replace("\nloader =", f"{START_TOGETHER}\nloader ="))
     settings = ["chaos.at_step=40", "chaos.not_before=start", "launcher.step_floor_s=0.02"]
     settings += ["launcher.step_log=true"]
     done = run(tmp_path, "--chaos", "kill_learner", *settings, "train.py", "150", "50")
