@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
 import threading
 
 from dd_lightning.records import read_tape
@@ -23,7 +21,7 @@ def run_over_sockets(folder, config, *learners):
             function(address)
         except BaseException as error:
             errors.append(error)
-            os.kill(os.getpid(), signal.SIGINT)  # the syncer is not to wait for it
+            syncer.server.request_stop("a learner has failed")  # the run may have ended already
 
     with contextlib.ExitStack() as close:
         syncer = SyncerRun(settings, close)
