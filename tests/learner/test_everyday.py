@@ -22,6 +22,7 @@ from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.learner_core import LearnerCore
 from tests.loops import ADDRESS, Net
 from tests.memory_syncer import memory_syncers
+from tests.syncer_process import until
 from tests.trainers import QUIET, WAIT_S, Regression, loader
 
 pytestmark = [
@@ -212,12 +213,13 @@ def test_hugging_faces_trainer_goes_on_after_ctrl_c():
     assert steps == [*range(6), *range(5, 10)] and rates[-1] == pytest.approx(rates[0] / 10)
 
 
-def test_a_cell_that_is_run_again_replaces_the_learner_that_it_left_in_the_run():
+def test_a_cell_that_is_run_again_replaces_the_learner_that_it_left_in_the_run(running):
     optimizer = torch.optim.SGD((model := Net()).parameters())
     first = Learner(model, optimizer, max_steps=9, **options("0"))
     while first.steps < 3:
         optimizer.step()
         first.step()
+    until(lambda: running.core.run.progress == 3)  # the syncer places a learner by its reports
     second = Learner(model, optimizer, max_steps=9, **options("0"))
     assert (second.steps, second.own_steps) == (3, 3)
     second.leave()
