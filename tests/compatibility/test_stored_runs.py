@@ -31,6 +31,7 @@ from tests.sweeps import stamps
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(400)]
 WAIT_S = 300
+ONE_OF_TWO = ("tests.together", ".", "2", "tests.compatibility.train")
 OF_0_1 = ("63d8464", "fa583a8")  # only `make test-all` opens what these stored
 
 
@@ -175,7 +176,7 @@ def resume_own(release, start, then, cut):
         file = next(Path(name).glob("**/cuts/*.ckpt")) if cut else f"{name}/last.ckpt"
         given = {"DD_LEARNER": name, "DD_KEY": f"keys/learner-{name}.key"}
         given["DD_SYNCER"] = json.loads(listening)["listening"]
-        processes.append(start("tests.compatibility.train", name, "0.01", str(file), **given))
+        processes.append(start(*ONE_OF_TWO, name, "0.01", str(file), **given))
     assert [process.wait(WAIT_S) for process in processes] == [0] * 3, Path("errors").read_text()
     assert_went_on("own", {"a", "b"})
     assert_reached("own", STEPS, max(event["step"] for event in events("own", "learner_stats")))
@@ -333,7 +334,7 @@ def test_two_syncers_resume(release, start, from_cut):
     for name in "cd":
         file = next(Path(name).glob("**/cuts/*.ckpt")) if from_cut else f"{name}/last.ckpt"
         given = {"DD_LEARNER": name, "DD_SYNCER": both}
-        processes.append(start("tests.compatibility.train", name, "0.03", str(file), **given))
+        processes.append(start(*ONE_OF_TWO, name, "0.03", str(file), **given))
     assert [process.wait(WAIT_S) for process in processes] == [0] * 4, Path("errors").read_text()
     assert len(then) == 2
     for part, state in then.items():
