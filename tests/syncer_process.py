@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.forked import Forked
 
-RUN_S = 90.0
+RUN_S = 240.0
 END_S = 60.0  # bound on the wait for a process that ends, on a busy machine
 SETTINGS = (
     "learners=2",

@@ -14,6 +14,16 @@ from pathlib import Path
 from dd_lightning.learner import Learner
 from tests.syncer_process import until
 
+# The same as a method of a LightningModule, for two learners under `dd-lightning run`.
+START_TOGETHER = """
+    def on_train_start(self):
+        import os, pathlib, time
+        pathlib.Path(os.environ["DD_LEARNER"] + ".ready").touch()
+        for _ in range(600):
+            if len(list(pathlib.Path().glob("*.ready"))) < 2:
+                time.sleep(0.1)
+"""
+
 
 def hold_first_step(folder: Path, count: int) -> None:
     start = Learner.start

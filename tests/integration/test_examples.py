@@ -43,7 +43,8 @@ def train(folder, name, learners, *settings, arguments=()):
             with open(own / "log", "w") as log:
                 script = [str(own), str(folder / name), *ARGUMENTS.get(name, ()), *arguments]
                 options = {"stdout": log, "stderr": log, "env": environment}
-                started.append(Forked("tests.script", *script, **options))
+                together = ("tests.together", str(folder), str(learners))
+                started.append(Forked(*together, "tests.script", *script, **options))
         for learner, process in enumerate(started):
             assert process.wait(RUN_S) == 0, (folder / f"{learner}" / "log").read_text()[-3000:]
         assert syncer.end(END_S) == 0

@@ -14,6 +14,7 @@ from dd_lightning.cli import main as dd_lightning
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import load_parameters
 from tests.pages import DOCS, EXAMPLES, README, ROOT, arguments_of, fenced
+from tests.together import START_TOGETHER
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 OWN_PROJECT = DOCS / "own_project.md"
@@ -25,7 +26,8 @@ RUN_S = 240.0  # a tenth of it on two quiet cores
 def run(tmp_path_factory):
     """The folder in which the page's script was run by the page's command."""
     folder = tmp_path_factory.mktemp("readme")
-    (folder / "train.py").write_text(SCRIPT)
+    together = SCRIPT.replace("\nif __name__", f"{START_TOGETHER}\nif __name__")
+    (folder / "train.py").write_text(together)
     [arguments] = arguments_of(OWN_PROJECT, "dd-lightning", "run")
     done = subprocess.run(
         [sys.executable, "-m", "dd_lightning.cli", "run", *arguments],

@@ -10,9 +10,10 @@ import sys
 import pytest
 
 from dd_lightning.lab.launch import read_steps
+from tests.together import START_TOGETHER
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
-TIMEOUT_S = 100
+TIMEOUT_S = 300  # a sixth of it on two quiet cores
 SCRIPT = """
 import sys
 assert "torch" not in sys.modules  # so variables that are set here count
@@ -45,15 +46,6 @@ for steps in map(int, sys.argv[1:]):  # a second `fit` finds its syncer still th
                          enable_checkpointing=False)
     trainer.fit(model, loader)
 print("tested", trainer.test(model, loader, verbose=False)[0]["loss"] < 0.1)
-"""
-# A learner that starts seconds late would join near the end, and never reach the step of its kill.
-START_TOGETHER = """
-    def on_train_start(self):
-        import os, pathlib, time
-        pathlib.Path(os.environ["DD_LEARNER"] + ".ready").touch()
-        for _ in range(600):
-            if len(list(pathlib.Path().glob("*.ready"))) < 2:
-                time.sleep(0.1)
 """
 
 
