@@ -60,9 +60,14 @@ def speed_up_cell(runs: pd.DataFrame) -> str:
 
 def loss_cell(runs: pd.DataFrame) -> str:
     """Return the mean loss and its standard deviation."""
-    if (loss := Spread.of(runs.validation_loss)) is None:
+    return spread_cell(runs.validation_loss)
+
+
+def spread_cell(values: pd.Series) -> str:
+    """Return the mean of the seeds' values and their standard deviation."""
+    if (spread := Spread.of(values)) is None:
         return NOT_RUN
-    return f"{loss.mean:.3f}" + (f" ± {loss.std:.3f}" if loss.std else "")
+    return f"{spread.mean:.3f}" + (f" ± {spread.std:.3f}" if spread.std else "")
 
 
 def verdict(losses: pd.Series, others: pd.Series) -> str:

@@ -45,10 +45,11 @@ def summary_of(command: str) -> dict[str, Any]:
 
 def train(command: str) -> float:
     """Return the final validation loss of the run with these arguments; inf if it diverged."""
-    return _loss_in(summary_of(command))
+    return loss_in(summary_of(command))
 
 
-def _loss_in(summary: Mapping[str, Any]) -> float:
+def loss_in(summary: Mapping[str, Any]) -> float:
+    """Return a run's final validation loss; inf if it diverged."""
     loss = summary["loss"]["validation"]
     return math.inf if loss is None else float(loss)
 
@@ -99,4 +100,4 @@ class TimedRuns(StoredRuns):
 
     def measure(self, command: str) -> dict[str, Any]:
         summary = summary_of(command)
-        return {"loss": round(_loss_in(summary), 4), "seconds": round(summary["seconds"], 2)}
+        return {"loss": round(loss_in(summary), 4), "seconds": round(summary["seconds"], 2)}

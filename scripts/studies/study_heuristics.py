@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 import pandas as pd
 import tuning
-from benchmark_tables import GOOD, NOT_RUN, loss_cell, verdict
+from benchmark_tables import GOOD, NOT_RUN, loss_cell, write_into
 from stored_runs import Overrides, StoredRuns, TimedRuns
 from study_merges import adaptive
 from study_rates import parser_of
@@ -26,6 +26,8 @@ from tuning import RATE
 from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("heuristic_runs.jsonl")
+PAGE, SEEDS = RESULTS.with_name("heuristics.md"), (21, 22, 23)
+MORE_SEEDS = (24, 25, 26)  # for a heuristic that gains with some seeds and loses with others
 WITHOUT = "without"  # among a stored run's arguments: the heuristic that was patched out
 TASK: Overrides = {
     "experiment": "benchmark",
@@ -41,7 +43,20 @@ CONDITIONS: dict[str, Overrides] = {
     "thin_links": {"condition": "thin_links"},
     "slow_machine": {"condition": GOOD, "simulate.speeds": "[1,1,1,0.33]"},
     "uneven_steps": {"condition": GOOD, "simulate.jitter": 0.5},
+    "pause_without_slack": {
+        "condition": GOOD,
+        "simulate.jitter": 0,
+        "algorithm.overlap": 1,
+        "chaos": "pause_learner",
+        "chaos.not_before": "start",
+        "chaos.seconds": 0.4,
+    },
     "late_merges": {"condition": GOOD, "network.links.lan-lan.rtt_ms": 800},
+    "later_merges": {
+        "condition": GOOD,
+        "network.links.lan-lan.rtt_ms": 800,
+        "simulate.step_s": 0.1,
+    },
     "busy_syncer": {"condition": GOOD, "simulate.parameters": 1e9, "simulate.syncer_cores": 64},
     "broken_learner": {"condition": GOOD, "chaos": "poison_huge", "chaos.not_before": "start"},
 }
@@ -65,11 +80,12 @@ HEURISTICS = {
     "slow_length": Removal("slow_machine", patches={"syncer.module.length_gain": lambda *_: 1.0}),
     "head_start": Removal("slow_machine", patches={"protocol.head_start.SLOW": 1e9}),
     "grace": Removal("uneven_steps", {"algorithm.grace_rule": "none"}),
-    "probes": Removal("uneven_steps", patches={"algorithm.grace.PROBE_SAMPLES": 0}),
+    "probes": Removal("pause_without_slack", patches={"algorithm.grace.PROBE_SAMPLES": 0}),
     "late_apply": Removal("late_merges", {"algorithm.apply": "overwrite"}),
+    "later_apply": Removal("later_merges", {"algorithm.apply": "overwrite"}),
     "bits_and_turns": Removal("thin_links", {"algorithm.codec": "int4"}),
     "kept_work": Removal("thin_links", patches={"syncer.module.fit_own_work": lambda *a: a[:2]}),
-    "warm_up": Removal("thin_links", patches={"protocol.link_warm_up.weight_at": lambda *_: 1.0}),
+    "warm_up": Removal("thin_links", patches={"protocol.participation.weight_at": lambda *_: 1.0}),
     "guard": Removal("broken_learner", {"algorithm.max_norm_ratio": "null"}),
 }
 
@@ -106,28 +122,40 @@ def measure(runs: StoredRuns, arm: Overrides, condition: str, seeds: Sequence[in
     return pd.DataFrame(rows, columns=["validation_loss", "seconds"])
 
 
+def compare(runs: StoredRuns, name: str, seeds: Sequence[int]) -> list[pd.DataFrame]:
+    """Return the runs with a heuristic and those without it; more of them if the seeds disagree."""
+    condition = HEURISTICS[name].condition
+    kept, removed = (measure(runs, arm, condition, seeds) for arm in arms_of(name))
+    gains = removed.validation_loss - kept.validation_loss
+    if gains.min() < 0 < gains.max() and (more := [one for one in MORE_SEEDS if one not in seeds]):
+        return compare(runs, name, [*seeds, *more])
+    return [kept, removed]
+
+
 def table(runs: StoredRuns, names: Sequence[str], seeds: Sequence[int]) -> str:
-    """Return a row for each heuristic."""
+    """Return a row for each heuristic. Its gain compares the two runs of each seed."""
     rows = []
     for name in names:
-        condition = HEURISTICS[name].condition
-        kept, removed = (measure(runs, arm, condition, seeds) for arm in arms_of(name))
-        row = {"heuristic": name, "condition": condition}
+        kept, removed = compare(runs, name, seeds)
+        row = {"heuristic": f"`{name}`", "condition": HEURISTICS[name].condition.replace("_", " ")}
         row |= {"loss with it": loss_cell(kept), "without it": loss_cell(removed)}
-        row["its loss is"] = verdict(kept.validation_loss, removed.validation_loss)
-        if len(kept) and kept.equals(removed):
-            row["its loss is"] = "the same: it never acted"
+        gains = (removed.validation_loss - kept.validation_loss).dropna()
+        row["gain"] = f"{gains.mean():+.3f} ({gains.sem():.3f})" if len(gains) else NOT_RUN
+        row["seeds that gain"] = f"{(gains > 0).sum()} of {len(gains)}"
         longer = removed.seconds.mean() / kept.seconds.mean()
         rows.append(row | {"time without it": NOT_RUN if pd.isna(longer) else f"{longer - 1:+.0%}"})
     return markdown(rows)
 
 
 def main() -> None:
-    parser = parser_of(__doc__, [21, 22, 23])
+    parser = parser_of(__doc__, SEEDS)
     parser.add_argument("--without", nargs="+", choices=HEURISTICS, default=list(HEURISTICS))
+    parser.add_argument("--publish", action="store_true", help="write the table into the manual")
     given = parser.parse_args()
     runs = PatchedRuns(given.folder / RESULTS.name, trains=not given.show)
-    print(table(runs, given.without, given.seeds))
+    print(text := table(runs, given.without, given.seeds))
+    if given.publish:
+        write_into(PAGE, text, "heuristics")
 
 
 if __name__ == "__main__":
