@@ -91,7 +91,7 @@ class RelayState:
 
 @dataclass(frozen=True, slots=True)
 class WarmUp:
-    """How a merge early in a run holds back learners with thin links (`link_warm_up.py`)."""
+    """How a merge of 0.4.0 held back learners with thin links. Only its replay sets this."""
 
     learners: tuple[str, ...] = ()
     weight: float = 1.0  # multiplies the merge weights of these learners

@@ -33,13 +33,6 @@ def gain_for(momentum: float, learners: float) -> float:
     return 1 + 2 * (1 - 1 / math.sqrt(learners)) * momentum**2
 
 
-def has_automatic_gain(outer: Mapping[str, Any], learners: int) -> bool:
-    """Return whether the outer learning rate is the one of `decide`, apart from rounding."""
-    if "_target_" in outer or not _is_below(momentum := outer.get("momentum", math.nan), 1):
-        return False
-    return math.isclose(outer["lr"], gain_for(momentum, learners) * (1 - momentum), rel_tol=0.01)
-
-
 def decide(
     algorithm: Mapping[str, Any], names: Collection[str], steps: int | None, learners: int | None
 ) -> dict[str, Any]:

@@ -76,14 +76,12 @@ class Participation:
         lead_s: how long before its answer is due its pull leaves, apart from its step. None stands
             for one round trip.
         takes_turns: whether a round may go without it, to spare its link.
-        weight: the factor of its weight in a merge.
         kept: the fragments whose new versions it applies by rebasing its unmerged work on them.
     """
 
     bits: int = 0
     lead_s: float | None = None
     takes_turns: bool = False
-    weight: float = 1.0
     kept: set[int] = field(default_factory=set)
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dd_lightning.protocol.link_plan import FULL, LEAST_S, MOST_LEAD, Participation
-from dd_lightning.protocol.link_warm_up import weight_at
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.run_state import RunState
 
@@ -25,7 +24,6 @@ def plan(run: RunState, now: float) -> None:
         return
     nearest_s = min(map(links.travel_s, run.in_state(TRAINING, PAUSED)), default=0.0)
     grace_s = max(2 * LEAST_S, (algorithm.grace_cap_steps - 1) * links.step_s)
-    thin_weight = weight_at(run.progress, algorithm.sync_every, run.max_steps)
     for member in run.live:
         link, travel_s = links.of(member), links.travel_s(member)
         thin = (link.up.allowance, link.down.allowance) != (FULL, FULL)
@@ -41,7 +39,6 @@ def plan(run: RunState, now: float) -> None:
             bits=link.up.allowance.bits,
             lead_s=travel_s + max(0.0, min(link.margin_s, room_s)),
             takes_turns=thin,
-            weight=thin_weight if thin else 1.0,
             kept=link.part.kept,
         )
 

@@ -21,7 +21,6 @@ from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s,
 from dd_lightning.protocol.kept_versions import KeptVersions
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
-from dd_lightning.protocol.link_warm_up import warm_up_of
 from dd_lightning.protocol.lost_work import LostWork
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merge_choice import MergeChoice
@@ -559,7 +558,6 @@ class Rounds:
             rule=self.choice.rule(),
             downloads=self._plan_downloads(round_, source, now),
             stretch=self._stretch(round_),
-            warm_up=warm_up_of(run),
         )
         if self.paused:
             self.paused_merges.append(merge)

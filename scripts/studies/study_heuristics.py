@@ -1,6 +1,6 @@
 """What does each heuristic of `algorithm=auto` gain, under the condition that it exists for?
 
-python scripts/studies/study_heuristics.py [--without whitening warm_up] [--seeds 21 22 23] [--show]
+python scripts/studies/study_heuristics.py [--without whitening grace] [--seeds 21 22 23] [--show]
 
 Four learners train a small mixture of experts in virtual time, with all heuristics and without
 one. No heuristic was fitted on this model or these seeds. Stored runs are not made again; give
@@ -85,7 +85,6 @@ HEURISTICS = {
     "later_apply": Removal("later_merges", {"algorithm.apply": "overwrite"}),
     "bits_and_turns": Removal("thin_links", {"algorithm.codec": "int4"}),
     "kept_work": Removal("thin_links", patches={"syncer.module.fit_own_work": lambda *a: a[:2]}),
-    "warm_up": Removal("thin_links", patches={"protocol.participation.weight_at": lambda *_: 1.0}),
     "guard": Removal("broken_learner", {"algorithm.max_norm_ratio": "null"}),
 }
 

@@ -33,7 +33,6 @@ def test_thin_links_are_merged_and_the_run_is_replayed_bit_for_bit(simulate, cap
         one["tokens_merged"] > 0.55 * one["tokens"] for one in summary["per_learner"].values()
     )
     assert len(rows_of(folder, "join")) == 3  # no download has failed its checksum
-    assert any(row["warm_up"] for row in rows_of(folder, "merge"))
     code, result = replayed(capsys, folder)
     assert code == 0, result
 
