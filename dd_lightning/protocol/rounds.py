@@ -382,7 +382,11 @@ class Rounds:
         self, member: Member, asked: SentPull | None, header: ContributionHeader, now: float
     ) -> None:
         if asked is not None and not header.unasked:
-            self.run.links.uploaded(member, header, max(asked.first_s, asked.placed_s), now)
+            asked_s, (step, stepped_s) = max(asked.first_s, asked.placed_s), asked.repeated_after
+            # If the copy is newer than an answer to the first pull can be, that pull was lost, and
+            # the time since then says nothing about the link's speed.
+            if header.step <= step or stepped_s <= asked_s + header.boundary_wait_s + member.rtt_s:
+                self.run.links.uploaded(member, header, asked_s, now)
             member.rho.append(max(0.0, now - asked.first_s - header.boundary_wait_s))
             while len(member.rho) > 4 * len(self.run.versions):
                 member.rho.popleft()
@@ -784,6 +788,7 @@ class Rounds:
                         break  # too few are left for the quorum: it was cancelled
                 elif now >= self._sends_at(asked, member, step):
                     asked.sent_s, asked.is_deferred = now, False
+                    asked.repeated_after = (member.step, member.stepped_s)
                     self.send_pull(round_, member)
             if round_.grace_from_s is not None and now >= round_.grace_from_s:
                 round_.grace_from_s = None

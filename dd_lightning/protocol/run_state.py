@@ -63,6 +63,8 @@ class SentPull:
     back_by_s: float = math.inf  # its upload was cut: so long it may come back for the rest
     is_deferred: bool = False  # the pull leaves at `first_s` (`head_start.py`)
     placed_s: float = 0.0  # when the pull left after a wait for room, or after a lost answer
+    # when the pull was last repeated: the member's latest step, and when word of that step came
+    repeated_after: tuple[int, float] = (0, -math.inf)
 
 
 @dataclass(slots=True)
