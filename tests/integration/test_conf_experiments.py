@@ -9,9 +9,9 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from dd_lightning.lab.launch import check_settings
+from dd_lightning.lab.launch import build_module, check_settings
 from tests.integration.test_conf_runs import choices
-from tests.integration.test_studies import STUDIES, jobs, play  # noqa: F401 (a fixture)
+from tests.integration.test_studies import STUDIES, jobs, play, settings_of  # noqa: F401 (a fixture)
 from tests.simulated_runs import TINY, simulate
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
@@ -29,7 +29,8 @@ RECIPES = ("ladder_35m", "ladder_180m", "ladder_1300m", "datacomp_small", "nanov
 
 
 def test_every_experiment_study_and_arm_has_a_run():
-    assert choices("experiment") == {*STUDIES, *PLAIN, *RECIPES, "benchmark", "nanogpt"}
+    others = {"benchmark", "nanogpt", "million"}
+    assert choices("experiment") == {*STUDIES, *PLAIN, *RECIPES, *others}
     assert choices("study") == {"compare", "small_text", "tasks"}  # in each of theirs
     ends = {one for name in STUDIES for job in (jobs(name)[0], jobs(name)[-1]) for one in job}
     swept = {one for name in STUDIES for job in jobs(name) for one in job if "arm=" in one}
@@ -43,6 +44,14 @@ def test_a_recipe_is_accepted(name, tmp_path):
         config = compose("config", [f"experiment={name}", f"task.data.train={tmp_path}"])
     settings = check_settings(OmegaConf.to_container(config, resolve=True))
     assert settings.values["task"]["name"] in ("causal_lm", "clip", "vlm")
+
+
+def test_a_million_parameters_get_twenty_tokens_each():
+    values = settings_of("million", "arm=decoupled").values
+    parameters = sum(one.numel() for one in build_module(values).parameters())
+    data, steps = values["task"]["data"], values["trainer"]["max_steps"]
+    tokens = values["learners"] * steps * data["batch_size"] * data["sequence_length"]
+    assert parameters > 1e6 and 20 <= tokens / parameters < 21
 
 
 @pytest.mark.slow

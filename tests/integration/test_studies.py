@@ -32,7 +32,8 @@ FILES = {
 }
 STUDIES = sorted(name for name, values in FILES.items() if "study" in values)
 STUDIES.remove("benchmark")  # which has its own tests
-STUDIES.remove("nanogpt")  # as has this one
+STUDIES.remove("nanogpt")  # as have these two
+STUDIES.remove("million")
 TASKS = {  # of the others: text
     "compare_moe": "text_moe",
     "compare_vision": "vision",
