@@ -1,0 +1,28 @@
+"""The pages of the tasks and the heuristics show their stored runs, and none is missing."""
+
+import pytest
+import study_heuristics as heuristics
+import study_tasks as tasks
+from benchmark_tables import NOT_RUN
+from stored_runs import StoredRuns, command_of
+
+pytestmark = [pytest.mark.integration, pytest.mark.virtual]
+
+
+def test_the_page_of_the_heuristics():
+    runs = StoredRuns(heuristics.RESULTS, trains=False)
+    table = heuristics.table(runs, list(heuristics.HEURISTICS), heuristics.SEEDS)
+    assert table in heuristics.PAGE.read_text() and NOT_RUN not in table
+
+
+def test_the_page_of_the_tasks():
+    runs = StoredRuns(tasks.RESULTS, trains=False)
+    for table in tasks.tables(runs, list(tasks.TASKS), [1, 2, 3]).values():
+        assert table in tasks.PAGE.read_text() and NOT_RUN not in table
+
+
+def test_three_learners_rejoin_in_the_arm_with_kills(tmp_path):
+    tiny = {"task.module.gpt.width": 8, "task.data.max_bytes": 400_000}
+    tiny |= {"task.data.validation_samples": 16, "task.data.cache_dir": tmp_path}
+    run = tasks.Task(tiny, batch_size=1, rate=0.01, steps=48).run(tasks.KILLS, 0.01, seed=1)
+    assert tasks.MetricRuns(tmp_path / "runs.jsonl").measure(command_of(run))["joins"] == 4 + 3
