@@ -34,6 +34,6 @@ hydra:
   sweeper:
     params:
       seed: 1,2,3
-      condition: good_links,unequal_links,failing_machines
+      condition: good_links,thin_links,kills
       method: "data_parallel_muon,data_parallel,decoupled,decoupled_muon,paper,streaming,diloco,\
         local_sgd,muloco,isoloco,sparseloco"

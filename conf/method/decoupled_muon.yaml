@@ -1,11 +1,16 @@
 # @package _global_
-# This package's defaults, with Muon.
+# This package's default algorithm, with Muon and a tuned outer step.
 defaults:
-  - override /algorithm: auto
-
+- override /algorithm: auto
 mode: simulate
 task:
   module:
     optimizer:
       kind: muon
-      lr: 0.032  # tuned: loss 3.376; 3.483 at half of it, 3.420 at twice
+      lr: 0.064
+      muon_momentum: 0.8
+algorithm:
+  outer:
+    lr: 0.45
+    momentum: 0.6
+# Tuned in 8 trials, of which the best had a loss of 3.232.

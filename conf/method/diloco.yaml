@@ -1,11 +1,16 @@
 # @package _global_
 # DiLoCo.
 defaults:
-  - override /algorithm: diloco
-
+- override /algorithm: diloco
 mode: simulate
 task:
   module:
     optimizer:
       kind: adamw
-      lr: 0.004  # tuned: loss 4.563; 4.615 at half of it, 4.592 at twice
+      lr: 0.008
+algorithm:
+  sync_every: 12
+  outer:
+    lr: 0.45
+    momentum: 0.44
+# Tuned in 8 trials, of which the best had a loss of 3.924.

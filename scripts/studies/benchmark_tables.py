@@ -17,7 +17,6 @@ from dd_lightning.lab.report.study_text import is_tie
 HOME = Path(__file__).resolve().parents[2]
 PAGE, METHODS = HOME / "docs" / "benchmark.md", HOME / "conf" / "method"
 GOOD, ONE_MACHINE, OURS = "good_links", "one_machine", "decoupled_muon"
-SEARCHED = "# Tuned in"  # begins the line by which `run_benchmark.py` marks a method's file
 NOT_RUN = "not run"
 
 
@@ -78,26 +77,17 @@ def verdict(losses: pd.Series, others: pd.Series) -> str:
     return "tie" if is_tie(one, other) else "lower" if one.mean < other.mean else "higher"
 
 
-def is_searched(method: str) -> bool:
-    """Return whether a method's file has the result of the common search."""
-    return SEARCHED in (METHODS / f"{method}.yaml").read_text()
-
-
 def loss_table(file: Path) -> str:
-    """Return the losses, except those of published methods whose outer step is not tuned."""
+    """Return each method's speed-up on good links, and its loss under each condition."""
     stored, rows = by_method(file), []
     trials = StoredRuns(tuning.RESULTS, trains=False)
     for method, its in stored.items():
-        searched = is_searched(method)
-        if not searched and not method.startswith(("decoupled", "data_parallel")):
-            continue
-        good = its[GOOD]
-        tuned = f"{len(tuning.trials_of(method, trials))} trials" if searched else "rate only"
-        row = {"method": f"`{method}`", "tuning": tuned, "rate": f"{good[RATE].max():g}"}
+        good, count = its[GOOD], len(tuning.trials_of(method, trials))
+        row = {"method": f"`{method}`", "trials": str(count), "rate": f"{good[RATE].max():g}"}
         row["speed-up"] = "" if method.startswith(ONE_MACHINE) else speed_up_cell(good)
         for condition, ours in stored[OURS].items():
             cell = loss_cell(its[condition]) if condition in its else ""
-            if cell and method != OURS and searched == is_searched(OURS):
+            if cell and method != OURS:
                 cell += f", {verdict(its[condition].validation_loss, ours.validation_loss)}"
             row[condition.replace("_", " ")] = cell
         rows.append(row)
@@ -110,7 +100,7 @@ def cost_table(file: Path) -> str:
     for method, its in stored.items():
         if not method.startswith(ONE_MACHINE):
             cells = {one.replace("_", " "): _cost_cell(its.get(one)) for one in stored[OURS]}
-            rows.append({"method": f"`{method}`", **cells, "version": its[GOOD].version.iloc[0]})
+            rows.append({"method": f"`{method}`", **cells})
     return markdown(rows)
 
 

@@ -24,7 +24,6 @@ from benchmark_tables import (
     METHODS,
     ONE_MACHINE,
     PAGE,
-    SEARCHED,
     cost_table,
     loss_table,
     write_into,
@@ -54,7 +53,7 @@ def write_tuned(file: Path, trials: Sequence[tuple[float, tuning.Point]]) -> Non
     for name, value in {**tuning.METHODS[file.stem].fixed, **best}.items():
         OmegaConf.update(config, name, value)
     head = takewhile(lambda line: line.startswith("#"), file.read_text().splitlines(keepends=True))
-    mark = f"{SEARCHED} {len(trials)} trials, of which the best had a loss of {loss:.3f}.\n"
+    mark = f"# Tuned in {len(trials)} trials, of which the best had a loss of {loss:.3f}.\n"
     file.write_text("".join([*head, OmegaConf.to_yaml(config), mark]))
 
 

@@ -14,7 +14,15 @@ from pathlib import Path
 
 import pandas as pd
 import tuning
-from benchmark_tables import HOME, PAGE, loss_cell, speed_up_cell, with_speed_up, write_into
+from benchmark_tables import (
+    HOME,
+    NOT_RUN,
+    PAGE,
+    loss_cell,
+    speed_up_cell,
+    with_speed_up,
+    write_into,
+)
 from stored_runs import StoredRuns, TimedRuns
 from study_rates import parser_of
 
@@ -27,15 +35,17 @@ MACHINES, TUNED_ON, BATCH_SIZE = (2, 4, 8, 16), 4, 8
 LEARNERS, DATA_PARALLEL = "decoupled_muon", "data_parallel_muon"
 LABELS = {LEARNERS: "learners", DATA_PARALLEL: "data-parallel"}
 COMMON = {"experiment": "benchmark", "condition": "good_links", "evaluate.points": 0}
+OPTIMIZER = "task.module.optimizer"
 
 
 def on_machines(method: str, machines: int) -> dict[str, object]:
     """Return the settings for so many machines.
 
+    Learners choose their outer step, as by default, instead of taking their method's tuned one.
     Data-parallel training is one process with the batch of all, so its all-reduce takes no time.
     """
     if method == LEARNERS:
-        return {"learners": machines}
+        return {"learners": machines, **dict.fromkeys(tuning.OUTER, "auto")}
     return {"learners": 1, "task.data.batch_size": BATCH_SIZE * machines}
 
 
@@ -80,6 +90,29 @@ def table(runs: pd.DataFrame, losses: bool = True) -> str:
     return markdown(rows)
 
 
+def leads_table(trials: StoredRuns) -> str:
+    """Return the tuning seed's loss when one setting that the search leaves alone is changed."""
+    rows: dict[str, dict[str, str]] = {}
+    for method in ("one_machine_2x", LEARNERS):
+        for _, best in tuning.trials_of(method, trials)[:1]:
+            rate = best[tuning.RATE]
+            leads = {
+                "none": {},
+                "a quarter of the weight decay": {f"{OPTIMIZER}.weight_decay": 0.025},
+                "AdamW's β₂ at 0.99": {f"+{OPTIMIZER}.beta2": 0.99},
+                "half the rate for Muon's matrices": {f"{OPTIMIZER}.muon_lr": rate / 2},
+                "half the rate for the other tensors": {
+                    f"{OPTIMIZER}.muon_lr": rate,
+                    tuning.RATE: rate / 2,
+                },
+            }
+            for name, change in leads.items():
+                loss = trials.loss({**COMMON, **tuning.TUNING, "method": method, **best, **change})
+                row = rows.setdefault(name, {"change": name})
+                row[f"`{method}`"] = NOT_RUN if loss is None else f"{loss:.3f}"
+    return markdown(list(rows.values()))
+
+
 def draw(runs: pd.DataFrame, file: Path) -> None:
     """Draw a line through the mean speed-ups, a dot for each seed, and an arrow for a bound."""
     with style.house_style():
@@ -107,8 +140,10 @@ def main() -> None:
     parser.add_argument("--publish", action="store_true", help="write the pages and the picture")
     given = parser.parse_args()
     runs = measure(given.folder, given.machines, given.seeds, trains=not given.show)
-    print(table(runs))
+    leads = leads_table(StoredRuns(given.folder / tuning.RESULTS.name, trains=not given.show))
+    print(table(runs), leads, sep="\n")
     if given.publish:
+        write_into(PAGE, leads, "leads")
         write_into(PAGE, table(runs), "speed-up")
         write_into(HOME / "README.md", table(runs, losses=False), "speed-up")
         draw(runs, RESULTS.with_name("speed_up.png"))

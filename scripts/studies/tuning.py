@@ -9,7 +9,7 @@ from pathlib import Path
 from stored_runs import Overrides, StoredRuns
 
 RESULTS = Path(__file__).resolve().parents[2] / "docs" / "results" / "tuning_runs.jsonl"
-TRIALS = 10
+TRIALS = 8
 TUNING = {"condition": "good_links", "seed": 11, "task.data.validation_half": "tune"}
 RATE, MUON_MOMENTUM = "task.module.optimizer.lr", "task.module.optimizer.muon_momentum"
 OUTER_RATE, OUTER_MOMENTUM = "algorithm.outer.lr", "algorithm.outer.momentum"
@@ -77,6 +77,7 @@ METHODS = {
     "one_machine": Method(MUON, {}),
     "one_machine_2x": Method(MUON, {}),
     "one_machine_4x": Method(MUON, {}),
+    "one_machine_8x": Method(MUON | {RATE: 0.016}, {}),
     "data_parallel_muon": Method(MUON, {}),
     "decoupled_muon": Method(MUON | OUTER, {}),
     "muloco": Method(MUON | OUTER, _SAME_H | {"algorithm.codec": "int4"}),

@@ -16,10 +16,10 @@ from benchmark_tables import by_method, cost_table, loss_table, verdict
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from run_benchmark import write_tuned
-from stored_runs import command_of
+from stored_runs import StoredRuns, command_of
 from study_heuristics import HEURISTICS, PatchedRuns
 from study_heuristics import table as heuristics_table
-from tuning import METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, search
+from tuning import METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, RESULTS, search
 
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.report.stored_rows import benchmark_file
@@ -30,7 +30,7 @@ from tests.pages import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 MEASURES = ("validation_loss", "training_seconds", "bytes", "tokens")
-ROW = {"method": "decoupled", "condition": "unequal_links", "seed": "1"}
+ROW = {"method": "decoupled", "condition": "thin_links", "seed": "1"}
 
 
 def composed(*settings):
@@ -105,6 +105,8 @@ def test_the_pages_show_the_stored_runs():
     runs = speed_up.measure(speed_up.RESULTS.parent, speed_up.MACHINES, [1, 2, 3], trains=False)
     for table in (loss_table(benchmark_file()), cost_table(benchmark_file()), speed_up.table(runs)):
         assert table in (ROOT / "docs/benchmark.md").read_text()
+    leads = speed_up.leads_table(StoredRuns(RESULTS, trains=False))
+    assert leads in (ROOT / "docs/benchmark.md").read_text()
     assert speed_up.table(runs, losses=False) in (ROOT / "README.md").read_text()
 
 
@@ -118,7 +120,7 @@ def test_a_heuristic_is_patched_out_for_its_own_runs_only(tmp_path, monkeypatch)
     monkeypatch.setattr("stored_runs.summary_of", summary_of)
     names = [name for name, removal in HEURISTICS.items() if removal.patches]
     table = heuristics_table(PatchedRuns(tmp_path / "runs.jsonl"), names, [1, 2])
-    assert table.count("| 3.000 | 4.000 | lower |") == len(names)
+    assert table.count("| 3.000 | 4.000 | +1.000 (0.000) | 2 of 2 |") == len(names)
 
 
 def measures_in(file):
