@@ -65,8 +65,8 @@ class Advice:
                 "latency",
                 f"a merged fragment reaches its learner {late:.1f} steps after the snapshot, more "
                 f"than H/5 of algorithm.sync_every={every}, and an overwrite loses those steps: "
-                f"sync_every >= {math.ceil(late / LATE_SHARE)}, algorithm.apply=auto or a faster "
-                "link would do",
+                f"sync_every >= {math.ceil(late / LATE_SHARE)} or a faster link would do. "
+                "algorithm.apply=auto helps only where most of the H steps are lost",
             )
 
     def _name_overwritten(self, member: Member, message: Applied) -> None:

@@ -411,7 +411,8 @@ def _about_learners(
     if config.algorithm.apply == "overwrite" and worst and worst.overwrite_cost > LATE_SHARE:
         said.append(
             f"learner {worst.learner} loses {worst.overwrite_cost:.0%} of its work between "
-            f"snapshot and apply: algorithm.sync_every={fitting_h} or more, or algorithm.apply=auto"
+            f"snapshot and apply: set algorithm.sync_every={fitting_h} or more. "
+            "algorithm.apply=auto helps only where most of the work is lost"
         )
     return said
 
