@@ -49,19 +49,19 @@ def read_yaml(path: str | os.PathLike[str]) -> Any:
     return parse_yaml(read_text(path), os.fspath(path))
 
 
-def read_text(path: str | os.PathLike[str]) -> str:
-    """Read a text file of at most `MAX_BYTES`, in UTF-8 or as its byte order mark says.
+def read_text(path: str | os.PathLike[str], max_bytes: int = MAX_BYTES, kind: str = "YAML") -> str:
+    """Read a text file of at most `max_bytes`, in UTF-8 or as its byte order mark says.
 
     Raises:
         ValueError: it cannot be read, is larger, or is in another encoding.
     """
     try:
         with open(path, "rb") as file:
-            data = file.read(MAX_BYTES + 1)
+            data = file.read(max_bytes + 1)
     except OSError as error:
         raise SettingError(f"{path} cannot be read: {error.strerror}.") from error
-    if len(data) > MAX_BYTES:
-        raise SettingError(f"{path} is too large; allowed: {MAX_BYTES // 2**20} MiB of YAML.")
+    if len(data) > max_bytes:
+        raise SettingError(f"{path} is too large; allowed: {max_bytes // 2**20} MiB of {kind}.")
     marked = (name for name, marks in _BYTE_ORDER_MARKS.items() if data.startswith(marks))
     encoding = next(marked, "utf-8")
     try:

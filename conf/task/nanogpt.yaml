@@ -24,7 +24,7 @@ module:
 
 data:
   _target_: dd_lightning.tasks.text.nanogpt.CharacterData
-  path: ""                       # a text file, whose last tenth is held out
+  path: ""                       # a text file of up to 32 MiB, whose last tenth is held out
   global_batch_size: 12          # sequences in a step of all learners together
   sequence_length: 64            # characters
   vocabulary: 65                 # the most different characters

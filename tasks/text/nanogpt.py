@@ -25,6 +25,7 @@ from .settings import GPTConfig
 INITIAL_STD = 0.02
 RESIDUAL_OUTPUTS = ("attention.output", "mlp.2")
 VALIDATION_BATCH_SIZE = 64
+MAX_TEXT_BYTES = 2**25  # every learner holds the whole text, at eight bytes a character
 
 
 class NanoGPTModule(GPTModule):
@@ -70,7 +71,7 @@ class CharacterData(pl.LightningDataModule):
                 f"task.data.global_batch_size is {global_batch_size}; allowed: a multiple of the "
                 f"{num_data_slots} learners."
             )
-        text = read_text(Path(path)).replace("\r\n", "\n")
+        text = read_text(path, MAX_TEXT_BYTES, "text").replace("\r\n", "\n")
         numbers = {character: number for number, character in enumerate(sorted(set(text)))}
         if len(numbers) > vocabulary or len(text) <= 10 * sequence_length:
             raise SettingError(

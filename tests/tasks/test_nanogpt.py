@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 
 import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
 from dd_lightning.lab.launch import build_module, check_settings
-from dd_lightning.tasks.text.nanogpt import CharacterData
+from dd_lightning.tasks.text.nanogpt import MAX_TEXT_BYTES, CharacterData
 from tests.simulated_runs import Silent, prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
@@ -44,6 +45,18 @@ def test_learners_share_the_batch_and_never_see_the_last_tenth(text):
 def test_what_does_not_fit_is_refused(text, given, message):
     with pytest.raises(ValueError, match=message):
         CharacterData(**{"path": text, "sequence_length": 5} | given)
+
+
+def test_a_text_of_the_recipes_length_is_read_whole(tmp_path):
+    (tmp_path / "input.txt").write_text("a" * 1_115_394)
+    data = CharacterData(str(tmp_path / "input.txt"))
+    assert len(data.train_dataloader().dataset) == 1_003_854 - 64
+
+
+def test_a_text_past_the_limit_is_refused(text):
+    os.truncate(text, MAX_TEXT_BYTES + 1)
+    with pytest.raises(ValueError, match="too large; allowed: 32 MiB of text"):
+        CharacterData(text)
 
 
 def test_the_experiment_has_the_recipes_size_and_takes_its_steps(text, tmp_path):

@@ -62,7 +62,7 @@ def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyR
 
 def read_rows(file: Path, plan: StudyPlan) -> list[StudyRun]:
     """Return a run for each row. The columns between `run` and `seed` are what was swept."""
-    reader = csv.DictReader(io.StringIO(read_text(file)), restval="")
+    reader = csv.DictReader(io.StringIO(read_text(file, kind="CSV")), restval="")
     columns = list(reader.fieldnames or ())
     wrong = f"study.stored is {str(file)!r}; allowed: a study_runs.csv as `report` writes it"
     if columns[:1] != ["run"] or SEED not in columns:
