@@ -43,10 +43,11 @@ def replacement_remark(own: dict[str, Tensor], loaded: dict[str, Tensor]) -> Rem
         if (after := loaded.get(name)) is None or after.shape != before.shape:
             continue
         small, large = sorted([float(before.norm()), float(after.norm())])
-        if (after - before).norm() > ROUNDING * large:
+        if (distance := (after - before).norm()) > ROUNDING * large:
             replaced.append(name)
             rescaled += [name] * (len(before) >= SAMPLE and large > OTHER_SCALE * small)
-        else:  # constants, such as a norm's ones, are equal under any seed
+        elif distance <= ROUNDING * (before - before.mean()).norm():
+            # Values near a constant, such as a norm's ones, are alike under any seed.
             has_equal |= len(before.unique()) >= SAMPLE // 4
     if names := replaced if has_equal else rescaled:
         text = PARTLY.format(names=some_names(names))
