@@ -17,6 +17,12 @@ EXTRAS = {  # the names under which an extra's packages are imported
     "loggers": "tensorboard wandb",
     "ray": "ray",
 }
+SWEEP_CHOICES = (  # what the plugins of the extra `sweep` add to Hydra's groups
+    "hydra/launcher/joblib",
+    "hydra/launcher/submitit_local",
+    "hydra/launcher/submitit_slurm",
+    "hydra/sweeper/optuna",
+)
 
 
 def how_to_install(module: str) -> str | None:

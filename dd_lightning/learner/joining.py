@@ -74,8 +74,10 @@ class Joining:
             if isinstance(error, ConnectionError) and run_id and run_id in str(error):
                 raise CannotTakePart(
                     f"{error}. Its checkpoint is of run {run_id}: to take part in another one, "
-                    "load the weights alone (without ckpt_path, resume_from_checkpoint or "
-                    "load_state_dict of the learner), or join the run it is of."
+                    "move the old checkpoints away, or load the weights alone (without ckpt_path, "
+                    "resume_from_checkpoint or load_state_dict of the learner). To continue a run "
+                    "of `run` or `launch`: dd-lightning launch hydra.run.dir=ITS_FOLDER "
+                    "launcher.resume=last"
                 ) from error
             raise
         return session

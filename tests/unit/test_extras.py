@@ -5,9 +5,14 @@ import sys
 import tomllib
 
 import pytest
+from hydra import compose, initialize_config_module
+from hydra.core.config_store import ConfigStore
+from hydra.core.plugins import Plugins
+from hydra.errors import MissingConfigException
 
 from dd_lightning import cli
 from dd_lightning.extras import EXTRAS, how_to_install, missing_extra
+from dd_lightning.lab.launch.refusals import one_line
 from tests.pages import PAGES, ROOT
 
 pytestmark = pytest.mark.unit
@@ -49,6 +54,22 @@ def test_a_command_says_it_in_one_line(monkeypatch, capsys, tmp_path):
     assert cli.main(["needy"]) == 2
     told = "the package pandas is missing; do: pip install 'dd-lightning[kit]'\n"
     assert capsys.readouterr().err == told
+
+
+@pytest.mark.parametrize(
+    "choice", ["experiment=benchmark", "hydra/launcher=submitit_slurm", "hydra/sweeper=optuna"]
+)
+def test_a_missing_plugin_of_hydra_names_its_extra(monkeypatch, choice):
+    Plugins.instance()  # registers the choices of all that are installed
+    groups = ConfigStore.instance().repo["hydra"]
+    for group in ("launcher", "sweeper"):
+        monkeypatch.setitem(groups, group, {"basic.yaml": groups[group]["basic.yaml"]})
+    with (
+        initialize_config_module("dd_lightning.conf", version_base="1.3"),
+        pytest.raises(MissingConfigException) as refused,
+    ):
+        compose("config", [choice])
+    assert one_line(refused.value).endswith("pip install 'dd-lightning[sweep]'")
 
 
 def test_causes_are_followed_and_other_imports_keep_their_traceback():

@@ -110,6 +110,15 @@ def test_the_last_lines(tmp_path):
     assert shlex.split(command)[2:] == ["dd-lightning", "export", str(folder), "--format", "hf"]
 
 
+def test_the_advised_export_of_a_script_needs_no_missing_package(tmp_path, monkeypatch):
+    (tmp_path / "syncer").mkdir()
+    (tmp_path / "syncer" / "step-1-9.ckpt").touch()
+    (tmp_path / "summary.json").write_text('{"task": "script"}')
+    assert result_lines(tmp_path)[-1].endswith("--format safetensors")
+    monkeypatch.setitem(sys.modules, "safetensors", None)
+    assert result_lines(tmp_path)[-1].endswith("--format state_dict")
+
+
 @pytest.mark.parametrize(
     ("words", "said"),
     [

@@ -220,7 +220,7 @@ def _step_s(values: dict[str, Any]) -> float:
 def _show(
     found: Estimate, parameters: int, step_s: float, steps: int, goodput: float | None
 ) -> None:
-    run = "without end" if steps == ENDLESS else f"of {steps} steps"
+    run = "without end, in steps" if steps == ENDLESS else f"of {steps} steps"
     print(
         f"{parameters:,} parameters, {len(found.learners)} learners, a run {run} of {step_s:g} s: "
         f"effective H {found.effective_h:.1f} ({found.steady_h:.1f} without start and end), "

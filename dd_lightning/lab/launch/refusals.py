@@ -16,6 +16,7 @@ from omegaconf.errors import (
 )
 
 from dd_lightning.errors import SettingError
+from dd_lightning.extras import SWEEP_CHOICES
 from dd_lightning.lab.launch.command_line import quoted_twice
 from dd_lightning.lab.network.profiles import LINK_SETTINGS, WanProfile
 from dd_lightning.lab.report.stored_settings import flatten
@@ -53,6 +54,8 @@ def check_headers(config: DictConfig, choices: dict[str, Any]) -> None:
 
 def one_line(error: BaseException) -> str:
     """Describe the error in one line: the setting, its value and what is allowed, if known."""
+    if isinstance(error, MissingConfigException) and error.missing_cfg_file in SWEEP_CHOICES:
+        return f"{error.missing_cfg_file} is missing; do: pip install 'dd-lightning[sweep]'"
     if isinstance(error, MissingConfigException) and error.options is not None:
         group, _, given = (error.missing_cfg_file or "").rpartition("/")
         hint = did_you_mean(given, map(str, error.options), f"{group}=")

@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from functools import cached_property
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Self
 
@@ -70,6 +71,8 @@ def result_lines(folder: Path) -> list[str]:
         lines += [f"{which} validation loss: {loss['validation']:.4f}{began}"]
     if any((folder / "syncer").glob("*.ckpt")):
         kind = EXPORT_FORMATS.get(summary.get("task", ""))
+        if kind == "safetensors" and not find_spec(kind):  # `run` needs no extra
+            kind = "state_dict"
         words = ["dd-lightning", "export", str(folder), *(["--format", kind] if kind else [])]
         lines += [f"the model: {shlex.join(words)}"]
     return lines
