@@ -1,5 +1,5 @@
 # @package _global_
-# Decoupled DiLoCo with its paper's settings.
+# Decoupled DiLoCo with its paper's rules and a tuned outer step.
 defaults:
 - override /algorithm: paper
 mode: simulate
