@@ -76,25 +76,27 @@ LIBRARY := tests/conformance $(wildcard tests/algorithm tests/learner tests/sync
 TASKS := $(wildcard tests/tasks tests/gpu/test_older_and_newer_torch.py) \
 	$(foreach name,chat head_loss pretraining streaming text vision, \
 	$(wildcard tests/unit/test_$(name)*.py))
+NEEDS_DATASETS := tests/learner/test_splits.py::test_only_another_split_leaks
 # tests of what came with Lightning 2.6: WeightAveraging, and `weights_only`
 NEWER := weight_averaging or averaged_end or no_plain_values
 FLOORS_INSTALL := $(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST)
 FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
 	--hypothesis-profile=quick -m "not slow" -k "not ($(NEWER))"
 
+# The newest transformers would bring the package `kernels`, beside which version 5.0 loads no model.
 $(FLOORS)/.installed: pyproject.toml
 	$(MAKE) environment VENV=$(FLOORS)
-	$(FLOORS_INSTALL) --editable '.[kit,vision,data,text,hf,clip,metrics]' \
-		hypothesis 'jsonargparse[signatures]' jsonschema psutil pytest pytest-timeout tensorboard
+	$(FLOORS_INSTALL) --editable '.[test,sweep]' transformers==5.0.0 \
+		'jsonargparse[signatures]' tensorboard
 	touch $@
 
 # The tasks need transformers 5, and datasets 5 cannot be installed beside transformers 4.
 test-floors: $(FLOORS)/.installed
 	$(FLOORS)/bin/python -m pip uninstall --quiet --yes datasets
 	$(FLOORS_INSTALL) transformers==4.57.1
-	$(FLOORS_PYTEST) $(LIBRARY)
+	$(FLOORS_PYTEST) $(LIBRARY) --deselect $(NEEDS_DATASETS)
 	$(FLOORS_INSTALL) transformers==5.0.0 'datasets>=5'
-	$(FLOORS_PYTEST) $(TASKS)
+	$(FLOORS_PYTEST) $(TASKS) $(NEEDS_DATASETS)
 
 # --- Installing ---
 
