@@ -19,4 +19,4 @@ hydra:
   sweeper:
     params:
       arm: alone,decoupled
-      task.module.optimizer.lr: 0.001,0.002,0.004,0.008
+      task.module.optimizer.lr: 0.001,0.002,0.004,0.008,0.016
