@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hydra._internal.sources_registry import SourcesRegistry
 from hydra.core.plugins import Plugins
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests import suites
 
@@ -21,7 +21,11 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job
 for folder in ("benchmarks", "studies", ""):
     sys.path.append(str(Path(__file__).parents[1] / "scripts" / folder))
 os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Ray stays on loopback; read at its import
-settings.register_profile("quick", max_examples=20)  # of `make test`, for what is expensive
+# By default Hypothesis fails an example that takes 200 ms, which depends on the machine's load.
+UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("untimed", UNTIMED)
+settings.register_profile("quick", UNTIMED, max_examples=20)  # `make test`, for what is expensive
+settings.load_profile("untimed")
 
 
 def pytest_addoption(parser) -> None:
