@@ -407,3 +407,29 @@ def test_an_address_that_cannot_be_bound_is_named(host: str) -> None:
             server.close()
 
     run(scenario())
+
+
+def test_first_bytes_wait_for_the_dial_where_asyncio_ignores_an_early_pause(monkeypatch) -> None:
+    def as_in_python_3_11_2(transport, fd, callback, *args):
+        if not transport.is_closing():
+            transport._loop._add_reader(fd, callback, *args)
+
+    name = "asyncio.selector_events._SelectorTransport._add_reader"
+    monkeypatch.setattr(name, as_in_python_3_11_2)
+
+    async def repeat(reader, writer):
+        writer.write(await reader.read(5))
+
+    async def ask():
+        async with shaped(profile(), repeat) as (_, port):
+            began = now()
+            reader, writer = await asyncio.open_connection("127.0.1.1", port)
+            writer.write(b"first")
+            try:
+                assert await asyncio.wait_for(reader.read(), 5) == b"first"
+                round_trips = (now() - began) / 0.08
+                assert round_trips > 1.9  # one for the dial, and one for the request
+            finally:
+                await hang_up(writer)
+
+    run(ask())
