@@ -12,6 +12,8 @@ archive `releases/NAME.PART.tar.xz` of runs, most of them interrupted. Their key
 - thin: `thin/` is `dd-lightning run wide.py`, where learner 1 has a thin link.
 - shards: `shards/` has two syncers, with the learners `c/` and `d/` and a cut.
 - study: `study/` is a finished study of good and thin links, and `study.json` is its report.
+- shared: `shared/` is a syncer with a compressed tape, whose learners both save into `saved/`.
+- late: `late/` is a finished simulated run whose merges came back several steps late.
 """
 
 import contextlib
@@ -35,6 +37,7 @@ import surface
 import torch
 
 from dd_lightning.cli import main as command_line
+from dd_lightning.records import read_tape
 from dd_lightning.syncer.history import read_history
 
 HERE = Path(__file__).resolve().parent
@@ -65,6 +68,15 @@ simulate.parameters=1e8 simulate.step_s=0.5 simulate.syncer_cores=64 evaluate.po
 network.links.default.loss=0 network.links.default.up_mbit_s=1e4
 network.links.default.down_mbit_s=1e4 +network.links.home_1-cloud.up_mbit_s=40,10000
 +network.links.home_1-cloud.down_mbit_s=80 study.x_label=uplink seed=1,2"""
+SHARED = """syncer --run-dir shared learners=2 max_steps=120 algorithm.fragments=2
+algorithm.sync_every=8 algorithm.min_learners=2 checkpoint_every_s=1"""
+WITH_SMALL_PARTS = """import sys, dd_lightning.cli
+from dd_lightning.records import follower, running_summary, tape
+tape.PART_BYTES = tape.RECENT_BYTES = follower.LEAST_SAVED_BYTES = 2000
+running_summary.EVERY_S = 1
+sys.exit(dd_lightning.cli.main(sys.argv[1:]))"""
+LATE = f"""launch {TINY} hydra.run.dir=late mode=simulate algorithm=auto trainer.max_steps=64
+simulate.step_s=0.1 network=lan network.links.lan-lan.rtt_ms=400"""
 WAIT_S = 300
 
 
@@ -200,6 +212,33 @@ def record_study():
     shutil.rmtree("data")  # the part `kit` has the same
 
 
+def record_shared():
+    command = [sys.executable, "-c", WITH_SMALL_PARTS, *SHARED.split()]
+    syncer = subprocess.Popen(command, stdout=subprocess.PIPE)
+    address, processes = json.loads(syncer.stdout.readline())["listening"], [syncer]
+    try:
+        for name in "ef":
+            given = os.environ | {"DD_SYNCER": address, "DD_LEARNER": name}
+            command = [sys.executable, "train.py", "saved", "0.3"]
+            processes.append(subprocess.Popen(command, env=given))
+        deadline, wanted = time.monotonic() + WAIT_S, ("saved/**/last.ckpt", "shared/*.parts/*.gz")
+        while not all(len(list(Path().glob(pattern))) >= 2 for pattern in wanted):
+            assert time.monotonic() < deadline and all(one.poll() is None for one in processes)
+            time.sleep(0.05)
+        time.sleep(3)  # for a checkpoint after the compression
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+    Path("shared.json").write_text(json.dumps(list(read_tape(Path("shared/tape.jsonl")))))
+
+
+def record_late():
+    write_text()
+    subprocess.run([*CLI, *LATE.split()], check=True, timeout=WAIT_S)
+    shutil.rmtree("data")  # the part `kit` has the same
+
+
 def first_batch():
     """What the release reads first from its prepared data."""
     import yaml
@@ -215,7 +254,7 @@ def is_spare_checkpoint(path):
     """Whether it belongs to a finished job, or is not a learner's newest. Such files are large."""
     if path.parent.name == "checkpoints":
         return path.resolve() != path.with_name("last.ckpt").resolve()
-    return path.parts[0] in ("sweep", "study") and path.suffix == ".ckpt"
+    return path.parts[0] in ("sweep", "study", "late") and path.suffix == ".ckpt"
 
 
 def keep(member):
@@ -254,13 +293,15 @@ PARTS = {
     "thin": record_thin,
     "shards": record_shards,
     "study": record_study,
+    "shared": record_shared,
+    "late": record_late,
 }
 
 
 def main(name, *parts):
     os.environ["OMP_NUM_THREADS"] = "1"
     commands = {"kit": KIT, "own": OWN, "mixed": MIXED, "sites": SITES, "sweep": SWEEP}
-    commands |= {"thin": THIN, "shards": SHARDS, "study": STUDY}
+    commands |= {"thin": THIN, "shards": SHARDS, "study": STUDY, "shared": SHARED, "late": LATE}
     recorded = {"commands": {key: text.split() for key, text in commands.items()}}
     recorded |= surface.describe()  # before the runs: it imports what `call` needs
     (HERE / "releases" / f"{name}.json").write_text(json.dumps(recorded, indent=1) + "\n")

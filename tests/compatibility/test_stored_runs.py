@@ -40,7 +40,9 @@ def releases_with(command):
     return pytest.mark.parametrize("release", names, indirect=True)
 
 
-since_0_2, since_0_3, since_0_4 = map(releases_with, ("mixed", "sites", "thin"))
+since_0_2, since_0_3, since_0_4, since_0_5 = map(
+    releases_with, ("mixed", "sites", "thin", "shared")
+)
 
 
 @pytest.fixture(
@@ -367,3 +369,42 @@ def test_a_tape_with_thin_links_is_replayed(release):
         pytest.skip("this torch or processor rounds otherwise than the one that wrote the tape")
     assert {(one["up_bits"], one["down_bits"]) for one in events("study/0", "link")} == {(1, 2)}
     assert main(["replay", "study/0"]) == 0
+
+
+@since_0_5
+@pytest.mark.filterwarnings("ignore")  # those of the run
+def test_a_tape_with_late_merges_is_replayed(release):
+    if surface.rounding() != release["rounding"]:
+        pytest.skip("this torch or processor rounds otherwise than the one that wrote the tape")
+    assert any(one["tokens"] % 32 for one in events("late", "lost")), "half a step's tokens: mixed"
+    assert main(["replay", "late"]) == 0
+
+
+@since_0_5
+def test_a_compressed_tape_is_read_as_then(release):
+    assert len(list(Path("shared/tape.jsonl.parts").iterdir())) >= 2
+    then = json.loads(Path("shared.json").read_text())
+    assert within(then, list(read_tape(Path("shared/tape.jsonl"))))
+
+
+@since_0_5
+def test_copies_that_shared_a_folder_resume(release, start):
+    def saved():
+        files = Path("saved").glob("**/last.ckpt")
+        return {file: torch.load(file, weights_only=True) for file in files}
+
+    then, saved_then = state_of("shared"), saved()
+    syncer = start("dd_lightning.cli", *release["commands"]["shared"], "--resume")
+    address = json.loads(syncer.stdout.readline())["listening"]
+    script = (*ONE_OF_TWO, "saved", "0.03", "saved/last.ckpt")
+    learners = [start(*script, DD_LEARNER=name, DD_SYNCER=address) for name in "ef"]
+    assert [one.wait(WAIT_S) for one in (*learners, syncer)] == [0] * 3, Path("errors").read_text()
+    assert_went_on("shared", {"e", "f"})
+    assert_keeps_its_fields(then, state_of("shared"))
+    assert len(saved_then) == 2 and saved().keys() == saved_then.keys()
+    for file, now in saved().items():
+        before = saved_then[file]
+        assert now["global_step"] > before["global_step"]
+        assert before["decoupled_diloco"].keys() <= now["decoupled_diloco"].keys()
+        assert now["decoupled_diloco"]["learner"] == before["decoupled_diloco"]["learner"]
+    assert len({one["rule"].split()[0] for one in events("shared", "merge")}) == 1, "another rule"
