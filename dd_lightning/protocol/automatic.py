@@ -9,6 +9,11 @@ from typing import Any
 LR, MOMENTUM = "outer.lr", "outer.momentum"
 NAMES = ("fragments", "sync_every", LR, MOMENTUM)  # settings below `algorithm` that may be `auto`
 SHORT_RUN_STEPS = 720  # 30 merges of each fragment, at H = 24
+FRAGMENTS = 12  # of a short run; their number is always a multiple, so that syncers share them well
+MOST_LOAD = 1.1  # of the largest balanced fragment, beside their mean
+MOST_OF_DEVICE = 1 / 32  # of a GPU's memory: what one fragment may take there, as float32
+DEFAULT_GPU_MEMORY_BYTES = 80e9
+SMALL_GPU_BYTES = 8e9  # a model whose fragments fit there is decided without asking for the GPU
 MOST_MOMENTUM = 0.9  # the papers'
 HALF_MOMENTUM_MERGES = 42
 ASSUMED_MERGES = 60  # of each fragment, where the run's length is unknown
@@ -33,16 +38,35 @@ def gain_for(momentum: float, learners: float) -> float:
     return 1 + 2 * (1 - 1 / math.sqrt(learners)) * momentum**2
 
 
+def most_elements(gpu_memory: float) -> int:
+    """Return the size of the largest fragment that a GPU of so many bytes copies in one piece."""
+    return int(MOST_OF_DEVICE * gpu_memory / 4)
+
+
+def fragments_for(steps: int | None, parameters: float, gpu_memory: float) -> int:
+    """Return a run's fragments: more if it is long, and so many that the largest fits the GPU."""
+    least = 1 if steps is None or steps < SHORT_RUN_STEPS else 2
+    needed = MOST_LOAD * parameters / most_elements(gpu_memory)
+    return FRAGMENTS * max(least, math.ceil(needed / FRAGMENTS))
+
+
 def decide(
-    algorithm: Mapping[str, Any], names: Collection[str], steps: int | None, learners: int | None
+    algorithm: Mapping[str, Any],
+    names: Collection[str],
+    steps: int | None,
+    learners: int | None,
+    parameters: float = 0,
+    gpu_memory: float = DEFAULT_GPU_MEMORY_BYTES,
 ) -> dict[str, Any]:
     """Return values for the settings in `names`, which suit the other settings of `algorithm`.
 
     Args:
         steps: the steps of each learner, or None if unknown.
         learners: the planned number of learners, or None if unknown.
+        parameters: how many the model trains, or 0 if unknown.
+        gpu_memory: the bytes of the smallest GPU.
     """
-    size = 12 if steps is None or steps < SHORT_RUN_STEPS else 24
+    size = fragments_for(steps, parameters if "fragments" in names else 0, gpu_memory)
     sync_every = size if "sync_every" in names else algorithm["sync_every"]
     learners = learners or ASSUMED_LEARNERS
     outer = algorithm["outer"]

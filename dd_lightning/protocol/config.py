@@ -25,6 +25,7 @@ from dd_lightning.algorithm import (
 )
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol import automatic
+from dd_lightning.protocol.messages import Join
 from dd_lightning.protocol.read_settings import read_struct
 
 AUTO = "auto"  # a preset, and a value of each setting that it leaves open
@@ -35,7 +36,7 @@ _SYNCHRONOUS["clock"] = "own"  # they keep in step by waiting
 _DILOCO = _SYNCHRONOUS | {"fragments": 1, "overlap": 0, "codec": "none"}
 _NO_OUTER_STEP = {"outer": {"lr": 1.0, "momentum": 0.0}}
 PRESETS: dict[str, dict[str, Any]] = {
-    # follows the run's length and its learners (`automatic.py`): what commands choose
+    # follows the run's length, its model and its learners (`automatic.py`): what commands choose
     AUTO: {
         "fragments": AUTO,
         "sync_every": AUTO,
@@ -85,6 +86,7 @@ LEAST_SILENCE_S = 1.0
 MOST_LEARNERS = 10_000
 MOST_FRAGMENTS = 10_000
 MOST_MERGE_THREADS = 1024
+GPU_MEMORY_GB = (1, 10_000)  # the least and the most
 LEAST_CHECKPOINT_S = 30.0  # checkpoint_every_s=auto, for a small model
 MOST_COUNT = 2**63 - 1  # of steps and tokens: what a message can carry
 STAY_UNTIL_STOPPED_S = 7 * 86400.0  # timeouts.stay where a launcher ends the syncer
@@ -335,6 +337,8 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     max_message_mib: int | None = None  # deprecated, without effect: any size travels
     planned: tuple[str, ...] = ()  # names of the planned learners, to say who is missing
     stands_for: int | None = None  # simulated runs: parameters of the large model that is charged
+    # GB of the run's smallest GPU, which algorithm.fragments=auto suits; None: the first learner's
+    gpu_memory_gb: float | None = None
 
     def __post_init__(self) -> None:
         algorithm = self.algorithm
@@ -353,6 +357,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         for name in ("checkpoint_history", "mirror_every_s", "reserved_cores"):
             if not (getattr(self, name) or 0) >= 0:
                 _fail(name, getattr(self, name), "0 or more")
+        least_gb, most_gb = GPU_MEMORY_GB
+        if self.gpu_memory_gb is not None and not least_gb <= self.gpu_memory_gb <= most_gb:
+            _fail("gpu_memory_gb", self.gpu_memory_gb, f"{least_gb} to {most_gb:,}, or null")
         index, count = self.part
         if index >= count:
             _fail("shard", self.shard, "K/N with K from 0 to N - 1, as 0/3, 1/3 and 2/3")
@@ -384,10 +391,29 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         if self.min_learners > most:
             _fail("algorithm.min_learners", self.min_learners, f"1 to {most} (the learners)")
 
-    def for_steps(self, steps: int | None) -> SyncerConfig:
-        """With the settings that are still open, for learners of so many steps (None: unknown)."""
-        algorithm = msgspec.structs.asdict(self.algorithm)
-        return self._decided(automatic.decide(algorithm, self.undecided, steps, self.learners))
+    def for_steps(self, steps: int | None, parameters: float = 0) -> SyncerConfig:
+        """With the settings that are still open, for learners of so many steps (None: unknown) and
+        so many trained parameters. `max_steps` and `stands_for` come first."""
+        values = automatic.decide(
+            msgspec.structs.asdict(self.algorithm),
+            self.undecided,
+            self.max_steps or steps,
+            self.learners,
+            self.stands_for or parameters,
+            self.gpu_memory,
+        )
+        return self._decided(values)
+
+    def for_join(self, join: Join) -> SyncerConfig:
+        """With the settings that are still open, for a run that begins with this learner."""
+        config, (least, most) = self, GPU_MEMORY_GB
+        if "fragments" in self.undecided and self.gpu_memory_gb is None:
+            # One that has been in the run knows the GPU that the run was decided for.
+            said = join.config.get("gpu_memory_gb") if join.config else join.gpu_memory_gb
+            if isinstance(said, int | float) and least <= said <= most:
+                config = msgspec.structs.replace(self, gpu_memory_gb=float(said))
+        trained = sum(math.prod(one.shape) for one in join.tensors if one.is_trained)
+        return config.for_steps(join.max_steps, trained)
 
     def as_before(self, config: Mapping[str, Any]) -> SyncerConfig:
         """With what an earlier start of the run has chosen; `config`: its `to_dict`. Raises
@@ -396,7 +422,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         found = self._decided({name: automatic.value_of(before, name) for name in self.undecided})
         clock = config["algorithm"].get("clock", "own")  # the only one before 0.3.0
         found = msgspec.structs.replace(
-            found, algorithm=msgspec.structs.replace(found.algorithm, clock=clock)
+            found,
+            algorithm=msgspec.structs.replace(found.algorithm, clock=clock),
+            gpu_memory_gb=self.gpu_memory_gb or config.get("gpu_memory_gb"),
         )
         for name in ("average_tensors", "merge", "codec"):  # these stay as they were
             if getattr(found.algorithm, name) == AUTO:
@@ -422,12 +450,19 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         if steps is not None:
             merges = steps / algorithm.sync_every
             reason = f"{steps} steps, or about {merges:.0f} merges of each part of the model"
+        if self.gpu_memory_gb:
+            reason += f", GPUs of {self.gpu_memory_gb:.0f} GB"
         reason += f", and learners={self.learners or 'unknown'}"
         return (
             f"settings chosen for {reason}: algorithm.fragments={algorithm.fragments}, "
             f"algorithm.sync_every={algorithm.sync_every}, algorithm.outer={algorithm.outer}"
             + (", adaptive merges" if algorithm.merge == AUTO else "")
         )
+
+    @property
+    def gpu_memory(self) -> float:
+        """`gpu_memory_gb` in bytes, or the size that is assumed without it."""
+        return 1e9 * (self.gpu_memory_gb or 0) or automatic.DEFAULT_GPU_MEMORY_BYTES
 
     @property
     def threads(self) -> int:
@@ -515,7 +550,11 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             placeholders = automatic.decide(algorithm, automatic.NAMES, None, None)
             algorithm = automatic.with_values(algorithm, {one: placeholders[one] for one in names})
         config = read_struct(cls, values | {"algorithm": algorithm})
-        return config if config.max_steps is None else config.for_steps(config.max_steps)
+        if config.max_steps is None:
+            return config
+        # The values are those of a small model, until the first learner has shown its own.
+        still_open = config.undecided if "fragments" in config.undecided else ()
+        return msgspec.structs.replace(config.for_steps(config.max_steps), undecided=still_open)
 
 
 def _mapping(name: str, value: Any, example: str) -> dict[str, Any]:

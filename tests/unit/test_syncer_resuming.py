@@ -22,6 +22,7 @@ def ran(folder: Path, config: dict, given: dict | None = None) -> list[str]:
     """The folder of a run with these settings; the arguments that resume it."""
     RunLock(folder / "syncer").release()
     Started("r", 0.0, given or {}).write(folder / "syncer")
+    config = config | {"undecided": ()} if "undecided" in config else config  # a learner has joined
     torch.save({STATE_KEY: {"core": {"config": config}}}, folder / "syncer" / "step-1-5.ckpt")
     (folder / "tape.jsonl").touch()
     return ["--run-dir", str(folder), "--resume"]
@@ -71,7 +72,7 @@ def test_a_refused_resume_changes_nothing_on_disk(tmp_path, capsys, wrong) -> No
 
 
 def test_a_refused_setting_that_an_older_release_has_stored_blocks_nothing(tmp_path) -> None:
-    config = load_config(None, OWN)
+    config = load_config(None, OWN).for_steps(None)
     resume = ran(tmp_path, config.to_dict(), {"algorithm": {"sync_every": 48}})
     assert parse(resume).config == config
 

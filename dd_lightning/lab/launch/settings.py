@@ -45,11 +45,13 @@ from dd_lightning.lab.launch.syncer_settings import syncer_config, with_stored_k
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report import DEFAULT, StudyPlan, check_objective
 from dd_lightning.protocol import (
+    AUTO,
     PRESETS,
     STAY_UNTIL_STOPPED_S,
     AlgorithmConfig,
     SyncerConfig,
     Timeouts,
+    automatic,
     check_keys,
     read_struct,
 )
@@ -535,6 +537,7 @@ class Settings:
         values: the resolved configuration as plain values, for tasks and for `config.yaml`.
         experiment: the same, typed.
         syncer, network, faults: what `algorithm` and `timeouts`, `network`, `chaos` mean.
+        by_size: the settings of `algorithm` that `auto` has chosen for a task as for a small model.
     """
 
     values: dict[str, Any]
@@ -542,6 +545,26 @@ class Settings:
     syncer: SyncerConfig
     network: WanProfile
     faults: FaultPlan
+    by_size: tuple[str, ...] = ()
+
+    def for_model(self, parameters: float) -> Settings:
+        """Return the settings for so many trained parameters (0: unknown).
+
+        If the fragments may depend on the GPU, `by_size` is left open until a learner joins.
+        """
+        syncer, smallest = self.syncer, min(self.syncer.gpu_memory, automatic.SMALL_GPU_BYTES)
+        needed = automatic.fragments_for(syncer.max_steps, parameters, smallest)
+        if not self.by_size or (parameters and needed == syncer.algorithm.fragments):
+            return self
+        open_values = dict.fromkeys(self.by_size, AUTO)
+        algorithm = automatic.with_values(self.values["algorithm"], open_values)
+        values = self.values | {"algorithm": algorithm}
+        syncer = replace(syncer, undecided=self.by_size)
+        return dataclasses.replace(self, values=values, syncer=syncer, by_size=())
+
+    def syncer_for(self, parameters: float) -> SyncerConfig:
+        """Return the settings that the syncer will choose for so many trained parameters."""
+        return self.for_model(parameters).syncer.for_steps(None, parameters)
 
     @property
     def launcher(self) -> Launcher:
@@ -638,6 +661,10 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         proxied=network.needs_proxy or faults.needs_proxy,
     )
     syncer.algorithm.check_names()
+    by_size: tuple[str, ...] = ()
+    if syncer.max_steps and not experiment.is_script:  # `config.yaml` gets numbers, for a replay
+        stands_for = experiment.simulate.parameters if experiment.mode == "simulate" else None
+        by_size, syncer = syncer.undecided, syncer.for_steps(None, stands_for or 0)
     if experiment.syncers > (fragments := syncer.algorithm.fragments):
         allowed = f"at most algorithm.fragments = {fragments}, since each merges whole fragments"
         raise refuse("syncers", experiment.syncers, allowed)
@@ -645,7 +672,7 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         syncer = replace(syncer, checkpoint_every_s=syncer.least_checkpoint_s)
     if not is_baseline:
         values["algorithm"] = _as_decided(values["algorithm"], syncer)
-    settings = Settings(values, experiment, syncer, network, faults)
+    settings = Settings(values, experiment, syncer, network, faults, by_size)
     if own := _own_timeouts(settings):
         values["timeouts"] = {**(values["timeouts"] or {}), **own}
         syncer = replace(syncer, timeouts=replace(syncer.timeouts, **own))

@@ -186,6 +186,9 @@ class ProcessStarter:
         if code:
             raise ChildFailed(child)
         self.parameters = child.said(PARAMETERS) or None
+        sized = self._settings.for_model(self.parameters or 0)
+        if sized is not self._settings and sized.resume is None:
+            write_configs(sized, self._folder)
 
     def _deal_gpus(self) -> None:
         """Give out the GPUs that torch finds, and say who has which."""

@@ -20,7 +20,7 @@ def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
     """Return `launcher.syncer`, with the model's cores and memory where the user names none."""
     launcher, parameters = settings.launcher, settings.launcher.parameters or 0
     given = {str(name).replace("-", "_"): one for name, one in (launcher.syncer or {}).items()}
-    request = request_for(settings.syncer, parameters, settings.experiment.syncers)
+    request = request_for(settings.syncer_for(parameters), parameters, settings.experiment.syncers)
     memory = request.memory_bytes
     if index == 0 and not settings.experiment.is_script:
         memory += EVALUATOR_BYTES_A_PARAMETER * parameters

@@ -200,8 +200,8 @@ def main() -> int:
     try:
         experiment = read_struct(Experiment, values)
         data = check_task(values, experiment.num_data_slots)
-        if experiment.launcher.is_cluster and experiment.launcher.parameters is None:
-            print(json.dumps({PARAMETERS: count_parameters(values)}), flush=True)
+        parameters = experiment.launcher.parameters or count_parameters(values)
+        print(json.dumps({PARAMETERS: parameters}), flush=True)
         if AFTER_STDIN in sys.argv:
             sys.stdin.read()
         prepare_task(values, data, Path(sys.argv[1]).parent)

@@ -42,6 +42,7 @@ FIELDS = {
     "insecure": True,
     "advertise": "localhost",
     "run_id": "mine",
+    "gpu_memory_gb": 40.0,
 }
 REMEDIES = {
     "algorithm.outer.lr": 0.123,
