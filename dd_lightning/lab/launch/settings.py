@@ -108,6 +108,7 @@ class Launcher(Struct, frozen=True, kw_only=True):
     restart_after_s: Seconds  # from the death of a process to its next start
     resume: str | None = None  # last, or the id of a cut
     mirror: str | None = None  # the syncer's --mirror
+    recovery_key: str | None = None  # the file that opens the mirror's copy of settings and keys
     metrics: str | None = None  # the syncer's --metrics
     queue_s: Seconds = 0.0  # a learner that is queued again is waited for so long
     wait: bool = True  # watch the run to its end
