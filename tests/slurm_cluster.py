@@ -115,6 +115,9 @@ class SlurmCluster:
             own = f"NodeHostname={host} NodeAddr=127.0.0.1 Port={first + number} CPUs=4"
             text += f"NodeName={name} {own} RealMemory=16000 State=UNKNOWN\n"
         (folder / "slurm.conf").write_text(text + more)
+        # Under cgroups version 2, slurmd asks systemd for a scope, which only root gets. No plugin
+        # of this cluster uses cgroups, and the one for version 1 needs nothing at its start.
+        (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         key = folder / "munge.key"
         key.write_bytes(os.urandom(128))
         key.chmod(0o400)

@@ -56,6 +56,19 @@ def on_owners(
                 yield weight, _sharded_as(weight, result)
 
 
+def connect_owners(weights: Iterable[Tensor]) -> None:
+    """Exchange one number among all ranks that shard these weights. All ranks must call this."""
+    sharding = {
+        axis.group: weight.device
+        for weight in weights
+        for axis in _axes_of(weight, {})
+        if axis.dim is not None
+    }
+    for group, device in sharding.items():
+        sent = torch.zeros(group.size(), dtype=torch.float32, device=device)
+        dist.all_to_all_single(torch.empty_like(sent), sent, group=group)
+
+
 def deal(weights: Sequence[Tensor], mesh: Sequence[int]) -> Iterator[Owners]:
     """Yield the rounds. The costliest weight that is left goes to the rank with the least work."""
     work = dict.fromkeys(itertools.product(*map(range, mesh)), 0)

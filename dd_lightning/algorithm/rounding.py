@@ -142,7 +142,7 @@ def _compile(loop: Callable[..., None], *arrays: str) -> Callable[..., None]:
     jit = functools.partial(numba.njit, types, nogil=True, error_model="numpy")
     try:
         return jit(cache=True)(loop)
-    except (RuntimeError, OSError):  # no folder takes the cache: each process compiles
+    except Exception:  # no folder takes the cache, or a crash tore its file: compile without it
         return jit()(loop)
 
 

@@ -7,6 +7,9 @@ results are the same to the last bit with any number of threads.
 
 from __future__ import annotations
 
+import contextlib
+import mmap
+import sys
 import threading
 import weakref
 from collections import deque
@@ -24,8 +27,11 @@ PIECE = 1 << 18  # elements: of eight learners they take 8 MiB in float32
 BLOCK = 1 << 10  # elements that are summed in float32
 SMALL = 1 << 15  # elements of a tensor that is worked on in float64
 SAFE = (1e-24, 1e24)  # squares of lengths that float32 has not spoilt
-LARGE_BYTES = 4 << 20  # two huge pages
+HUGE_PAGE = 2 << 20
+LARGE_BYTES = 2 * HUGE_PAGE
 _spare: deque[np.ndarray] = deque(maxlen=3)  # large memory that nobody uses
+MADV_WIPEONFORK = 18  # Linux's; Python's mmap has no name for it
+_kept_from_forks = threading.Event()
 _of_thread = threading.local()
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -46,10 +52,32 @@ def large_empty(numel: int, dtype: torch.dtype = torch.float32) -> Tensor:
         return torch.empty(numel, dtype=dtype)
     block = _take_spare(num_bytes)
     if block is None:
-        block = np.empty(num_bytes, np.uint8)  # in huge pages, where the system has them
+        block = _new_block(num_bytes)
     used = block[:num_bytes]  # lives as long as any tensor in it
     weakref.finalize(used, _spare.append, block).atexit = False
     return torch.from_numpy(used).view(dtype)
+
+
+def keep_from_forks() -> None:
+    """From now on, a forked child gets zeros in place of new blocks of `large_empty`.
+
+    Otherwise a child keeps the old pages of every block that its parent writes or frees. The blocks
+    stay mapped in the child, which may therefore reuse and free them.
+    """
+    if sys.platform == "linux":
+        _kept_from_forks.set()
+
+
+def _new_block(num_bytes: int) -> np.ndarray:
+    """Return new memory, in huge pages where the system has them."""
+    if not _kept_from_forks.is_set():
+        return np.empty(num_bytes, np.uint8)
+    pages = -(-num_bytes // HUGE_PAGE)  # Linux aligns a mapping of whole huge pages
+    memory = mmap.mmap(-1, pages * HUGE_PAGE, flags=mmap.MAP_PRIVATE)
+    for advice in (mmap.MADV_HUGEPAGE, MADV_WIPEONFORK):
+        with contextlib.suppress(OSError):  # a kernel without it only takes more time or memory
+            memory.madvise(advice)
+    return np.frombuffer(memory, np.uint8, num_bytes)
 
 
 def _take_spare(num_bytes: int) -> np.ndarray | None:

@@ -278,6 +278,13 @@ class Group:
 
     # ------------------------------------------------------------------ tensors
 
+    def connect_leader(self, device: torch.device) -> None:
+        """Send one number each way between rank 0 and every other rank; each calls it."""
+        with self.at_once():
+            for rank in range(1, self.size) if self.leads else (0,):
+                self.send(torch.zeros(1, device=device), rank)
+                self.receive(torch.zeros(1, device=device), rank)
+
     def broadcast(self, tensor: Tensor) -> None:
         """From rank 0, into place; of any dtype."""
         dense = tensor.contiguous()

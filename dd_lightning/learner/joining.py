@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from torch import nn
 
+from dd_lightning.algorithm.sums import keep_from_forks
 from dd_lightning.gpus import about_unusable_gpus
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.attachment import Attachment
@@ -93,8 +94,10 @@ class Joining:
         if group is not None and not group.leads:
             position = int(self.restored.get("data_position", 0))
             return FollowingSession(values, group, self._runtime.now, position)
-        if self.adapter.runtime is None and (problem := about_unusable_gpus()):
-            warnings.warn(problem, stacklevel=2)
+        if self.adapter.runtime is None:
+            keep_from_forks()  # a loader's workers would keep every old version of the weights
+            if problem := about_unusable_gpus():
+                warnings.warn(problem, stacklevel=2)
         self._files = pack(self.module, tokenizer_of(self.adapter.options, self.module))
         join = self._join_message(values)
         part = self.restored["cut"] if join.cut else None
@@ -157,6 +160,7 @@ class Joining:
         for address, part in itertools.zip_longest(addresses[1:], parts):
             held = join_of_cut(part["ledger"]) if part else {}
             own, values = msgspec.structs.replace(join, **held), self._make_values(is_first=False)
+            values.share_device(first.values)
             attached.append(self._attach(address, own, values, part))
         return attached
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 
 from dd_lightning.protocol import AlgorithmConfig
+from dd_lightning.protocol.automatic import DEFAULT_GPU_MEMORY_BYTES as DEFAULT_GPU_MEMORY_BYTES
+from dd_lightning.protocol.automatic import most_elements
 
 CPUS_PER_GPU = 4  # that a learner on GPUs is expected to keep busy, with its data loaders
 MOST_CODEC_THREADS = 8  # more would only wait for memory
-DEFAULT_GPU_MEMORY_BYTES = 80e9
 
 SMALL = 1 << 20  # elements: a fragment of no more is always whole on the device
-MOST_OF_MODEL, MOST_OF_DEVICE = 1 / 3, 1 / 32  # that a larger one may be, as float32
+MOST_OF_MODEL = 1 / 3  # that a larger one may be
 PIECES = 24  # of the model, in which it moves otherwise
 
 PROCESS_BYTES = 760e6  # Python, torch and Lightning without a model
@@ -27,6 +28,14 @@ STAGED_FRAGMENTS = 3  # on the device: two that wait for their boundary, and one
 BLENDED_FRAGMENTS = 3  # on top, to rebase or mix: own weights, their base, and the result
 PINNED_FRAGMENTS = 9  # both ways; torch rounds each up to a power of two
 DEVICE_PIECES = PINNED_PIECES = 2
+NCCL_BYTES = 3.3e9  # for sending shards among eight H100s, as NVIDIA/nccl#1685 measured it
+
+# Assumed seconds for a GB at a step boundary. `doctor --learner` measures a whole boundary.
+DEVICE_S = {"cpu": 1 / 2, "gpu": 1 / 1000}  # a copy within the device
+IN_NODE_S, BETWEEN_NODES_S = 1 / 350, 1 / 50  # through rank 0's NVLink, or its network card
+# These were measured on a CPU.
+PIECES_S, BLENDED_PIECES_S = 0.22, 2.6  # out and in, while training waits; with a rebase too
+TRANSFER_S = 15e-6  # in Python, for one send or receive
 
 
 def codec_threads(cores: int) -> int:
@@ -39,7 +48,7 @@ def piece_size(fragment: float, model: float, device_bytes: float) -> int | None
 
     None means that the fragment is small enough to be whole on the device, several times over.
     """
-    most = int(MOST_OF_DEVICE * device_bytes / WEIGHT_BYTES)
+    most = most_elements(device_bytes)
     if fragment <= min(most, max(SMALL, MOST_OF_MODEL * model)):
         return None
     return min(most, math.ceil(model / PIECES))
@@ -56,6 +65,34 @@ def gpu_memory_of(
         return DEVICE_PIECES * size, PINNED_PIECES * block
     on_device = STAGED_FRAGMENTS + BLENDED_FRAGMENTS * (apply != "overwrite")
     return on_device * size, PINNED_FRAGMENTS * block
+
+
+def boundary_s(
+    fragment: float,
+    tensors: float,
+    device: str,
+    blends: bool,
+    in_pieces: bool = False,
+    ranks: int = 1,
+    nodes: int = 1,
+    is_sharded: bool = False,
+) -> float:
+    """Return how long all ranks wait while one fragment is copied and another is applied.
+
+    Args:
+        fragment, tensors: how many elements and tensors a fragment has.
+        blends: the apply reads the learner's own weights, to rebase or mix.
+        ranks: of the whole learner.
+    """
+    gigabytes = WEIGHT_BYTES * fragment / 1e9
+    each_s = DEVICE_S[device] * (2 + 2 * blends)
+    if in_pieces:
+        each_s += BLENDED_PIECES_S if blends else PIECES_S
+    if not is_sharded:  # one broadcast
+        return gigabytes * (each_s + (ranks > 1) * (BETWEEN_NODES_S if nodes > 1 else IN_NODE_S))
+    passes = 2 + blends  # of all shards, to rank 0 or from it
+    each_s += passes * ((1 / nodes - 1 / ranks) * IN_NODE_S + (1 - 1 / nodes) * BETWEEN_NODES_S)
+    return gigabytes * each_s + passes * tensors * (ranks - 1) * TRANSFER_S
 
 
 def host_memory(
@@ -82,15 +119,18 @@ def node_memory(
     ranks: int,
     is_sharded: bool = False,
     gpu_memory: float = DEFAULT_GPU_MEMORY_BYTES,
+    nodes: int = 1,
+    is_first: bool = True,
 ) -> int:
-    """Return the bytes to ask a scheduler for on each node of a learner, with `ranks` on the node.
+    """Return the bytes to ask a scheduler for on one of a learner's `nodes`, with `ranks` on each.
 
-    Beside `host_memory`, the training state passes through the host when it is saved, loaded or
-    given to a peer. Each rank has all of it unless the model is sharded, as it must be if it does
-    not fit on one GPU.
+    The first node has rank 0's `host_memory`. The training state passes through the host when it is
+    saved, loaded or given to a peer. Each rank has all of it unless the model is sharded, as it
+    must be if it does not fit on one GPU.
     """
     is_sharded |= device == "gpu" and TRAINING_BYTES * parameters > gpu_memory
-    replicas = 1 if is_sharded else ranks
-    each = STATE_BYTES * replicas + TRAINING_BYTES * (replicas - 1) * (device == "cpu")
-    steady = host_memory(algorithm, parameters, device, gpu_memory)
+    replicas = 1 / nodes if is_sharded else ranks
+    trained_here = (replicas - is_first) * (device == "cpu")  # `host_memory` counts one replica
+    each = STATE_BYTES * replicas + TRAINING_BYTES * trained_here
+    steady = host_memory(algorithm, parameters, device, gpu_memory) if is_first else 0
     return round(steady + parameters * each + ranks * RANK_BYTES[device])

@@ -31,7 +31,13 @@ from torch import Tensor
 from dd_lightning.algorithm import PIECE, large_empty
 from dd_lightning.algorithm.sums import in_threads
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.machine import MOST_OF_MODEL, piece_size
+from dd_lightning.learner.machine import (
+    BLENDED_FRAGMENTS,
+    MOST_OF_MODEL,
+    PINNED_FRAGMENTS,
+    STAGED_FRAGMENTS,
+    piece_size,
+)
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +46,6 @@ MOST_LEAVING = 6  # copies from the device in pinned memory: what two boundaries
 MOST_BRIEF = 3  # of these, snapshots that stay there until their round is over
 SPAN = 8 * PIECE  # elements that a thread copies at a time
 LONGEST_S = 60.0  # bound on the wait for the one tensor that another thread is copying
-READY_BLOCKS = 3  # of pinned memory, of the largest fragment's size, before the first step
 CPU = torch.device("cpu")
 Tensors = Mapping[str, Tensor]
 
@@ -55,14 +60,25 @@ class Event(Protocol):
 class Accelerator:
     """A device and two streams beside the one that trains; of whatever backend torch has.
 
-    `send` is for the training thread, `fetch` for the one that decodes: a stream that is entered
-    belongs to one thread.
+    `send` is for the training thread, `fetch` for one that decodes, under the lock of `Staging`: a
+    stream that is entered belongs to one thread. A learner has one, however many syncers it has.
     """
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self._leaving: deque[weakref.ref[Copies]] = deque()  # in pinned memory, oldest first
         self._lock = threading.Lock()  # of `_leaving`
+        self._reserve: list[Tensor] | None = None  # None: nothing was reserved yet
+        self.brought: tuple[Copies, Fetched] | None = None  # for the merge that is being applied
+
+    @property
+    def memory(self) -> int | None:
+        """The bytes of the device. The meta device has none."""
+        return None if self.device.type == "meta" else self._total_memory()
+
+    def _total_memory(self) -> int:
+        module = torch.get_device_module(self.device)
+        return int(module.get_device_properties(self.device).total_memory)
 
     def claim(self) -> None:
         """Make this the device of a new thread. It begins on device 0, and would open a context of
@@ -71,15 +87,47 @@ class Accelerator:
 
     def piece_size(self, fragment: int, model: int) -> int | None:
         """As the function of that name, for this device. Warns where more fragments would help."""
-        properties = torch.get_device_module(self.device).get_device_properties(self.device)
-        size = piece_size(fragment, model, properties.total_memory)
+        memory = self._total_memory()
+        size = piece_size(fragment, model, memory)
         if size is not None and fragment <= MOST_OF_MODEL * model:  # else it was meant: diloco
             log.warning(
                 "A fragment of %d elements is too large for %s, so it is copied in pieces while "
-                "training waits. With a larger algorithm.fragments nobody waits.",
-                fragment, self.device,
+                "training waits. Nobody waits in a new run with algorithm.fragments=auto and "
+                "the syncer's setting gpu_memory_gb=%d.",
+                fragment, self.device, memory // 1e9,
             )  # fmt: skip
         return size
+
+    def reserve(self, num_bytes: int) -> None:
+        """Take the memory for fragments of this size now, so that no later step lacks it.
+
+        Torch keeps the pinned blocks for later copies. The device's room for staged fragments stays
+        taken until `release`, so a batch that leaves too little fails in the first step.
+
+        Raises:
+            SettingError: the device or the host has too little.
+        """
+        if self._reserve is not None:
+            return
+        count = STAGED_FRAGMENTS + BLENDED_FRAGMENTS
+        try:
+            blocks = [
+                torch.empty(num_bytes, dtype=torch.uint8, device=self.device) for _ in range(count)
+            ]
+            _ = [self.host_memory(num_bytes) for _ in range(PINNED_FRAGMENTS)]
+        except RuntimeError as error:
+            raise SettingError(
+                f"this learner needs {count} blocks of {num_bytes / 1e9:.2g} GB on {self.device} "
+                f"and {PINNED_FRAGMENTS} in pinned host memory, and cannot get them "
+                f"({str(error).partition('.')[0]}). Shard the model over more GPUs, give the job "
+                "more memory, or start a new run with a larger algorithm.fragments."
+            ) from error
+        self._reserve = blocks[:STAGED_FRAGMENTS]
+
+    def release(self) -> None:
+        """Free what `reserve` has kept on the device."""
+        if self._reserve:
+            self._reserve.clear()
 
     @functools.cached_property
     def _out(self) -> torch.Stream:
@@ -120,7 +168,7 @@ class Accelerator:
         for earlier in self._still_pinned()[: 1 - MOST_LEAVING]:
             earlier.land()
         host, event = self.send(packed.flat)
-        copies = Copies(packed.packing.views(host), event, is_brief)
+        copies = Copies(Packed(packed.packing, host, packed.packing.views(host)), event, is_brief)
         with self._lock:
             self._leaving.append(weakref.ref(copies))
         return copies
@@ -248,6 +296,28 @@ class Packed:
         return packed
 
 
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """Tensors on their way to the device, beside training."""
+
+    packing: Packing
+    flat: Tensor
+    event: Event
+
+    @classmethod
+    def of(cls, pinned: Packed, accelerator: Accelerator) -> Fetched | None:
+        """Begin the copy; None if the device is full in the middle of a step."""
+        try:
+            return cls(pinned.packing, *accelerator.fetch(pinned.flat))
+        except torch.OutOfMemoryError:  # at the step's boundary there is room
+            return None
+
+    def tensors(self, accelerator: Accelerator) -> dict[str, Tensor]:
+        """For the stream that trains. Nobody waits."""
+        accelerator.use(self.event, self.flat)
+        return self.packing.views(self.flat)
+
+
 def in_pieces(sizes: Mapping[str, int], most: int) -> list[list[str]]:
     """The names in order, in pieces of at most so many elements; a larger tensor is one alone."""
     pieces: list[list[str]] = []
@@ -300,8 +370,9 @@ class Copies(UserDict[str, Tensor]):
         is_brief: they are usually dropped within a few steps, so they are read where they arrive.
     """
 
-    def __init__(self, tensors: Tensors, event: Event, is_brief: bool = False) -> None:
-        self.data = tensors  # as it is: a copy of the table would cost a step boundary time
+    def __init__(self, packed: Packed, event: Event, is_brief: bool = False) -> None:
+        self.data = packed.tensors  # as it is: a copy of the table would cost a step boundary time
+        self._packed = packed
         self._event = event
         self._lock = threading.Lock()
         self.is_pinned, self.is_brief = True, is_brief
@@ -320,9 +391,15 @@ class Copies(UserDict[str, Tensor]):
         with self._lock:
             if self.is_pinned:
                 self.wait()
-                landed = Packed.empty(Packing.of(self.data), CPU).tensors
-                _copy_on_host(landed, self.data, threads)
-                self.data, self.is_pinned = landed, False
+                landed = Packed.empty(self._packed.packing, CPU)
+                _copy_on_host(landed.tensors, self.data, threads)
+                self._packed, self.data, self.is_pinned = landed, landed.tensors, False
+
+    def pinned(self, accelerator: Accelerator, threads: int = 1) -> Packed:
+        """Wait for them, and return them in pinned memory; in any thread."""
+        with self._lock:
+            self.wait()
+            return self._packed if self.is_pinned else accelerator.pinned(self.data, threads)
 
     def __getitem__(self, name: str) -> Tensor:
         if not self.is_brief:
@@ -333,6 +410,8 @@ class Copies(UserDict[str, Tensor]):
 
     def near(self, accelerator: Accelerator) -> dict[str, Tensor]:
         """On the device again. Nobody waits for it."""
+        if accelerator.brought is not None and accelerator.brought[0] is self:
+            return accelerator.brought[1].tensors(accelerator)
         if not self.is_pinned:
             return accelerator.upload(self.data)
         accelerator.use(self._event)
@@ -389,11 +468,17 @@ class LateNumbers:
 
 
 class Staged(UserDict[str, Tensor]):
-    """Tensors of Θ in host memory, which may be on the device when their boundary comes."""
+    """Tensors of Θ in host memory, which may be on the device when their boundary comes.
 
-    def __init__(self, tensors: Tensors) -> None:
+    Args:
+        snapshot: what this learner last sent of them, which a rebase subtracts.
+    """
+
+    def __init__(self, tensors: Tensors, snapshot: Copies | None = None) -> None:
         self.data = tensors
-        self._near: tuple[Packing, Tensor, Event] | None = None
+        self._near: Fetched | None = None
+        self._snapshot = snapshot  # until it is brought
+        self._brought: tuple[Copies, Fetched] | None = None
         self.is_done = False  # used, or there is no room for it ahead of time
 
     @property
@@ -403,28 +488,33 @@ class Staged(UserDict[str, Tensor]):
 
     def bring(self, accelerator: Accelerator, threads: int = 1) -> None:
         """Pack the tensors into pinned memory, and begin the copy."""
-        pinned = accelerator.pinned(self.data, threads)
-        try:
-            self._near = (pinned.packing, *accelerator.fetch(pinned.flat))
-        except torch.OutOfMemoryError:  # in the middle of a step; at its boundary there is room
-            self.is_done = True
-        if self.is_done:  # meanwhile, without it
-            self._near = None
+        self._near = Fetched.of(accelerator.pinned(self.data, threads), accelerator)
+        if self.is_done or self._near is None:  # it may have been used meanwhile
+            self._near, self.is_done = None, True
+
+    def bring_snapshot(self, accelerator: Accelerator, threads: int = 1) -> None:
+        """Begin the copy of the snapshot too, unless that is done."""
+        snapshot, self._snapshot = self._snapshot, None
+        if snapshot is not None:
+            fetched = Fetched.of(snapshot.pinned(accelerator, threads), accelerator)
+            self._brought = fetched and (snapshot, fetched)
+            if self.is_done:
+                self._brought = None
 
     def near(self, accelerator: Accelerator) -> dict[str, Tensor]:
         """On the device, once: nobody waits. What was not brought there is copied now."""
         self.is_done = True
         near, self._near = self._near, None
-        if near is None:
-            return accelerator.upload(self.data)
-        packing, flat, event = near
-        accelerator.use(event, flat)
-        return packing.views(flat)
+        if self._brought is not None:
+            accelerator.brought = self._brought
+        self._snapshot = self._brought = None
+        return accelerator.upload(self.data) if near is None else near.tensors(accelerator)
 
 
 class Staging:
-    """The decoding thread's work on the device. It brings fragments of Θ there as they come, at
-    most `MOST_STAGED` at a time, and frees the pinned memory of what has left.
+    """The decoding threads' work on the device. It brings fragments of Θ there as they come, at
+    most `MOST_STAGED` of all syncers at a time, and the snapshot that the oldest is rebased from.
+    It also frees the pinned memory of what has left.
 
     Args:
         accelerator: None where there is nothing to do.
@@ -433,6 +523,8 @@ class Staging:
     def __init__(self, accelerator: Accelerator | None = None) -> None:
         self._accelerator = accelerator
         self._waiting: list[weakref.ref[Staged]] = []  # one that is replaced by a newer one is gone
+        self._lock = threading.Lock()  # each syncer's fragments have a decoding thread
+        self._snapshots: dict[str, weakref.ref[Copies]] = {}  # by the name of their first tensor
         self.is_on = False  # until it is known that whole fragments fit on the device
         self.threads = 1  # that copy a fragment within host memory
 
@@ -446,12 +538,19 @@ class Staging:
         if self._accelerator is not None:
             self._accelerator.claim()
 
+    def expect(self, snapshot: Copies) -> None:
+        """The next merge of these tensors will probably be rebased from this snapshot."""
+        if snapshot.data:
+            self._snapshots[next(iter(snapshot.data))] = weakref.ref(snapshot)
+
     def add(self, tensors: Tensors) -> Tensors:
         """A fragment has come."""
         if not self.is_on:
             return tensors
-        staged = Staged(tensors)
-        self._waiting.append(weakref.ref(staged))
+        sent = (ref() for name in tensors if (ref := self._snapshots.get(name)))
+        staged = Staged(tensors, next(filter(None, sent), None))
+        with self._lock:
+            self._waiting.append(weakref.ref(staged))
         self.go_on()
         return staged
 
@@ -460,11 +559,14 @@ class Staging:
         if self._accelerator is None:
             return
         self._accelerator.land(self.threads)
-        alive = [one for ref in self._waiting if (one := ref()) is not None and not one.is_done]
-        self._waiting = [weakref.ref(one) for one in alive]
-        for one in alive:
-            if not one.is_near and sum(other.is_near for other in alive) < MOST_STAGED:
-                one.bring(self._accelerator, self.threads)
+        with self._lock:
+            alive = [one for ref in self._waiting if (one := ref()) is not None and not one.is_done]
+            self._waiting = [weakref.ref(one) for one in alive]
+            for one in alive:
+                if not one.is_near and sum(other.is_near for other in alive) < MOST_STAGED:
+                    one.bring(self._accelerator, self.threads)
+                if one is alive[0] and one.is_near:
+                    one.bring_snapshot(self._accelerator, self.threads)
 
 
 # --------------------------------------------------------------------- state, beside the next step

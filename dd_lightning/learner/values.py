@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dd_lightning.algorithm import (
+    MuonWithAdamW,
     canonical_name,
     dtype_name,
     embedding_names,
@@ -30,6 +31,7 @@ from dd_lightning.algorithm import (
     shape_of,
     split_name,
 )
+from dd_lightning.algorithm.owners import connect_owners
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.checks.undone import UndoCheck
 from dd_lightning.learner.group import Group, Op, Order
@@ -47,8 +49,8 @@ from dd_lightning.learner.state.masters import MasterCopies
 from dd_lightning.learner.state.sample import sample_of
 from dd_lightning.learner.transfers import (
     CPU,
-    READY_BLOCKS,
     Accelerator,
+    Copies,
     Late,
     Packed,
     Packing,
@@ -103,6 +105,7 @@ class ModelValues:
         self._as_written: dict[str, Tensor] = {}  # samples of frozen parameters that have come
         self._moved: dict[str, Late] = {}  # whether they differ from that, where it was asked
         self._has_looked = False
+        self._rebases = False  # a snapshot was needed on the device again
         self._always_averaged: Callable[[str], bool] = lambda name: False
         self._masters, self._undo = MasterCopies((), ()), UndoCheck((), self._held, 0)
         kinds = dict.fromkeys(head_names(module), "head")
@@ -119,6 +122,16 @@ class ModelValues:
         self._piece_size: int | None = None  # elements that move at a time where they do not
         self.buffers = frozenset(self._original)
         self._shapes = {info.name: info.shape for info in self.infos}
+
+    @property
+    def gpu_memory_gb(self) -> float | None:
+        """Of the module's accelerator; None on a CPU."""
+        memory = self._accelerator and self._accelerator.memory
+        return memory / 1e9 if memory else None
+
+    def share_device(self, other: ModelValues) -> None:
+        """Copy within the bounds on memory of `other`, which has the same module."""
+        self._accelerator, self.staging = other._accelerator, other.staging
 
     def _parameters(self, kinds: Mapping[str, str]) -> list[TensorInfo]:
         infos = []
@@ -234,10 +247,9 @@ class ModelValues:
         largest = max(sum(packing.sizes.values()) for packing in packings)
         model = sum(math.prod(info.shape) for info in self.infos)
         self._piece_size = accelerator.piece_size(largest, model)
+        if self._piece_size is None:
+            accelerator.reserve(max(packing.num_bytes for packing in packings))
         self.staging.is_on = self._piece_size is None
-        if self.staging.is_on:  # pinned memory takes long to get: now, not in a step
-            most = max(packing.num_bytes for packing in packings)
-            _ = [accelerator.host_memory(most) for _ in range(READY_BLOCKS)]
 
     def _pieces(self, names: Sequence[str]) -> list[list[str]]:
         """As many at a time as may be on the device."""
@@ -311,6 +323,8 @@ class ModelValues:
     def after_step(self) -> None:
         """Whether buffers have changed is asked after the first step: so it is known when the first
         fragments leave, and a queue is not full yet. Raises MergesAreUndone."""
+        if self._accelerator is not None:
+            self._accelerator.release()
         self._masters.look()
         self._undo.after_step()
         for name in list(self._changed if self._has_looked else self._original):
@@ -326,7 +340,10 @@ class ModelValues:
         names = self._moving(fragment)
         if self._accelerator is None or self._piece_size:
             return self._waited_for(names)
-        return self._accelerator.download(self._copied(names), is_brief=True)
+        snapshot = self._accelerator.download(self._copied(names), is_brief=True)
+        if self._rebases:
+            self.staging.expect(snapshot)
+        return snapshot
 
     def read_whole(self, fragment: int) -> dict[str, Tensor]:
         """As `read`, with every buffer (version 0 of a run). While nobody trains."""
@@ -366,6 +383,7 @@ class ModelValues:
 
     def near(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         """These tensors on the module's device; in host memory where fragments move in pieces."""
+        self._rebases |= isinstance(tensors, Copies) and tensors.is_brief
         return tensors if self._piece_size else self._on_device(tensors)
 
     def _on_device(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
@@ -400,6 +418,8 @@ class ModelValues:
         for names in self._pieces(self._arriving(fragment, tensors)):
             given = {name: tensors[name] for name in names} if self._piece_size else tensors
             self._write_merged(names, dict(self._on_device(given)))
+        if self._accelerator is not None:
+            self._accelerator.brought = None
 
     def _write_merged(self, names: list[str], near: dict[str, Tensor]) -> None:
         for name in self._original.keys() & names:
@@ -593,6 +613,20 @@ class GroupValues(ModelValues):
         if is_first:
             mark(self._root, group)
         super().__init__(module, optimizers)
+        self._connects = is_first and self._device.type != "cpu"
+
+    def prepare(self, optimizers: Sequence[Optimizer]) -> None:
+        """Also connects the ranks that will exchange shards, so all of them call it.
+
+        NCCL allocates gigabytes at the first transfer between two ranks. After the first backward
+        pass torch's cache may hold all that was free, and NCCL cannot reclaim it.
+        """
+        super().prepare(optimizers)
+        if self._connects and any(map(is_sharded, self._tensors.values())):
+            self._group.connect_leader(self._device)
+            for muon in (one for one in optimizers if isinstance(one, MuonWithAdamW)):
+                groups = (group for group in muon.param_groups if "ns_steps" in group)
+                connect_owners(weight for group in groups for weight in group["params"])
 
     def _in_place(self, names: Sequence[str]) -> dict[str, Tensor]:
         if any(is_sharded(self._whole(name)) for name in names):

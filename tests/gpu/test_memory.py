@@ -1,15 +1,20 @@
 """Device and pinned memory stay bounded by a few fragments, or by pieces of a large one."""
 
+from unittest import mock
+
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 
-from dd_lightning.learner import machine
+from dd_lightning.algorithm import muon
+from dd_lightning.errors import SettingError
+from dd_lightning.learner import ModelValues, machine
 from dd_lightning.learner.machine import gpu_memory_of
-from dd_lightning.learner.transfers import MOST_BRIEF, MOST_LEAVING
-from tests.gpu.devices import events_are_prompt, on_gpu
+from dd_lightning.learner.transfers import MOST_BRIEF, MOST_LEAVING, MOST_STAGED, Accelerator
+from tests.gpu.devices import events_are_prompt, no_waits, on_gpu
 from tests.gpu.learners import Net, fit, syncer
-from tests.gpu.test_copies import net, placed
+from tests.gpu.test_copies import filled, net, placed
 from tests.gpu.test_learners import around_boundaries, assert_same, trained
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
@@ -91,3 +96,79 @@ def test_device_and_pinned_memory_are_within_the_estimate(gpus, fragments, apply
     most_device, most_pinned = gpu_memory_of(24 * Wide.ELEMENTS, fragments, apply, 8e9)
     print(f"{device / most_device:.2f} and {pinned / most_pinned:.2f} of the estimate")
     assert device <= most_device + SMALL_BYTES and pinned <= most_pinned + SMALL_BYTES
+
+
+@on_gpu
+def test_several_syncers_share_the_bound_on_staged_fragments():
+    module = net()
+    first, other = placed(module), ModelValues(module)
+    other.share_device(first)
+    other.place([[info.name for info in other.infos]])
+    staged = [one.staging.add(filled(module, 1)) for one in (first, other) * MOST_STAGED]
+    assert sum(one.is_near for one in staged) == MOST_STAGED
+
+
+@on_gpu
+def test_memory_is_taken_before_the_first_step_and_a_shortage_is_named():
+    module, size = nn.ParameterList([torch.zeros(2**16)]).cuda(), 2**18
+    before = torch.cuda.memory_allocated()
+    values = placed(module)
+    assert torch.cuda.memory_allocated() - before == machine.STAGED_FRAGMENTS * size
+    pinned = torch.cuda.host_memory_stats()["allocated_bytes.current"]
+    assert pinned >= machine.PINNED_FRAGMENTS * size
+    values.after_step()
+    assert torch.cuda.memory_allocated() == before
+    with (
+        mock.patch.object(Accelerator, "host_memory", side_effect=RuntimeError("out of memory")),
+        pytest.raises(SettingError, match=r"pinned host memory.*out of memory.*fragments"),
+    ):
+        placed(module)
+
+
+@on_gpu
+@pytest.mark.parametrize("has_landed", [False, True])
+def test_a_rebase_finds_its_snapshot_on_the_device(has_landed):
+    module = net().float()
+    values = placed(module)
+    values.near(values.read(0))  # the first rebase
+    snapshot = values.read(0)
+    if has_landed:  # its merge has taken several rounds
+        snapshot.land()
+    staged = values.staging.add(filled(module, 1))
+    with no_waits(), mock.patch.object(Accelerator, "pinned", side_effect=AssertionError):
+        arrived, allocated = values.near(staged), torch.cuda.memory_allocated()
+        base = values.near(snapshot)
+    assert torch.cuda.memory_allocated() == allocated
+    torch.testing.assert_close(dict(base), dict(module.named_parameters()), rtol=0, atol=0)
+    values.write(0, arrived)
+    del base
+    assert torch.cuda.memory_allocated() < allocated
+
+
+class WithMuon(Net):
+    def configure_optimizers(self):
+        return muon(self)
+
+
+def connected_before_the_first_batch():
+    """Return the kinds of exchange between GPUs that this rank has made by then."""
+    made, by_then = set(), []
+    pair, exchange = dist.batch_isend_irecv, dist.all_to_all_single
+
+    def in_pairs(passes):
+        if len({one.op for one in passes if one.tensor.is_cuda}) == 2:
+            made.add("both ways")
+        return pair(passes)
+
+    dist.batch_isend_irecv = in_pairs
+    dist.all_to_all_single = lambda *given, **more: made.add("all") or exchange(*given, **more)
+    module = WithMuon(norm=False)
+    module.net.register_forward_pre_hook(lambda *_: by_then.append(set(made)))
+    with syncer():
+        fit(module, inner="fsdp2", devices=2, max_steps=2)
+    return by_then[0]
+
+
+@slow
+def test_ranks_connect_before_the_first_forward_pass(gpus):
+    assert gpus.run_ranks(2, connected_before_the_first_batch) == [{"both ways", "all"}] * 2

@@ -29,12 +29,29 @@ def with_memory(settings: Settings, options: Mapping[str, Any], num_bytes: int) 
 
 
 def with_learner_memory(
-    settings: Settings, options: Mapping[str, Any], ranks: int, has_gpus: bool
+    settings: Settings,
+    options: Mapping[str, Any],
+    ranks: int,
+    has_gpus: bool,
+    nodes: int = 1,
+    is_first: bool = True,
 ) -> dict[str, Any]:
-    """Return the options of a learner's job with the memory for so many ranks on each node."""
+    """Return the options of a learner's job with the memory for so many ranks on each node.
+
+    Args:
+        is_first: the request is for the node that has rank 0.
+    """
     if not (parameters := settings.launcher.parameters):
         return dict(options)
-    device = "gpu" if has_gpus else "cpu"
-    is_sharded = settings.experiment.learner.name.startswith("fsdp")
-    needed = node_memory(settings.syncer.algorithm, parameters, device, ranks, is_sharded)
+    config, name = settings.syncer_for(parameters), settings.experiment.learner.name
+    needed = node_memory(
+        config.algorithm,
+        parameters,
+        "gpu" if has_gpus else "cpu",
+        ranks,
+        name.startswith("fsdp"),
+        config.gpu_memory,
+        1 if name == "fsdp" else nodes,  # FSDP1 saves and loads the whole state
+        is_first,
+    )
     return with_memory(settings, options, needed)

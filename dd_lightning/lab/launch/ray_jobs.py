@@ -51,16 +51,22 @@ class Nodes:
         ranks: the number of processes on each node.
         options: the options of each node's Ray task.
         name: the name of the placement group that reserves the nodes.
+        first: the options that differ on the first node, which has rank 0.
     """
 
     count: int
     ranks: int
     options: Mapping[str, Any]
     name: str = field(default_factory=lambda: f"dd-lightning-{uuid.uuid4().hex}")
+    first: Mapping[str, Any] = field(default_factory=dict)
 
-    def bundle(self) -> dict[str, float]:
+    def options_of(self, index: int) -> Mapping[str, Any]:
+        """Return the options of the Ray task on this node."""
+        return self.options if index else {**self.options, **self.first}
+
+    def bundle(self, index: int = 0) -> dict[str, float]:
         """Return the resources of one node as a bundle of a placement group."""
-        options = self.options
+        options = self.options_of(index)
         bundle = {
             "CPU": options.get("num_cpus", 1),
             "GPU": options.get("num_gpus"),
@@ -144,13 +150,13 @@ class Job:
         """
         labels = nodes.options.get("label_selector")
         selectors = {"bundle_label_selector": [labels] * nodes.count} if labels else {}
-        bundles = [nodes.bundle()] * nodes.count
+        bundles = [nodes.bundle(index) for index in range(nodes.count)]
         nodes.release()  # an earlier attempt of this task may have died with its node
         group = placement_group(bundles, "STRICT_SPREAD", name=nodes.name, **selectors)
 
         def on(index: int, function: Any) -> Any:
             place = PlacementGroupSchedulingStrategy(group, index)
-            own = {**nodes.options, "max_retries": 0, "scheduling_strategy": place}
+            own = {**nodes.options_of(index), "max_retries": 0, "scheduling_strategy": place}
             return ray.remote(function).options(**own)
 
         try:

@@ -69,8 +69,6 @@ class RayTasks:
         syncers = {0: processes.head, **processes.syncers} if processes.head else {}
         for index, command in syncers.items():
             options = syncer_options(settings, index)
-            if processes.syncers:  # so that each has the network of a node of its own
-                options.setdefault("scheduling_strategy", "SPREAD")
             granted = {CORES: str(math.ceil(options.get("num_cpus") or 1))}
             ended = syncer_job(self._run, index) if index else None
             start(syncer_role(index), command, options, environment=granted, ended=ended)
@@ -80,15 +78,16 @@ class RayTasks:
             given["num_cpus"] = math.ceil(CPUS_PER_GPU * (given.get("num_gpus") or 0)) or 1
         ranks = ranks_per_node(given, settings.experiment.learner.devices)
         booked = {DEVICES: str(ranks)} if given.get("num_gpus") else {}
-        given = with_learner_memory(settings, given, ranks, has_gpus=bool(booked))
+        first = with_learner_memory(settings, given, ranks, bool(booked), count)
+        others = with_learner_memory(settings, given, ranks, bool(booked), count, is_first=False)
         for learner in settings.learner_ids:
             start(
                 learner_role(learner),
                 processes.learner,
-                given if count == 1 else {"num_cpus": 0},  # then it only places its parts
+                first if count == 1 else {"num_cpus": 0},  # then it only places its parts
                 environment=processes.learner_environment(learner) | booked,
                 ended=learner_job(self._run, learner),
-                nodes=None if count == 1 else Nodes(count, ranks, given),
+                nodes=None if count == 1 else Nodes(count, ranks, others, first=first),
             )
 
     def states(self) -> dict[str, str]:

@@ -121,7 +121,9 @@ class BatchScripts:
                 own["cpus_per_task"] = CPUS_PER_GPU
         has_gpus = bool(gpus_per_node(given) or given.get("gpus_per_task") or given.get("gpus"))
         options = own | given
-        return with_learner_memory(self._settings, options, ranks_per_node(options), has_gpus)
+        ranks, nodes = ranks_per_node(options), _least(options, "nodes")
+        # Slurm books the same on all nodes of a job, so each gets what the first needs.
+        return with_learner_memory(self._settings, options, ranks, has_gpus, nodes)
 
     def head(self) -> str:
         """Return the script of the syncer's job."""
@@ -236,14 +238,15 @@ def gpus_per_node(options: Mapping[str, Any]) -> int:
 
 def ranks_per_node(options: Mapping[str, Any]) -> int:
     """Return the most ranks that these `sbatch` options put on a node."""
-
-    def least(name: str) -> int:  # `nodes` may be a range, as 2-4
-        found = re.match(r"[1-9]\d*", str(options.get(name)))
-        return int(found[0]) if found else 1
-
-    spread = math.ceil(least("ntasks") / least("nodes"))
-    tasks = least("ntasks_per_node") if options.get("ntasks_per_node") else spread
+    spread = math.ceil(_least(options, "ntasks") / _least(options, "nodes"))
+    tasks = _least(options, "ntasks_per_node") if options.get("ntasks_per_node") else spread
     return max(tasks, gpus_per_node(options))
+
+
+def _least(options: Mapping[str, Any], name: str) -> int:
+    """Return an option's number, or the lower end of a range such as `nodes=2-4`; by default 1."""
+    found = re.match(r"[1-9]\d*", str(options.get(name)))
+    return int(found[0]) if found else 1
 
 
 def _joined(value: Any) -> str:

@@ -66,6 +66,23 @@ def test_a_learners_memory_follows_its_ranks_however_they_are_booked(tmp_path):
     assert 0 <= eight - with_learner_memory(on_ray, {}, 8, True)["memory"] < 2**30
 
 
+def test_a_node_of_a_sharded_learner_asks_for_its_own_share(tmp_path):
+    def values(launcher, learner="fsdp2"):
+        return resolved(f"launcher={launcher}", "launcher.parameters=7e10", f"learner={learner}")
+
+    def asked(nodes, learner="fsdp2"):
+        on_slurm = values("slurm", learner)
+        on_slurm["launcher"]["learner"] = {"nodes": nodes, "gpus_per_node": 8}
+        return asked_bytes(on_slurm, "learner", tmp_path)
+
+    assert asked(2) - asked(8) == pytest.approx(12 * 7e10 * (1 / 2 - 1 / 8), abs=2**30)
+    assert asked(8) < 2**40 < asked(8, "fsdp")  # FSDP1 gathers the whole state
+    on_ray = check_settings(values("ray"))
+    first, other = (with_learner_memory(on_ray, {}, 8, True, 8, one) for one in (True, False))
+    assert 0 <= asked(8) - first["memory"] < 2**30
+    assert other["memory"] == 12 * 7e10 / 8 + 8 * 16e9
+
+
 def test_a_job_inherits_nothing_from_the_job_that_submits_it(monkeypatch, tmp_path):
     (tmp_path / "sbatch").write_text('#!/bin/sh\nenv > "$0.env"; echo 7\n')
     (tmp_path / "sbatch").chmod(0o755)
