@@ -19,7 +19,7 @@ import xxhash
 if TYPE_CHECKING:
     from torch import Tensor
 
-PROTOCOL_VERSION = 14
+PROTOCOL_VERSION = 15
 
 BY_STEPS, BY_ITSELF = "steps", "itself"
 """What ends a learner's loop: `max_steps`, so that it can follow the run's progress; or its own
@@ -210,6 +210,7 @@ class Join(Message):
     state_epoch: Count = 0  # in which its checkpoint was written
     can_compare: bool = False  # it answers `Welcome.compare`
     rollbacks: Count | None = None  # as in its last welcome
+    gpu_memory_gb: float | None = None  # of its GPU; `algorithm.fragments=auto` asks
 
 
 class Initial(OfGeneration):

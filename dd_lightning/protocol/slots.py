@@ -126,18 +126,19 @@ class DataSlots:
         taken = set(self.run.slots.values())
         count = self.run.config.num_data_slots
         promised = self._promised_to_others(join.learner)
-        if not join.continues and not (taken | promised).issuperset(range(count)):
-            taken |= promised
+        for slots in () if join.continues else (range(count), range(count, count + MOST_SHARING)):
+            if not (taken | promised).issuperset(slots):
+                taken |= promised.intersection(slots)
         wanted = join.data_slot
         if wanted is None:
             wanted = self._promised.get(join.learner)
         if wanted is None and join.learner.isdecimal():
             wanted = int(join.learner)
-        slots = itertools.count()
+        choices = itertools.count()
         if wanted is not None and 0 <= wanted < count:
             if wanted not in taken:
                 return wanted
             # one that trains goes on reading that data, whatever it is told
             if join.continues or taken.issuperset(range(count)):
-                slots = itertools.count(wanted, count)
-        return next(slot for slot in slots if slot not in taken)
+                choices = itertools.count(wanted, count)
+        return next(slot for slot in choices if slot not in taken)

@@ -12,6 +12,7 @@ import json
 import math
 import mmap
 import os
+import re
 import shutil
 import sys
 import threading
@@ -35,8 +36,9 @@ EVALUATIONS = "evaluations.jsonl"  # written by the evaluator; copied to the tap
 SUMMARY = "summary.json"
 PAGE = "report.html"
 FIGURES = "figures"  # a folder
+LATER_SYNCER = re.compile(r"shard-[1-9]\d*-of-\d+")  # its folder has a tape, but is no run
 
-SCHEMA = 5  # version of the tape's format; a newer one is refused
+SCHEMA = 6  # version of the tape's format; a newer one is refused
 MOST_WAITING_BYTES = 16 << 20  # of events in memory while the disk is full: hours of a run
 PART_BYTES = 16 << 20  # of rows in a compressed part
 RECENT_BYTES = 4 << 20  # of the newest rows, which are never compressed
@@ -284,7 +286,8 @@ def runs_in(folder: str | os.PathLike[str]) -> list[Path]:
     folder = Path(folder)
     if (folder / TAPE).is_file():
         return [folder]
-    found = sorted(path.parent for path in folder.glob(f"**/{TAPE}"))
+    tapes = folder.glob(f"**/{TAPE}")
+    found = sorted(path.parent for path in tapes if not LATER_SYNCER.fullmatch(path.parent.name))
     if not found:
         raise SettingError(
             f"{folder} holds no {TAPE}; give the folder of a run (the one with {TAPE} in it), or "
