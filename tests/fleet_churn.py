@@ -25,7 +25,7 @@ from tests.fleet_learner import BOUNDARY, Spec, Toy
 from tests.fleet_links import DecodingLife, LinkFleet
 
 MOST_MACHINES = 64
-SAYS_LOSS = ("has lost about", "lacks the steps")
+SAYS_LOSS = ("lacks the steps",)
 SAYS_REPEAT = ("trained twice", "repeats that of slot")
 
 

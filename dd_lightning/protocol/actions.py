@@ -102,9 +102,9 @@ class WarmUp:
 class Merge:
     """Merge `contributions` (ordered by learner) into `fragment`, then call `core.merged(...)`.
 
-    `version`: the one that it becomes. `reanchor`: the first merge after a restart. Θ becomes the
-    weighted average of the contributed values, the outer momentum is zeroed, and no outer step is
-    made: the learners have moved on from a Θ that the checkpoint does not have.
+    `version`: the one that it becomes. `reanchor`: the learners have trained on beyond the
+    checkpoint (`lineage.py`). Θ becomes the weighted average of the contributed values, the outer
+    optimizer's state begins anew, and no outer step is made.
     """
 
     epoch: int

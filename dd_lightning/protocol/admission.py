@@ -32,6 +32,11 @@ MOST_IDS = 64  # learner ids whose refusals are counted apart
 OTHERS = "(others)"  # all further ids together
 REVOKED = "its key was revoked"  # cause of a generation's end
 MOST_EPOCHS = 1 << 40
+PART_MISSING = (
+    "this syncer has no checkpoint of its part of the model, and the first syncer's part is "
+    "trained. Put its folder back, or start it with --resume and the run's --mirror, or with "
+    "--resume --from-learners while a learner of the run lives"
+)
 
 
 class Admission:
@@ -67,6 +72,11 @@ class Admission:
         if reason is not None:
             self._refuse(session, message, reason, now)
             return None
+        if message.first_has_merged and not (message.continues or self._has_its_part):
+            # a learner that holds this part may still come, and then this one is let in
+            wait_s = self.run.config.timeouts.reanchor * self.run.resumed
+            self._refuse(session, message, PART_MISSING, now, retry_s=wait_s)
+            return None
         if holder is not None and holder.live and not same_process and not message.takeover:
             reason = (
                 f"its id is held by a live learner on host {holder.join.host or '?'}, pid "
@@ -87,6 +97,12 @@ class Admission:
             self.end(holder, LOST, "re-attached" if same_process else "taken over", now)
         forget_replaced(self.run, self.rounds.lost_work)
         return self._admit(session, message, now, peer_address, same_process)
+
+    @property
+    def _has_its_part(self) -> bool:
+        """Whether this one of several syncers has weights, or gets them from those who had them."""
+        run = self.run
+        return run.initialized or run.initial_from is not None or bool(run.start.weights_from)
 
     def _answer_again(self, holder: Member, session: str, now: float) -> None:
         """The answer to this join was lost: the same generation, on the new connection."""
@@ -124,7 +140,7 @@ class Admission:
         theirs = message.config.get("algorithm")
         if not isinstance(theirs, dict):
             return None
-        ours = run.config.for_steps(message.max_steps).to_dict()["algorithm"]
+        ours = run.config.for_join(message).to_dict()["algorithm"]
         for name in FIXED:
             if theirs.get(name, ours[name]) != ours[name]:
                 return (
@@ -168,7 +184,7 @@ class Admission:
             )
         if run.layout is None:
             try:
-                algorithm = run.config.for_steps(message.max_steps).algorithm
+                algorithm = run.config.for_join(message).algorithm
                 self._layout = build_layout(message.tensors, algorithm, run.config.part)
             except ValueError as error:
                 return str(error)
@@ -234,7 +250,7 @@ class Admission:
     ) -> Member:
         run, learner = self.run, message.learner
         if run.layout is None:
-            run.decide(message.max_steps)
+            run.decide(message)
             if chosen := run.config.chosen(run.steps_planned):
                 run.note(chosen)
             assert self._layout is not None  # there was no objection
@@ -408,14 +424,10 @@ class Admission:
                 member.held_pull.add(fragment)  # else it has missed nothing, and sends as always
             if fragment < len(join.pending):
                 self._settle(member, fragment, cause)
-            behind = run.versions[fragment][1] - member.versions[fragment][1]
-            is_outdated = run.survivors.is_outdated(fragment, member.versions[fragment])
-            if behind > run.config.algorithm.max_stale or is_outdated:
-                member.outbox.offer(fragment)
-                member.held_pull.discard(fragment)
-            elif member.versions[fragment] < run.versions[fragment]:
+            if member.versions[fragment] < run.versions[fragment]:
                 member.withheld.add(fragment)
-        run.survivors.joined(member)
+            if run.initialized:
+                self.rounds.release_late(member, fragment)
 
     def _settle(self, member: Member, fragment: int, cause: str) -> None:
         """Book as lost the work that the learner no longer holds. Where a round may still merge

@@ -14,6 +14,7 @@ from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
 from dd_lightning.protocol.checkpoint_interval import checkpoint_interval_s
 from dd_lightning.protocol.common_steps import CommonSteps
 from dd_lightning.protocol.config import AUTO, LEAST_CHECKPOINT_S, SyncerConfig
+from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
 
@@ -81,6 +82,7 @@ class Checkpoints:
     def __init__(self, run: RunState, rounds: Rounds, common: CommonSteps | None = None) -> None:
         self.run, self.rounds, self._common = run, rounds, common
         self._common_step: int | None = None  # of the checkpoint that is wanted
+        self._is_snapshot_wanted = False
         self._last_step: int | None = None  # at which this start stopped merging
         self._awaited: dict[str, tuple[int, int]] = {}  # by finished learner: generation, merges
         self.write = Job()
@@ -112,16 +114,29 @@ class Checkpoints:
 
     def request_if_due(self, now: float) -> None:
         """Request a checkpoint if there are new merges, and the interval or a snapshot is due."""
-        has_news = self.run.merges > max(0, self.saved_merges)
-        is_due = now >= self._due_s and self.run.merges >= self._due_merges
+        run, common = self.run, self._common
+        is_due = now >= self._due_s and run.merges >= self._due_merges and self._has_news
         common_step = None
-        if self._common is not None:
+        if common is not None:
             self._due_s = self._due_s or now + self.every_s
-            common_step = self._common.passed(self.every_s, now)
+            common_step = common.passed(self.every_s, now)
             is_due = common_step is not None or now >= self._due_s + (OVERDUE - 1) * self.every_s
-        if has_news and (is_due or self._is_snapshot_due()) and not self.write.in_flight:
-            self._due_s, self._common_step = now + self._interval_s(), common_step
-            self.request()
+            is_due = is_due and self._has_news and common.snapshot_at is None
+        # During a recovery a checkpoint would mix two ages, and the learners hold what it lacks.
+        if run.survivors.is_recovering or self.write.in_flight or self._is_snapshot_wanted:
+            return
+        if self._is_snapshot_due():
+            self._want_snapshot()
+        elif is_due:
+            self._common_step = common_step
+        else:
+            return
+        self._due_s = now + self._interval_s()
+        self.request()
+
+    @property
+    def _has_news(self) -> bool:
+        return self.run.merges > max(0, self.saved_merges)
 
     def _interval_s(self) -> float:
         """Return the interval for the model's size. All syncers of a run get the same."""
@@ -146,11 +161,27 @@ class Checkpoints:
             every = f"{every_s / 60:.0f} minutes" if every_s >= 120 else f"{every_s:.0f} s"
             run.note(CRASH_COST.format(every=every))
 
-    def _is_snapshot_due(self) -> bool:
-        if self._common is not None and self.run.config.part[0]:
-            return self._common.is_snapshot_asked
-        every = self.run.config.keep_every_tokens
-        return every is not None and self.run.tokens_merged // every > self._saved_tokens // every
+    def _is_snapshot_due(self, is_last: bool = False) -> bool:
+        """Return whether to save a snapshot now. Several syncers first agree on its step."""
+        run, common, every = self.run, self._common, self.run.config.keep_every_tokens
+        has_tokens = every is not None and run.tokens_merged // every > self._saved_tokens // every
+        if common is None:
+            return has_tokens
+        if has_tokens and run.config.part[0] == 0:
+            common.plan_snapshot(self.write.longest_s)
+        if common.snapshot_at is None:
+            return False
+        return is_last or run.progress >= common.snapshot_at or run.is_at_its_end
+
+    def _want_snapshot(self) -> None:
+        self._is_snapshot_wanted, self._saved_tokens = True, self.run.tokens_merged
+        if self._common is not None:
+            self._common_step = self._common.begin_snapshot()
+
+    def repeat_snapshot(self, member: Member) -> None:
+        """Repeat the word of the latest snapshot, which a syncer may have missed."""
+        if self._common is not None:
+            self._common.tell_snapshot(member)
 
     def _state(self) -> dict[str, Any]:
         """Return the run's state, with the mean loss and the snapshot mark for the history."""
@@ -158,17 +189,15 @@ class Checkpoints:
         means = [sum(one.losses) / len(one.losses) for one in run.live if one.losses]
         if means and math.isfinite(sum(means)):
             state["loss"] = sum(means) / len(means)
-        if self._is_snapshot_due():
-            self._snapshot_merges = run.merges
-            if self._common is not None:
-                self._common.snapshot_taken()
-        if self._snapshot_merges == run.merges:  # also where the same file is written again
-            state["snapshot"] = True
+        if not self._is_snapshot_wanted and self._is_snapshot_due(self._last_step is not None):
+            self._want_snapshot()
+        if self._is_snapshot_wanted or self._snapshot_merges == run.merges:  # the same file again
+            self._snapshot_merges, state["snapshot"] = run.merges, True
         if self._common is not None:
             common_step, self._common_step = self._common_step, None
             step = self._last_step or common_step or run.progress
             state |= self._common.label(step, step == common_step and "snapshot" not in state)
-        return state
+        return state | run.survivors.label()
 
     def request_last(self) -> bool:
         """Request a checkpoint of all merges, and return whether one is still to be written."""
@@ -251,7 +280,7 @@ class Checkpoints:
         self.saved_merges = max(self.saved_merges, state["merges"])
         self.saved_finished = set(state["finished"])
         self._is_disk_full = False
-        self._saved_tokens = state.get("tokens_merged", self._saved_tokens)
+        self._is_snapshot_wanted &= "snapshot" not in state
         self._is_mirror_behind = True
         live = {one.learner for one in run.live}
         self._awaited = {name: one for name, one in self._awaited.items() if name in live}

@@ -210,6 +210,7 @@ class Join(Message):
     state_epoch: Count = 0  # in which its checkpoint was written
     can_compare: bool = False  # it answers `Welcome.compare`
     rollbacks: Count | None = None  # as in its last welcome
+    first_has_merged: bool = False  # to a later one of several syncers: the first's `has_merged`
     gpu_memory_gb: float | None = None  # of its GPU; `algorithm.fragments=auto` asks
 
 
@@ -458,6 +459,7 @@ class Welcome(Message):
     resumed_from: tuple[int, int, bool, str] | None = None
     is_new_id: bool = False  # the run knows of no earlier join under this id
     reached: int = 0  # of one of several syncers that sends no `resumed_from`: the run's step
+    has_merged: bool = False  # of one of several syncers: its part of the model is trained
     # Only in replays of releases before 0.5.0. Across a restart of the syncer, their learners kept
     # the rounding error of a merge that they first heard of in this message.
     keeps_owed: bool = False
@@ -577,7 +579,7 @@ class ClockTaken(OfGeneration):
 
 
 class SnapshotTaken(OfGeneration):
-    """The first of several syncers keeps a snapshot of this step of the run."""
+    """The first of several syncers keeps a snapshot of this step, which may be still to come."""
 
     step: Count
 

@@ -163,14 +163,11 @@ class RunProgress:
             return
         if member.learner in self._undone and self._is_going_back(member, message, now):
             return
-        if pace.lead is None:
-            pace.lead = pace.position
+        if pace.lead is None or (run.config.part[0] and member.step - steps == member.join.step):
             others = (one for one in self._voters(now) if one is not member)
-            is_ahead = any(run.survivors.carries(member, one) for one in member.withheld)
-            if is_ahead or (member.join.continues and not any(others)):  # through an outage
-                run.progress = max(run.progress, pace.lead)
-        else:
-            pace.lead += steps
+            if member.learner not in self._not_back:
+                self._catch_up(member, pace.position, is_alone=not any(others))
+        pace.lead = pace.position if pace.lead is None else pace.lead + steps
         if pace.position <= pace.lead + 3 * self.slack:
             self._not_back.pop(member.learner, None)
         if run.config.part[0] and member.learner not in self._not_back:
@@ -180,6 +177,22 @@ class RunProgress:
             self._stepped[member.learner] = (member, message, before)
             if not run.pacer.is_active:
                 self.review(now)
+
+    def _catch_up(self, member: Member, position: int, is_alone: bool) -> None:
+        """Move the run to a learner that has trained through an outage, if its weights can be used.
+
+        Else the run stays at the step of its weights, and the learner's schedule goes back. A later
+        syncer of several has no such choice: the first one sets the steps.
+        """
+        run, held = self.run, list(enumerate(member.versions))
+        is_ahead = any(run.survivors.carries(member, one) for one in member.withheld)
+        is_usable = member.join.continues and any(run.lineage.admits(*one) for one in held)
+        if position > run.progress and (
+            is_ahead or (is_alone and (is_usable or run.config.part[0]))
+        ):
+            if run.merges or run.resumed:
+                run.survivors.jump(member, position)
+            run.progress = position
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""

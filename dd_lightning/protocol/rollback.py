@@ -46,7 +46,13 @@ def rolled_back(
         step: the step at which all syncers go on; None: that of `target`.
     """
     state = deepcopy({"past": {}, **target, **{key: newest[key] for key in GO_ON if key in newest}})
-    for mark in ("cut", "snapshot", "is_mixed"):  # of the older file alone
+    for mark in (
+        "cut",
+        "snapshot",
+        "is_mixed",
+        "fragment_steps",
+        "stopped",
+    ):  # of the older file alone
         state.pop(mark, None)
     state |= {"epoch": epoch, "finished": [], "plan_done": False}
     state["records_epoch"] = newest.get("records_epoch", newest["epoch"])

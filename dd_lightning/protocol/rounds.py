@@ -20,6 +20,7 @@ from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
 from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s, slow_ones
 from dd_lightning.protocol.kept_versions import KeptVersions
 from dd_lightning.protocol.layout import first_transfer_s
+from dd_lightning.protocol.lineage import Next
 from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.lost_work import LostWork
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
@@ -39,7 +40,6 @@ from dd_lightning.protocol.overshoot import Overshoot
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.round_rows import record_contribution, record_merge
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
-from dd_lightning.protocol.survivors import Source
 
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes
@@ -81,8 +81,11 @@ class Rounds:
         run, number = self.run, self.run.book.next_round
         run.book.next_round += 1
         fragment = run.book.fragment_of(number)
+        run.lineage.opens(fragment, run.clock.value)
         if any(run.survivors.carries(member, fragment) for member in asked):
             run.reanchor.add(fragment)
+        elif run.versions[fragment][1]:
+            run.reanchor.discard(fragment)
         # the same head start whoever has a turn, so that the others' merges keep their distance
         answers_s = now if fragment in run.reanchor else answers_at(run, asked, now)
         for member in asked:
@@ -161,10 +164,30 @@ class Rounds:
         if not self._is_early(round_.number, member):
             self.send_pull(round_, member)
 
+    def release_late(self, member: Member, fragment: int) -> None:
+        """Do not ask a learner that was away for weights that no merge may take (`lineage.py`).
+
+        It uploads only its own work where the codec allows that. Else it first gets the newest
+        version.
+        """
+        run, version = self.run, member.versions[fragment]
+        if fragment not in member.withheld or run.survivors.carries(member, fragment):
+            return
+        if run.lineage.admits(fragment, version, len(run.book.of(fragment)) * bool(member.finals)):
+            return
+        member.withheld.discard(fragment)
+        member.held_pull.discard(fragment)
+        is_of_use = run.links.adapts and not run.links.is_stale(member, fragment)
+        if is_of_use and member.account.pending(fragment) and fragment not in run.reanchor:
+            run.links.part(member).kept.add(fragment)
+        else:
+            member.outbox.offer(fragment)
+
     def release_thin(self, member: Member, fragment: int) -> None:
         """A learner that was away would upload all that it holds before it gets new weights. Over a
         thin link that takes too long, and it keeps its work anyway. Rounded weights are not
         uploaded either, since their error would enter the model."""
+        self.release_late(member, fragment)
         if self.run.survivors.carries(member, fragment):
             return
         is_rounded = self.downloads.holds_rounded(member, fragment)
@@ -347,7 +370,7 @@ class Rounds:
         """It counts for this round; a difference without a base here is asked for as values."""
         header = held.header
         assert isinstance(header, ContributionHeader)
-        if self.run.survivors.is_outdated(round_.fragment, header.base):
+        if not self.run.lineage.may_enter(header):
             self._drop_outdated(held)
             self.strike(round_, member.learner, now)
             return
@@ -370,7 +393,7 @@ class Rounds:
         self.close_if_ready(round_, now)
 
     def _drop_outdated(self, held: Contribution) -> None:
-        """Leave out work on weights that lack what survivors have brought back (`survivors.py`)."""
+        """Leave out weights that are not on the run's line (`lineage.py`)."""
         member, header = self.run.members[held.learner], held.header
         record_contribution(self.run, held, "late")
         if member.generation == header.generation:
@@ -399,7 +422,7 @@ class Rounds:
     def _is_still_new(self, held: Contribution) -> bool:
         """Whether an early contribution still holds only unmerged tokens; else it is late."""
         header = held.header
-        if self.run.survivors.is_outdated(header.fragment, header.base):
+        if not self.run.lineage.may_enter(header):
             self._drop_outdated(held)
             return False
         account = self.run.accounts[held.incarnation]
@@ -550,17 +573,17 @@ class Rounds:
             run.members[learner].lateness.miss()
             run.links.was_late(run.members[learner], 0.0, now)
             self._say_closed(run.members[learner], round_.fragment, round_.key)
-        source, newest = self._prefer_survivors(round_), run.versions[round_.fragment][1]
+        made = self._continue_line(round_)
         merge = Merge(
             round_.epoch,
             round_.number,
             round_.fragment,
-            (run.epoch, max(source.number, newest) + 1),
+            (run.epoch, made.number),
             round_.ordered(),
             round_.reanchor,
             can_defer=len(run.in_state(TRAINING, PAUSED)) > 1 and not round_.reanchor,
             rule=self.choice.rule(),
-            downloads=self._plan_downloads(round_, source, now),
+            downloads=self._plan_downloads(round_, made, now),
             stretch=self._stretch(round_),
         )
         if self.paused:
@@ -569,16 +592,16 @@ class Rounds:
             self.merges_out += 1
             run.actions.append(merge)
 
-    def _plan_downloads(self, round_: Round, source: Source, now: float) -> DownloadPlan:
+    def _plan_downloads(self, round_: Round, made: Next, now: float) -> DownloadPlan:
         run = self.run
-        skips_versions = source.number > run.versions[round_.fragment][1]  # no change leads there
+        skips_versions = made.number > run.versions[round_.fragment][1] + 1  # no change leads there
         plan = DownloadPlan() if skips_versions else self.downloads.plan(round_.number, now)
         keeping = set(plan.keeping)
         if round_.reanchor and run.links.adapts:  # whole uploads may take many steps
             for learner, held in round_.contributions.items():
                 if run.members[learner].step > held.header.step + run.config.algorithm.sync_every:
                     keeping.add(learner)
-        return replace(plan, floor=max(plan.floor, source.floor), keeping=tuple(sorted(keeping)))
+        return replace(plan, floor=max(plan.floor, made.floor), keeping=tuple(sorted(keeping)))
 
     def _stretch(self, round_: Round) -> float:
         """Return `Merge.stretch`. If whole rounds of the fragment fell out, as during a re-anchor,
@@ -587,18 +610,20 @@ class Rounds:
         passed = (clock - self._merged_at.get(fragment, clock)) / run.config.algorithm.sync_every
         return passed if passed >= 2 * run.links.stretch else run.links.stretch
 
-    def _prefer_survivors(self, round_: Round) -> Source:
-        """Make the round a re-anchor on the contributions that are ahead of the global weights, if
-        it has any, and leave out those that they outdate."""
-        survivors, fragment = self.run.survivors, round_.fragment
-        headers = [held.header for held in round_.ordered()]
-        round_.reanchor |= any(survivors.is_ahead(fragment, one.base, one.steps) for one in headers)
-        source = survivors.source(fragment, headers)
-        for given in (round_.contributions, round_.finals) if round_.reanchor else ():
-            for learner, held in list(given.items()):
-                if source.outdates(held.header.base):
-                    self._drop_outdated(given.pop(learner))
-        return source
+    def _continue_line(self, round_: Round) -> Next:
+        """Leave in the round what `Lineage.next` takes, and note whether that is a re-anchor.
+
+        The first merge of a run that has lost its checkpoints is one in any case.
+        """
+        held = round_.ordered()
+        made = self.run.lineage.next(round_.fragment, [one.header for one in held])
+        round_.source = made.source
+        round_.reanchor = made.source is not None or (round_.reanchor and made.number == 1)
+        for one, is_taken in zip(held, made.takes, strict=True):
+            if not is_taken:
+                given = round_.finals if round_.finals.get(one.learner) is one else None
+                self._drop_outdated((given or round_.contributions).pop(one.learner))
+        return made
 
     def pause_merges(self) -> bool:
         """Hand out no more merges; whether none is under way any more."""
@@ -640,7 +665,7 @@ class Rounds:
             self.deferred.discard(fragment)
             run.merges += 1
             self._merged_at[fragment] = round_.clock
-            run.survivors.merged(fragment, [held.header for held in used], merge.version[1])
+            self._extend_line(round_, merge, used)
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key
             run.reanchor.discard(fragment)
@@ -658,6 +683,13 @@ class Rounds:
         self._offer(round_, fragment)
         run.survivors.warn_of_loss(fragment)
         self.lost_work.book()
+
+    def _extend_line(self, round_: Round, merge: Merge, used: Sequence[Contribution]) -> None:
+        run, fragment, source = self.run, merge.fragment, round_.source
+        before = run.versions[fragment][1]
+        most = max(run.lineage.length(held.header.base, held.header.steps) for held in used)
+        run.survivors.merged(fragment, max(0, most - before), bool(source and source[1] > before))
+        run.lineage.merged(fragment, merge.version, source, round_.clock)
 
     def _count_lone_merges(self, used: Sequence[Contribution]) -> None:
         """A merge of one contribution moves the global weights to that learner's. Many of them at
@@ -682,18 +714,20 @@ class Rounds:
 
     def _offer(self, round_: Round, fragment: int) -> None:
         """Every learner gets the fragment, except one that is to contribute first what it did while
-        it was cut off: it gets it after a round that it was asked for, or when it is too far
-        behind."""
+        it was cut off: it gets it after a round that it was asked for, or when its weights have
+        become too old."""
         run = self.run
         never_waits = run.config.algorithm.wait == "never"
         for member in run.live:
-            if run.survivors.carries(member, fragment):
+            is_in = round_.holds(member.learner, member.generation)
+            if not is_in and run.survivors.carries(member, fragment):
                 continue
             self.release_thin(member, fragment)
-            if run.survivors.is_outdated(fragment, member.versions[fragment]):
-                member.withheld.discard(fragment)
-                member.held_pull.discard(fragment)
-            elif self._was_left_out(member, round_) and not self.downloads.keeps(member, fragment):
+            if (
+                self._was_left_out(member, round_)
+                and not self.downloads.keeps(member, fragment)
+                and run.lineage.admits(fragment, member.versions[fragment])
+            ):
                 member.withheld.add(fragment)
                 member.held_pull.add(fragment)
                 continue
@@ -701,10 +735,8 @@ class Rounds:
             # earlier generation, and it closed before this one could contribute.
             asked = member.learner in round_.roster
             asked = asked and (round_.number >= member.first_round or not never_waits)
-            involved = asked or round_.holds(member.learner, member.generation)
             if fragment in member.withheld:
-                behind = run.versions[fragment][1] - member.versions[fragment][1]
-                if not involved and behind <= run.config.algorithm.max_stale:
+                if not (asked or is_in):
                     continue
                 member.withheld.discard(fragment)
                 member.held_pull.discard(fragment)

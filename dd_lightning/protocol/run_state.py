@@ -30,6 +30,7 @@ from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.health import Health
 from dd_lightning.protocol.layout import Layout, first_transfer_s, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
+from dd_lightning.protocol.lineage import Lineage
 from dd_lightning.protocol.links import Links
 from dd_lightning.protocol.loss_watch import LossWatch
 from dd_lightning.protocol.meaning import Meaning
@@ -76,7 +77,8 @@ class Round:
     fragment: int
     opened_s: float
     quorum: int  # contributions after which the grace window begins
-    reanchor: bool = False  # the first merge after a restart, see `Merge`
+    reanchor: bool = False  # see `Merge`
+    source: Version | None = None  # of a closed one, as in `lineage.Next`
     last: bool = False  # merges what finished learners handed in
     degrade: bool = True  # `on_lost_quorum: degrade`
     roster: tuple[str, ...] = ()  # the learners asked when it opened
@@ -374,7 +376,7 @@ class RunState:
         # of each fragment: learner to the step of its newest work in it
         self.contains: list[dict[str, int]] = []
         self.merges = 0
-        self.reanchor: set[int] = set()  # fragments whose first merge of this epoch is to come
+        self.reanchor: set[int] = set()  # fragments whose next merge is to be one
         self.kept_from: list[int] = []  # per fragment, the oldest version that is kept
         # version 0
         self.initialized = False
@@ -415,7 +417,9 @@ class RunState:
         self.early: dict[int, dict[str, Contribution]] = {}  # unasked, for rounds still to open
         self.final_inbox: dict[int, dict[str, Contribution]] = {}  # finals by fragment
         # a restart
+        self.lineage = Lineage(epoch, config.algorithm.sync_every, ())
         self.survivors = Survivors(self)
+        self.was_stopped = False  # at the checkpoint; so no learner has trained on
         self.resumed = False  # an earlier epoch of the run has been
         self.restored_epoch = 0  # in which the checkpoint was written
         self.restored_training: int | None = None  # learners that trained at the checkpoint
@@ -455,11 +459,11 @@ class RunState:
         lengths = [one.join.max_steps or 0 for one in self.members.values()]
         return self.config.max_steps or max(lengths, default=0) or None
 
-    def decide(self, steps: int | None) -> None:
-        """Choose the settings that are still open, for learners of so many steps (None: unknown).
-        Before the first layout, so no round has been."""
-        self.steps_planned = steps
-        self.config = self.config.for_steps(steps)
+    def decide(self, join: Join) -> None:
+        """Choose the settings that are still open, for the run's first learner. Before the first
+        layout, so no round has been."""
+        self.steps_planned = join.max_steps
+        self.config = self.config.for_join(join)
         self._prepare_rounds()
 
     # ------------------------------------------------------------------ say and record
@@ -645,6 +649,7 @@ class RunState:
             self.elements = (self.most_elements,) * layout.num_fragments
         self.book.fragments = layout.num_fragments
         self.versions = [(self.epoch, 0)] * layout.num_fragments
+        self.lineage = Lineage(self.epoch, self.config.algorithm.sync_every, self.versions)
         self.kept_from = [0] * layout.num_fragments
         self.made_by = [(self.epoch, 0)] * layout.num_fragments
         self.contains = [{} for _ in layout.fragments]
@@ -709,7 +714,9 @@ class RunState:
             "finished": sorted(self.finished_learners | self.handed_in),
             "plan_done": self.is_plan_done,
             "reanchor": sorted(self.reanchor),
-            "sources": self.survivors.state(),
+            "lines": self.lineage.state(),
+            "gaps": self.survivors.state(),
+            "stopped": all(member.released for member in self.live) and not self.lost_at,
             "lineage_epoch": self.lineage_epoch,
             "rollbacks": self.rollbacks,
             "rollback_epoch": self.rollback_epoch,
@@ -720,9 +727,8 @@ class RunState:
         }
 
     def restore(self, state: dict[str, Any], layout: Layout) -> None:
-        """Go on from a checkpoint in this epoch. Rounds that were open then are skipped, and the
-        first merge of every fragment is a re-anchor. Lost: the merges after the checkpoint, where
-        learners cannot contribute the work again (`rollback`)."""
+        """Go on from a checkpoint in this epoch. Rounds that were open then are skipped. Lost: the
+        merges after the checkpoint, where no learner holds them any more (`rollback`)."""
         if layout.fingerprint != state["fingerprint"]:
             raise SettingError(
                 f"the checkpoint's layout is {state['fingerprint']}, the configuration gives "
@@ -753,14 +759,16 @@ class RunState:
         self.past = {learner: PastLives(**row) for learner, row in past.items()}
         self.finished_learners = set(state["finished"])
         self.is_plan_done = bool(self.finished_learners) and state.get("plan_done", True)
-        self.reanchor = set(range(layout.num_fragments))
+        made = [(epoch, number) for epoch, number in state["versions"]]
+        self.lineage = Lineage(self.epoch, self.config.algorithm.sync_every, made)
+        self.lineage.restore(state)
+        self.was_stopped = state.get("stopped", False)
         self.restored_training = max(1, state["training"])
         self.lineage_epoch = state.get("lineage_epoch", 0)  # absent in older ones
         self.rollbacks = state.get("rollbacks", 0)
         self.rollback_epoch = state.get("rollback_epoch", 0)
         if state.get("is_rollback"):  # it undoes what was trained before it, and not what since
             self.lineage_epoch = self.rollback_epoch = min(self.epoch, state["epoch"] + 1)
-            self.reanchor.clear()
         self.links.restore(state.get("links", {}))  # absent before 0.4.0
         self.survivors.restore(state)
         self.health.restore(state.get("health", {}))

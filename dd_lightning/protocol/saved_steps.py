@@ -39,6 +39,17 @@ class SavedStep:
         )
 
 
+def flaws(state: Mapping[str, Any]) -> list[str]:
+    """Return a sentence for each way in which a checkpoint's fragments are not of one step."""
+    said = []
+    if state.get("is_mixed"):
+        steps = sorted({*state.get("fragment_steps", ())}) or "before and after an outage"
+        said.append(f"it was saved during a recovery, so its fragments are of the steps {steps}")
+    for step, reached in sorted({(gap[1], gap[2]) for gap in state.get("gaps", ())}):
+        said.append(f"some or all of its fragments lack the steps from {step} to {reached}")
+    return said
+
+
 def are_of_one_step(parts: Sequence[SavedStep]) -> bool:
     """Return whether these checkpoints, one of each syncer, form one model."""
     if len(parts) == 1 or (parts[0].finished_by and len({one.finished_by for one in parts}) == 1):

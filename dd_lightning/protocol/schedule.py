@@ -131,6 +131,9 @@ class Schedule:
         if run.restored_training is not None:
             back = {member.learner for member in run.live if member.state != JOINING}
             back |= {member.learner for member in run.in_state(GONE)} - self._had_finished
+            steps = max((member.step - member.join.step for member in training), default=0)
+            if run.was_stopped and steps >= run.config.algorithm.sync_every:
+                return True  # nobody holds newer weights, and a longer wait would make a long round
             return len(back) >= run.restored_training or now >= self._all_are_back_by(now)
         if len(training) >= run.config.min_learners:
             return True

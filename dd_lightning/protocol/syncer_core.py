@@ -26,6 +26,7 @@ from dd_lightning.protocol.first_download import FirstDownload
 from dd_lightning.protocol.health import ALL_KEPT_OUT, KEPT_OUT
 from dd_lightning.protocol.last_download import LastDownloads
 from dd_lightning.protocol.layout import first_fragment_wait_s, first_transfer_s, restored_layout
+from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
 from dd_lightning.protocol.messages import (
     STOPPED_EARLY,
@@ -142,6 +143,7 @@ class SyncerCore:
             "syncer_start",
             epoch=epoch,
             versions=versions,
+            most_lag=MOST_LAG,
             restored_from=self.restored_from,
             ledgers={learner: self.run.ledger(learner) for learner in self.run.generations},
             forgotten=self.run.ledger(FORGOTTEN) if FORGOTTEN in self.run.past else [],
@@ -402,9 +404,9 @@ class SyncerCore:
                 self.run.warn_once(
                     "same batches",
                     f"learners {other.learner} and {member.learner} train on the same batches, so "
-                    "one of them adds nothing. Shuffle the data, give each a part of it "
-                    '(data="shard", or by dd_lightning.data_slot()), and in a plain loop use '
-                    "learner.prepare(loader)",
+                    "one of them adds nothing. Add dd_lightning.data_slot().index to the seed of a "
+                    'loader that shuffles, or give each learner a part: data="shard", with '
+                    "learner.prepare(loader) in a plain loop",
                 )
 
     def _finish(self, member: Member, message: Finish, _: Any, now: float) -> None:
@@ -440,6 +442,7 @@ class SyncerCore:
         if message.ping:
             pong = Pong(generation=member.generation, ping=message.ping, stalled=member.stalled)
             run.say(member.session, pong)
+            self.checkpoints.repeat_snapshot(member)
             # not at each report, since it is answered by one
             if member.waits_for_room or self.ending.keeps_waiting(member, now):
                 run.say(member.session, Stay(generation=member.generation))

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from dd_lightning.errors import SettingError
+from dd_lightning.protocol.saved_steps import flaws
 from dd_lightning.syncer.folder import list_checkpoints, number_of
 
 UNDONE = "undone"  # in a run's `syncer/`: what rollbacks have left behind; it is never thinned
@@ -25,6 +26,7 @@ class CheckpointInfo(msgspec.Struct, frozen=True, dict=True, cache_hash=True):
     tokens: int = 0  # merged
     loss: float | None = None  # the learners' mean training loss when it was written
     is_snapshot: bool = False  # kept for `keep_every_tokens`
+    is_mixed: bool = False  # its fragments are not all of this step
 
     @functools.cached_property
     def number(self) -> tuple[int, int]:
@@ -71,7 +73,8 @@ def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
     core = read_core(path)
     step = next((core[name] for name in ("progress", "furthest", "clock") if name in core), 0)
     tokens = round(core.get("tokens_merged", 0))
-    return CheckpointInfo(path.name, int(step), tokens, core.get("loss"), "snapshot" in core)
+    marks = "snapshot" in core, bool(flaws(core))
+    return CheckpointInfo(path.name, int(step), tokens, core.get("loss"), *marks)
 
 
 def checkpoint_at(folder: Path, step: int) -> Path:

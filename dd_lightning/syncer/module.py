@@ -54,6 +54,7 @@ from dd_lightning.protocol import (
     WriteCheckpoint,
 )
 from dd_lightning.protocol.guard import Guard
+from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.protocol.merge_choice import rule_of
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
 from dd_lightning.syncer.own_work import fit_own_work
@@ -184,7 +185,8 @@ class Merger:
             values = theta.fragment(index)
             if held is not None:
                 values = {name: held[name] for name in values}
-            self.published[index] = Published(self._codec, index, version, encode_values(values))
+            whole, floor = encode_values(values), max(0, version[1] - MOST_LAG)
+            self.published[index] = Published(self._codec, index, version, whole, floor=floor)
         for index, records in enumerate(extra):
             self.published[index].extra = {one.name: one for one in records}
 

@@ -14,10 +14,20 @@ from dd_lightning.syncer.folder import RunLock, link_checkpoint, list_checkpoint
 from dd_lightning.syncer.history import UNDONE, read_core, read_history
 from dd_lightning.transport import each_syncer
 
+PART_MISSING = (
+    "syncer {} has no checkpoint. It takes its part of the model from the mirror, or from learners "
+    "that are still running. If it finds neither, the resume fails"
+)
+
 
 def syncer_folders(run: Path) -> list[Path]:
     """Return the `syncer/` folder of each of the run's syncers."""
     return [Path(one) / "syncer" for one in each_syncer(str(run))]
+
+
+def is_trained(folder: Path) -> bool:
+    """Return whether a `syncer/` folder has a checkpoint with merged work."""
+    return any(number_of(file)[1] for file in list_checkpoints(folder))
 
 
 def saved_steps(folder: Path) -> dict[str, SavedStep]:
@@ -83,8 +93,9 @@ def resume_from_one_step(run: Path) -> str:
             locks.append(RunLock(folder, claim=False))
             held.callback(locks[-1].release)
         histories = [saved_steps(folder) for folder in folders]
-        if not all(histories):  # a part comes from the mirror, so the learners compare the steps
-            return ""
+        if lost := [index for index, one in enumerate(histories) if not one]:
+            # the learners compare the steps of a part that comes from the mirror
+            return PART_MISSING.format(lost[0]) if any(map(is_trained, folders)) else ""
         names, newest = choose_common(histories, None), [next(iter(one)) for one in histories]
         step = min(history[name].step for history, name in zip(histories, names, strict=True))
         files = [folder / name for folder, name in zip(2 * folders, names + newest, strict=True)]

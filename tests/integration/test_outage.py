@@ -26,6 +26,7 @@ SETTINGS = (
     "algorithm.fragments=2",
     "algorithm.sync_every=12",
     "algorithm.grace_cap=50",  # steps, which are short here beside a round trip
+    "algorithm.codec=auto",  # under which late work is added to the newest weights
     "algorithm.max_stale=1000",  # they contribute first, however far the third has come
 )
 

@@ -171,7 +171,7 @@ def test_a_killed_syncer_is_resumed_on_its_ports_in_a_new_epoch(tmp_path, start,
     assert [one["epoch"] for one in starts] == [1, 2]
     assert starts[1]["versions"] == [[2, n] for _, n in kept.state["versions"]]
     later = [merge for merge in kinds(events, "merge") if merge["epoch"] == 2]
-    assert [merge["reanchor"] for merge in later[:1]] == [True]
+    assert later and not any(merge["reanchor"] for merge in later)  # no learner has lived on
     assert [event["t_s"] for event in starts] == sorted(event["t_s"] for event in starts)
     assert len(kinds(events, "run")) == 1
     assert events[-1]["status"] == "finished"

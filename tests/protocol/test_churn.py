@@ -55,7 +55,7 @@ def test_a_survivor_that_dies_during_the_recovery_is_named():
     churn = crashed([GOOD, THIN], 300).run(240)
     churn.replace_machine(1, 5)
     (warning,) = churn.run(280).said(SAYS_LOSS)
-    assert "Learner 1001 held them" in warning and "--to-step 0" in warning
+    assert "lacks the steps from 0 to" in warning and "--to-step 0" in warning
     churn.roll_back(300)
     assert min(churn.run().check().syncers[0].worth) > 0.75 * 300
 

@@ -46,7 +46,10 @@ class Part(ScriptedCore):
             self.receive("0", msg.Progress(member.generation, step, TOKENS * step, **report))
             if step % H == 0:
                 run.merges += 1
-                run.versions[0] = (run.epoch, run.merges)
+                gained = step // H - run.versions[0][1] if member.join.continues else 1
+                run.versions[0] = (run.epoch, run.versions[0][1] + gained)
+                run.survivors.merged(0, gained, False)
+                run.survivors.warn_of_loss(0)
                 member.account.merged[0] += H * TOKENS
             self.core.checkpoints.request_if_due(self.now)
             self.core.settle(self.now)
@@ -120,17 +123,40 @@ def test_a_part_whose_steps_nobody_brings_back_is_named(survives):
     assert said is None if survives else SavedStep(*said) == SavedStep(64)
 
 
-def test_the_first_syncer_decides_on_snapshots():
-    first, second = (Part(index, keep_every_tokens=100 * TOKENS) for index in (0, 1))
+def snapshots(lost=0, away=range(0), write_s=0):
+    """Two syncers side by side. Their learner passes on the first one's word, but for `lost`."""
+    first, second = Part(0, keep_every_tokens=100 * TOKENS), Part(1, write_s)
     second.member("0").account.merged[0] += 40 * TOKENS
-    (taken,) = first.train(range(1, 150)).sent("0", msg.SnapshotTaken)
-    second.train(range(1, taken.step + 1)).receive("0", msg.TakeSnapshot(1, taken.step))
-    second.train(range(taken.step + 1, 150))
-    snapshots = [
+    heard = lost
+    for step in range(1, 150):
+        first.train([step]).receive("0", msg.Progress(1, step, TOKENS * step, ping=step))
+        words = first.sent("0", msg.SnapshotTaken)
+        if step == away.stop:
+            second.restart(step)
+        if step not in away:
+            second.train([step])
+            for word in words[heard:]:
+                second.receive("0", msg.TakeSnapshot(second.member("0").generation, word.step))
+        heard = max(heard, len(words))
+    kept = [
         {one["progress"]: SavedStep.of(one) for one in part.saved if "snapshot" in one}
         for part in (first, second)
     ]
-    assert common_checkpoint(snapshots) == [*snapshots[0], *snapshots[1]] == [102, 103]
+    assert [len(one) for one in kept] == [1, 1] and not first.warnings
+    return common_checkpoint(kept), second.warnings
+
+
+@pytest.mark.parametrize(
+    "trouble", [{}, {"lost": 8}, {"away": range(100, 105)}, {"away": range(120, 125)}], ids=str
+)
+def test_the_syncers_keep_a_snapshot_of_one_step(trouble):
+    assert snapshots(**trouble) == ([109, 109], [])
+
+
+@pytest.mark.parametrize("trouble", [{"away": range(100, 120)}, {"write_s": 20}], ids=str)
+def test_a_snapshot_that_one_syncer_has_missed_is_named(trouble):
+    common, (warning,) = snapshots(**trouble)
+    assert common is None and "the snapshot of step 109 is not of one step" in str(warning)
 
 
 @pytest.mark.parametrize(

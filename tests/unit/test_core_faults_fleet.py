@@ -261,8 +261,8 @@ def test_a_killed_learner_loses_what_it_had_not_handed_in(apply) -> None:
     assert total(ledgers, "processed", ["0"]) == 4 * 1000
 
 
-def test_a_learner_that_returns_after_max_stale_merges_takes_the_current_values() -> None:
-    played = fleet([Spec(steps=150), Spec(steps=150)], max_stale=3)
+def test_a_learner_that_has_missed_several_merges_takes_the_current_values() -> None:
+    played = fleet([Spec(steps=150), Spec(steps=150)])
     played.at(30.2, lambda _: played.cut("1", 60.0))
     finished(played)
     rejoin = [e for e in played.events("join") if e["learner"] == "1"][-1]
@@ -275,34 +275,28 @@ def test_a_learner_that_returns_after_max_stale_merges_takes_the_current_values(
 
 
 def test_a_learner_back_in_time_contributes_before_it_takes_anything() -> None:
-    played = fleet([Spec(steps=120), Spec(steps=120)], max_stale=20)
-    played.at(30.2, lambda _: played.cut("1", 20.0))
+    played = fleet([Spec(steps=120), Spec(steps=120)])
+    played.at(30.2, lambda _: played.cut("1", 4.0))
     finished(played)
-    rejoin = [e for e in played.events("join") if e["learner"] == "1"][-1]
-    for p in range(4):
-        merged = next(
-            e
-            for e in played.events("merge")
-            if e["t_s"] > rejoin["t_s"] and e["fragment"] == p and "1" in e["contributors"]
-        )
-        applies = [
-            e["t_s"]
-            for e in played.events("apply")
-            if e["learner"] == "1" and e["fragment"] == p and e["t_s"] > rejoin["t_s"]
-        ]
-        assert min(applies) > merged["t_s"]
+    bases = {
+        (e["round"], e["base_version"][1])
+        for e in played.events("contribution")
+        if e["learner"] == "1" and e["verdict"] == "accepted"
+    }
+    made = {e["round"]: e["version"][1] for e in played.events("merge")}
+    assert {made[number] - 1 - base for number, base in bases} == {0, 1}  # merges that it lacked
     assert causes(played, "1") <= {"overlap", "absent"}
 
 
-def test_a_final_that_came_too_late_is_asked_for_again() -> None:
+def test_a_final_that_came_too_late_is_asked_for_again_but_pulls_nothing_back() -> None:
     """Rounds follow each other faster than a hand-in takes: the learner holds back every apply, so
-    the base of later final pulls never comes; it hands in what it has, as it stands."""
+    the base of later final pulls never comes; by then what it hands in is too old."""
     specs = [Spec(steps=44, latency=0.6, transfer=0.3), Spec(steps=80, latency=0.0)]
     played = fleet(specs, fragments=6, sync_every=2, apply="mix", grace_rule="none")
     finished(played)
     finals = [e for e in played.events("contribution") if e["final"] and e["learner"] == "0"]
-    assert {"late", "accepted"} <= {e["verdict"] for e in finals}
-    assert "unsent" not in causes(played)
+    assert len(finals) > 6 and {e["verdict"] for e in finals} == {"late"}
+    assert "unsent" in causes(played, "0")
     left = next(e["t_s"] for e in played.events("leave") if e["learner"] == "0")
     last = next(e["t_s"] for e in played.events("leave") if e["learner"] == "1")
     assert left <= last + 10  # one more question and its answer; not at `timeouts.flush`

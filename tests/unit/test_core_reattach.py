@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from dd_lightning.protocol import Progress, Pull, Rejoin
 from tests.scripted_core import TOKENS, ScriptedCore
@@ -71,7 +72,9 @@ def contribute(core: ScriptedCore, learner: str, number: int) -> None:
     core.carry_out()
 
 
-def test_a_round_opened_before_it_came_back_does_not_overwrite_what_it_did_meanwhile() -> None:
+def test_a_learner_that_misses_a_second_merge_gets_the_new_version_and_its_own_is_not_merged() -> (
+    None
+):
     core = ScriptedCore(3, quorum=1, min_learners=3, grace_rule="none").started("0", "1", "2")
     core.opened(1)
     first = core.core.run.versions[0]
@@ -86,13 +89,13 @@ def test_a_round_opened_before_it_came_back_does_not_overwrite_what_it_did_meanw
         versions=((1, 0), (1, 0)), odometer=TOKENS * step,
         pending=((step, TOKENS * step),) * 2,
     )  # fmt: skip
+    assert core.fragments_to("new") == []
     contribute(core, "1", 3)  # closes round 3 without it
     assert core.core.run.versions[0] == (1, 2)
     sent = [action for action in core.fragments_to("new") if action.fragment == 0]
-    assert sent == []
+    assert [action.version for action in sent] == [(1, 2)]
     core.opened(4)
     contribute(core, "1", 4)
-    core.opened(5)
-    contribute(core, "0", 5)
-    assert [action for action in core.fragments_to("new") if action.fragment == 0] != []
+    core.opened(5).receive("new", replace(core.contribution("0", 5), base=(1, 0)), payload="x")
+    assert core.events("contribution")[-1]["verdict"] == "late"
     assert core.member("0").account.lost[0] == 0

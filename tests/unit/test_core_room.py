@@ -17,7 +17,6 @@ from tests.scripted_core import TOKENS, ScriptedCore
 pytestmark = pytest.mark.unit
 DELTA = msg.Payload(codec="int4", kind="delta", parts=(), num_bytes=520, digest="0")
 VALUES = msg.Payload(codec="none", kind="values", parts=(), num_bytes=4000, digest="0")
-FORGOTTEN = (0, 0)  # a version that the syncer does not keep
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +44,8 @@ def asked_whole(core: ScriptedCore, learner: str) -> list[int]:
 def test_a_pull_for_a_whole_fragment_waits_until_the_learner_s_others_are_merged() -> None:
     core = after_a_first_round("0", "1").opened(3)
     contribute(core, "0", 2)
-    contribute(core, "0", 3, base=FORGOTTEN)
+    core.core.run.kept_from[0] = 1
+    contribute(core, "0", 3, base=(1, 0))
     core.advance(10.0, beats=("0", "1"), stepping=True)
     assert asked_whole(core, "0") == []
     contribute(core, "1", 2)
@@ -61,7 +61,8 @@ def test_last_rounds_pass_over_a_fragment_whose_place_a_later_one_has_taken() ->
     steps = core.steps["0"]
     core.receive("0", msg.Finish(generation=1, step=steps, odometer=TOKENS * steps))
     first, second = [pull.round for pull in core.sent("0", msg.Pull) if pull.final]
-    contribute(core, "0", first, base=FORGOTTEN, final=True)
+    core.core.run.kept_from[0] = 1
+    contribute(core, "0", first, base=(1, 0), final=True)
     contribute(core, "0", second, final=True)
     assert asked_whole(core, "0") == [first + 2]
     contribute(core, "0", first + 2, VALUES, final=True)
@@ -71,6 +72,7 @@ def test_last_rounds_pass_over_a_fragment_whose_place_a_later_one_has_taken() ->
 def test_a_withheld_fragment_is_asked_for_as_it_is_held_also_after_a_cancelled_round() -> None:
     core = ScriptedCore(2, quorum="all", on_lost_quorum="wait").started("0", "1")
     core.member("0").withheld, core.member("0").held_pull = {0}, {0}
+    core.member("0").versions[0] = (1, 0)
     contribute(core.opened(1), "0", 1, VALUES)
     core.core.disconnected("1", core.now)
     core.join("1", number=2)
@@ -124,10 +126,11 @@ def loses_no_more(specs: list[Spec], codec: str, fault=None, **algorithm) -> Fle
 
 
 @pytest.mark.parametrize("codec", ["none", "int4"])
-def test_a_learner_that_is_back_with_whole_fragments_is_in_time_for_each(codec) -> None:
-    specs = [Spec(steps=110, latency=0.5, transfer=0.3) for _ in range(3)]
-    fleet = loses_no_more(specs, codec, lambda f: f.at(30, lambda _: f.cut("2", 60)))
-    assert any(row["kind"] == "values" for row in fleet.events("contribution"))
+def test_a_learner_that_is_back_after_long_is_soon_merged_in_every_fragment(codec) -> None:
+    specs = [Spec(steps=90, latency=0.5, transfer=0.3) for _ in range(3)]
+    _, tight = with_and_without_room(specs, codec, lambda f: f.at(10, lambda _: f.cut("2", 36)))
+    merges = [row for row in tight.events("merge") if 46 < row["t_s"] < 46 + 3 * 12]
+    assert len({row["fragment"] for row in merges if "2" in row["contributors"]}) == 12
 
 
 @pytest.mark.parametrize("codec", ["none", "bf16"])
@@ -210,8 +213,8 @@ def test_whole_fragments_come_one_by_one_to_a_restarted_synchronous_run(codec) -
         fleet.at(27, lambda _: fleet.kill_syncer(2.0))
 
     _, tight = with_and_without_room(SLOW_LINKS, codec, restart, **STREAMING)
-    reanchors = [row for row in tight.events("merge") if row["reanchor"]]
-    assert [row["contributors"] for row in reanchors] == [["0", "1", "2"]] * 12
+    first = [row for row in tight.events("merge") if row["epoch"] == 2][:12]
+    assert [row["contributors"] for row in first] == [["0", "1", "2"]] * 12
 
 
 @pytest.mark.parametrize("every", [1, 2, 3])

@@ -14,6 +14,7 @@ from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.protocol.checkpoint_interval import DISK_RATE
 from dd_lightning.records import TAPE
 from dd_lightning.syncer import list_checkpoints
+from dd_lightning.syncer.parts import is_trained
 from dd_lightning.transport import ALLOWED_FILE, SYNCER_FILE, part_folder
 from dd_lightning.transport.addresses import PORTS_A_SYNCER, with_later_port
 
@@ -51,8 +52,10 @@ def syncer_arguments(
     words = ["--listen", listen, "--run-dir", str(run), "--config", str(run / SYNCER_CONFIG)]
     if count > 1:
         words += ["--shard", f"{index}/{count}"]
-    has_past = launcher.mirror or (part_folder(run, index, count) / TAPE).exists()
-    if resume and (index == 0 or has_past):
+    has_tape = (part_folder(run, index, count) / TAPE).exists()
+    if resume and index and not has_tape and is_trained(run / "syncer"):
+        words += ["--resume", "--from-learners"]  # a copy in the mirror comes first
+    elif resume and (index == 0 or has_tape or launcher.mirror):
         words += ["--resume"]
     elif index:  # a scheduler repeats the same command after a crash
         words += ["--auto-resume"]

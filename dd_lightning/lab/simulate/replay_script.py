@@ -6,6 +6,7 @@ value, counter and weight anew and compares it with the tape's `row`.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -103,6 +104,7 @@ class Restart:
 
     epoch: int
     merges: tuple[int, ...]
+    most_lag: float = math.inf  # merges behind which a learner's weights were overwritten
 
 
 class Script:
@@ -192,7 +194,7 @@ class Script:
             )
         merges = tuple(number for _, number in event["versions"])
         if self._epoch and (merges or self.course):
-            self.course.append(Restart(event["epoch"], merges))
+            self.course.append(Restart(event["epoch"], merges, event.get("most_lag", math.inf)))
         self._merged.clear()
         self._epoch = event["epoch"]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -227,7 +228,7 @@ class ReplaySyncer:
         values, optimizer, merged = self._kept[restart.merges]
         self._epoch = restart.epoch
         self._merged = dict(merged)
-        self._set_theta(values, [(restart.epoch, n) for n in restart.merges])
+        self._set_theta(values, [(restart.epoch, n) for n in restart.merges], restart.most_lag)
         self._optimizer.load_state_dict(copy.deepcopy(optimizer))
 
     # Θ.
@@ -255,13 +256,16 @@ class ReplaySyncer:
         self.codec = PayloadCodec(layout.tensors, layout.fragments, self._algorithm.codec)
         return layout
 
-    def _set_theta(self, values: Mapping[str, Tensor], versions: list[Version]) -> None:
+    def _set_theta(
+        self, values: Mapping[str, Tensor], versions: list[Version], most_lag: float = math.inf
+    ) -> None:
         theta = Theta(self._layout, values)
         self.versions = list(versions)
         self._merger = Merger(theta, self._algorithm, versions, lambda: True)
         self._optimizer = build_outer_optimizer(theta.root.parameters(), self._algorithm.outer)
         for fragment, version in enumerate(versions):
-            self._publish(fragment, version, (version[0], 0), DownloadPlan())
+            plan = DownloadPlan(floor=int(max(0, version[1] - most_lag)))
+            self._publish(fragment, version, (version[0], 0), plan)
 
     def _publish(self, fragment: int, version: Version, key: RoundKey, plan: DownloadPlan) -> None:
         self.versions[fragment] = version
