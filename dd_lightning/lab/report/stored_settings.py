@@ -9,7 +9,13 @@ from dd_lightning.errors import SettingError
 from dd_lightning.yaml_files import parse_yaml
 
 ARMS = ("study.arm", "study.arms")  # other settings take their values from these
-OPERATING = ("launcher.resume", "launcher.wait", "launcher.mirror", "launcher.metrics")
+OPERATING = (
+    "launcher.resume",
+    "launcher.wait",
+    "launcher.mirror",
+    "launcher.metrics",
+    "launcher.recovery_key",
+)
 RECORDING = ("logger", "evaluate", "task.data.cache_dir", "launcher.listen", "launcher.step_log")
 
 
@@ -27,9 +33,19 @@ def typed_value(text: str) -> Any:
     return value if isinstance(value, int | float | str | list | dict | None) else text
 
 
+def given_values(overrides: Iterable[str]) -> dict[str, Any]:
+    """Return the settings of a command line by their names."""
+    return {name_of(word): typed_value(word.partition("=")[2]) for word in overrides}
+
+
 def is_below(name: str, parents: Iterable[str]) -> bool:
     """Whether a dotted name is one of `parents`, or lies inside one of them."""
     return any(f"{name}.".startswith(f"{parent}.") for parent in parents)
+
+
+def is_condition(name: str) -> bool:
+    """Whether a setting describes the world in which a run trains, and not how it trains."""
+    return name == "task" or is_below(name, ("network", "chaos", "condition", "simulate"))
 
 
 def only_draws(name: str) -> bool:

@@ -1,0 +1,69 @@
+"""How good a run's model is in its task's own terms: a metric beside the loss, and examples.
+
+The terminal, the report and Aim all ask here which metric to show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from dd_lightning.records.tape import finite
+
+EXAMPLES = "examples"  # a field of an evaluation, and the run's folder for their pictures
+PREFERRED = ("zero_shot_accuracy", "accuracy", "token_accuracy", "image_to_text_r1", "recall_at_1")
+LIKE_THE_LOSS = ("perplexity", "bits_per_byte", "validation_loss", "val_loss", "expert_")
+WORDS = {"zero_shot_accuracy": "zero-shot accuracy", "image_to_text_r1": "image-to-text recall@1"}
+BARS = "▁▂▃▄▅▆▇█"
+MOST_BARS = 16
+MOST_LETTERS = 40  # of a caption in a terminal
+
+
+def own_metric(names: Iterable[str]) -> str | None:
+    """Choose, among the metrics that a task logs, the one that tells most beside its loss."""
+    known = sorted(name for name in names if not name.startswith(LIKE_THE_LOSS))
+    return next((name for name in (*PREFERRED, *known) if name in known), None)
+
+
+def is_share(name: str) -> bool:
+    """Whether a metric is a share of right answers, of which more is better."""
+    return "accuracy" in name or "recall" in name or name.endswith(("_r1", "_r5", "_r10"))
+
+
+def metric_label(name: str) -> str:
+    return WORDS.get(name, name.replace("_", " "))
+
+
+def metric_text(name: str, value: float) -> str:
+    return f"{value:.1%}" if is_share(name) and value <= 1 else f"{value:,.4g}"
+
+
+def metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
+    """Return the task's own metric and its curve, as `accuracy 65.2% ▁▄▇█ (at first 7.8%)`.
+
+    The result is empty if these rows of the evaluator have no such metric.
+    """
+    name = own_metric(evaluations[-1].get("metrics") or ()) if evaluations else None
+    found = (finite((one.get("metrics") or {}).get(name)) for one in evaluations)
+    values = [value for value in found if value is not None]
+    if name is None or not values:
+        return ""
+    line = f"{metric_label(name)} {metric_text(name, values[-1])}"
+    if (count := min(len(values), MOST_BARS)) == 1:
+        return line
+    shown = [values[index * (len(values) - 1) // (count - 1)] for index in range(count)]
+    low, span = min(shown), max(shown) - min(shown) or 1.0
+    curve = "".join(BARS[round((value - low) / span * (len(BARS) - 1))] for value in shown)
+    return f"{line} {curve} (at first {metric_text(name, values[0])})"
+
+
+def example_lines(evaluation: Mapping[str, Any]) -> list[str]:
+    """Return a line for each caption that an evaluation has generated, beside the true one."""
+    return [
+        f"wrote {_cut(one['generated'])!r} for {_cut(one['expected'])!r}"
+        for one in evaluation.get(EXAMPLES) or ()
+    ]
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= MOST_LETTERS else f"{text[: MOST_LETTERS - 1]}…"
