@@ -19,6 +19,7 @@ import re
 import shutil
 import socket
 import sys
+from pathlib import Path
 from typing import Any
 
 import zmq
@@ -179,8 +180,11 @@ def _rehearse(arguments: argparse.Namespace) -> int:
 
     if not arguments.timeout > 0:
         raise SettingError(f"--timeout is {arguments.timeout:g}; allowed: seconds above 0.")
-    rank, findings = Rank.of_job(), []
-    for one in rehearse(rank, arguments.syncer, arguments.key, arguments.timeout):
+    if (parameters := arguments.parameters) is not None and not 0 < parameters <= 1e12:
+        raise SettingError(f"--parameters is {parameters:g}; allowed: above 0, up to 1e12.")
+    rank, findings, folder = Rank.of_job(), [], Path(arguments.folder).expanduser()
+    given = (arguments.syncer, arguments.key, arguments.timeout, folder, parameters)
+    for one in rehearse(rank, *given):
         findings.append(one)
         if not arguments.json:
             verdict = "ok" if one.works else "FAILS"
@@ -197,12 +201,15 @@ def main(argv: list[str]) -> int:
     """Print the findings; exit code 1 where a core package, 127.0.0.1 or a GPU is unusable."""
     parser = OneLineParser(prog="dd-lightning doctor", description=__doc__)
     parser.add_argument("--json", action="store_true", help="one JSON object")
-    about = "try the device, collectives and the way to the syncer; start it as you would a learner"
+    about = "try the devices, the nodes and the way to the syncer; start it as you would a learner"
     parser.add_argument("--learner", action="store_true", help=about)
     add = parser.add_argument_group("with --learner").add_argument
     about = "tcp://HOST:PORT or the run's folder; default: DD_SYNCER"
     add("--syncer", metavar="ADDRESS", default=os.environ.get("DD_SYNCER"), help=about)
     add("--key", metavar="FILE", default=os.environ.get("DD_KEY"), help="default: DD_KEY")
+    add("--folder", metavar="DIR", default=".", help="of the checkpoints; default: the current one")
+    about = "of your model, whose step boundary is timed; default: 1e9, or 1e7 on a CPU"
+    add("--parameters", type=float, help=about)
     add("--timeout", type=float, default=30.0, help="seconds for each check; default: 30")
     arguments = parser.parse_args(argv)
     if arguments.learner:

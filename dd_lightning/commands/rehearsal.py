@@ -26,6 +26,7 @@ from lightning.fabric.plugins.environments import (
     TorchElasticEnvironment,
 )
 
+from dd_lightning.commands import rehearsal_nodes as nodes
 from dd_lightning.commands.status import addresses_of
 from dd_lightning.errors import SettingError
 from dd_lightning.gpus import about_unusable_gpus
@@ -78,22 +79,46 @@ class Rank:
 
 
 def rehearse(
-    rank: Rank, syncer: str | None, key: str | None, timeout_s: float
+    rank: Rank,
+    syncer: str | None,
+    key: str | None,
+    timeout_s: float,
+    folder: Path = Path(),
+    parameters: float | None = None,
 ) -> Iterator[Finding]:
     """Run the checks and yield each finding. Only rank 0 talks to the syncer, as in a learner.
 
     Args:
         timeout_s: the time limit of each check.
+        folder: where the learner will keep its checkpoints.
+        parameters: of the model whose step boundary is timed.
     """
-    checks: dict[str, Callable[[], str]] = {
-        "device": lambda: check_device(rank),
-        "shared memory": lambda: check_shared_memory(SHARED_MEMORY, torch.cuda.is_available()),
-        "collectives": lambda: check_collectives(rank, timeout_s),
+    has_gpus = torch.cuda.is_available()
+
+    def on_device(check: Callable[[], str]) -> str:
+        _take_device(rank)  # each check has a thread of its own
+        return check()
+
+    def count_nodes() -> int:
+        return len(set(nodes.of_all_ranks(socket.gethostname())))
+
+    together: dict[str, Callable[[], str]] = {
+        "locked memory": lambda: nodes.check_locked_memory(count_nodes(), has_gpus),
+        "id": nodes.check_id,
+        "folder": lambda: nodes.check_folder(folder, rank.number == 0),
+        "boundary": lambda: nodes.check_boundary(_take_device(rank), parameters, timeout_s),
     }
+    yield _bounded("device", lambda: check_device(rank), timeout_s)
+    yield _bounded("shared memory", lambda: check_shared_memory(SHARED_MEMORY, has_gpus), timeout_s)
+    yield (found := _bounded("collectives", lambda: check_collectives(rank, timeout_s), timeout_s))
+    for name, check in together.items() if found.works else ():
+        yield (found := _bounded(name, functools.partial(on_device, check), timeout_s))
+        if found.hangs:  # the ranks are out of step
+            break
+    if dist.is_initialized() and not found.hangs:
+        dist.destroy_process_group()
     if rank.number == 0:
-        checks["syncer"] = functools.partial(check_syncers, syncer, key, timeout_s)
-    for name, check in checks.items():
-        yield _bounded(name, check, timeout_s)
+        yield _bounded("syncer", lambda: check_syncers(syncer, key, timeout_s), timeout_s)
 
 
 def _bounded(name: str, check: Callable[[], str], timeout_s: float) -> Finding:
@@ -174,7 +199,6 @@ def check_collectives(rank: Rank, timeout_s: float) -> str:
             f"MASTER_ADDR and {backend.upper()}_SOCKET_IFNAME. {error}"
         ) from error
     _all_reduce(torch.ones(1), gloo_group(timeout))
-    dist.destroy_process_group()
     size = 4 * REDUCED_VALUES
     return f"{backend} all-reduces {format_bytes(size)} in {1000 * seconds:.1f} ms; gloo connects"
 

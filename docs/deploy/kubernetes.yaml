@@ -73,10 +73,13 @@ spec:
             spec:
               restartPolicy: OnFailure
               terminationGracePeriodSeconds: 120  # for its checkpoint
-              securityContext: {runAsUser: 1000, fsGroup: 1000}
+              # InfiniBand and RoCE need locked memory, and IPC_LOCK works only for root. If your
+              # nodes' containerd has LimitMEMLOCK=infinity, take user 1000 and leave IPC_LOCK out.
+              securityContext: {runAsUser: 0, fsGroup: 1000}
               containers:
                 - name: learner
                   image: my-project  # FROM dd-lightning, with train.py in /app
+                  securityContext: {capabilities: {add: [IPC_LOCK]}}
                   env:
                     - {name: DD_RETURNS, value: "true"}
                     - name: INDEX
@@ -88,7 +91,8 @@ spec:
                       exec torchrun --nnodes 2 --nproc-per-node 8 --node-rank $JOB_COMPLETION_INDEX \
                         --master-addr dd-learner-$INDEX-0.dd --master-port 29500 --shutdown-timeout 110 \
                         --no-python dd-lightning join /tmp/my.site --folder /checkpoints
-                  resources: {requests: {cpu: "32", memory: 256Gi}, limits: {nvidia.com/gpu: 8}}
+                  resources:  # rdma/ib stands for the name that your cluster gives its RDMA devices
+                    {requests: {cpu: "32", memory: 256Gi}, limits: {nvidia.com/gpu: 8, rdma/ib: 1}}
                   volumeMounts:  # each sees only its own folder and key
                     - {name: checkpoints, mountPath: /checkpoints, subPathExpr: site-$(INDEX)}
                     - {name: sites, mountPath: /secret/site, subPathExpr: site-$(INDEX).site}

@@ -5,6 +5,7 @@ resources:
   accelerators: H100:8
   cpus: 32+  # with the memory, for a billion parameters; `dd-lightning estimate` gives yours
   memory: 256+
+  network_tier: best  # InfiniBand or its like between the nodes; without it NCCL takes TCP
   use_spot: true
   job_recovery: {strategy: EAGER_NEXT_REGION, max_restarts_on_errors: 20}
 envs: {SITE: null, ADDRESS: null, DD_RETURNS: "true"}

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.commands import rehearsal
+from dd_lightning.commands import rehearsal, rehearsal_nodes
 from dd_lightning.transport import free_pair, new_keys
 from tests.syncer_process import SETTINGS, Syncer
 
@@ -58,6 +58,27 @@ def test_a_container_s_shared_memory_is_too_little_for_gpus(tmp_path, monkeypatc
         rehearsal.check_shared_memory(tmp_path, has_gpus=True)
 
 
+def test_a_container_s_locked_memory_is_too_little_between_nodes(tmp_path, monkeypatch):
+    check = rehearsal_nodes.check_locked_memory
+    monkeypatch.setattr(rehearsal_nodes, "RDMA", tmp_path)
+    monkeypatch.setattr(rehearsal_nodes, "STATUS", status := tmp_path / "status")
+    monkeypatch.setattr(rehearsal_nodes.resource, "getrlimit", lambda _: (2**23, 2**23))
+    assert "takes TCP" in check(nodes=2, has_gpus=True)
+    (tmp_path / "uverbs0").touch()
+    status.write_text("CapEff:\t00000000a80465fb\n")  # root with IPC_LOCK
+    assert check(nodes=2, has_gpus=True) == "no limit"
+    status.write_text("CapBnd:\t00000000a80465fb\nCapEff:\t0000000000000000\n")  # another user
+    assert "several nodes" in check(nodes=1, has_gpus=True)
+    with pytest.raises(ValueError, match="LimitMEMLOCK"):
+        check(nodes=2, has_gpus=True)
+
+
+def test_one_process_times_its_boundary_and_names_a_missing_folder(capsys, tmp_path):
+    _, found = findings(capsys, "--folder", str(tmp_path / "gone"), "--parameters", "1e6")
+    assert "cannot write into" in found["folder"]["text"] and found["id"]["works"]
+    assert re.search(r"24 fragments, all ranks wait \d", found["boundary"]["text"])
+
+
 def test_a_check_that_hangs_is_a_finding():
     never = threading.Event()
     found = rehearsal._bounded("collectives", never.wait, 0.01)
@@ -82,6 +103,7 @@ def test_two_ranks_rehearse_without_joining(syncer):
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count("gloo connects") == 2
+    assert done.stdout.count("all ranks see") == 2 and done.stdout.count("all ranks wait") == 1
     (rate,) = re.findall(r"encrypted, round trip \S+ ms, upload (\S+) Mbit", done.stdout)
     assert float(rate.replace(",", "")) > 0
     assert '"join"' not in (syncer.folder / "run" / "tape.jsonl").read_text()

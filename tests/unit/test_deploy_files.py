@@ -56,6 +56,11 @@ def test_kubernetes_needs_no_feature_gate_and_gives_each_pod_what_it_needs():
     mounts = {one["mountPath"]: one["name"] for one in pod["containers"][0]["volumeMounts"]}
     volumes = {one["name"]: one for one in pod["volumes"]}
     assert volumes[mounts["/dev/shm"]]["emptyDir"]["medium"] == "Memory"
+    (container,) = pod["containers"]  # RDMA needs locked memory
+    assert container["securityContext"]["capabilities"]["add"] == ["IPC_LOCK"]
+    assert (
+        pod["securityContext"]["runAsUser"] == 0 and "rdma/ib" in container["resources"]["limits"]
+    )
 
 
 @pytest.mark.parametrize("role", ["syncer", "learner"])
@@ -67,6 +72,7 @@ def test_skypilot(role):
     for mount in file["file_mounts"].values():
         assert isinstance(mount, str) or faults(mount, own["storage"]) == []
     assert "~/wheels" in file["file_mounts"] and "~/wheels/" in file["setup"]
+    assert file.get("num_nodes", 1) == 1 or file["resources"]["network_tier"] == "best"
     assert "dd-lightning" not in file["setup"]  # on PyPI that name is not ours
     assert faults({**file, "run_": ""}, own["task"]) != []
 
