@@ -150,10 +150,12 @@ class Joining:
             first.join,
             run_id="",
             first_run=welcome.run_id,
+            first_has_merged=welcome.has_merged,
             data_slot=welcome.data_slot,
             wants_state=False,
             meaning={},
             has_files=False,
+            gpu_memory_gb=first.config.gpu_memory_gb,  # so that all syncers choose alike
         )
         parts = self.restored["cut"].get("others", ()) if join.cut else ()
         attached = []
@@ -199,6 +201,7 @@ class Joining:
             bound=self.bound,
             host=socket.gethostname(),
             pid=os.getpid(),
+            gpu_memory_gb=values.gpu_memory_gb,
             uses_adam=all(
                 "betas" in group for one in self.optimizers for group in one.param_groups
             ),

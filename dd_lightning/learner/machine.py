@@ -6,7 +6,7 @@ import math
 
 from dd_lightning.protocol import AlgorithmConfig
 from dd_lightning.protocol.automatic import DEFAULT_GPU_MEMORY_BYTES as DEFAULT_GPU_MEMORY_BYTES
-from dd_lightning.protocol.automatic import most_elements
+from dd_lightning.protocol.automatic import MOST_LOAD, most_elements
 
 CPUS_PER_GPU = 4  # that a learner on GPUs is expected to keep busy, with its data loaders
 MOST_CODEC_THREADS = 8  # more would only wait for memory
@@ -54,12 +54,18 @@ def piece_size(fragment: float, model: float, device_bytes: float) -> int | None
     return min(most, math.ceil(model / PIECES))
 
 
+def largest_fragment(parameters: float, fragments: int) -> float:
+    """Return how many elements the largest of a model's balanced fragments may have."""
+    return min(parameters, MOST_LOAD * parameters / fragments)
+
+
 def gpu_memory_of(
     parameters: float, fragments: int, apply: str, gpu_memory: float
 ) -> tuple[float, float]:
     """Return the most that a learner adds to training: bytes on its first GPU, and pinned bytes."""
-    piece = piece_size(parameters / fragments, parameters, gpu_memory)
-    size = WEIGHT_BYTES * (piece or parameters / fragments)
+    largest = largest_fragment(parameters, fragments)
+    piece = piece_size(largest, parameters, gpu_memory)
+    size = WEIGHT_BYTES * (piece or largest)
     block = 2 ** math.ceil(math.log2(size))
     if piece is not None:
         return DEVICE_PIECES * size, PINNED_PIECES * block

@@ -94,7 +94,7 @@ class Accelerator:
                 "A fragment of %d elements is too large for %s, so it is copied in pieces while "
                 "training waits. Nobody waits in a new run with algorithm.fragments=auto and "
                 "the syncer's setting gpu_memory_gb=%d.",
-                fragment, self.device, memory // 1e9,
+                fragment, self.device, memory // 2**30,
             )  # fmt: skip
         return size
 

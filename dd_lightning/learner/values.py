@@ -125,9 +125,9 @@ class ModelValues:
 
     @property
     def gpu_memory_gb(self) -> float | None:
-        """Of the module's accelerator; None on a CPU."""
+        """The memory of the module's GPU as its maker names it, such as 80; None on a CPU."""
         memory = self._accelerator and self._accelerator.memory
-        return memory / 1e9 if memory else None
+        return float(math.ceil(memory / 2**30)) if memory else None
 
     def share_device(self, other: ModelValues) -> None:
         """Copy within the bounds on memory of `other`, which has the same module."""

@@ -12,6 +12,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.learner import ModelValues, machine
 from dd_lightning.learner.machine import gpu_memory_of
 from dd_lightning.learner.transfers import MOST_BRIEF, MOST_LEAVING, MOST_STAGED, Accelerator
+from dd_lightning.protocol.automatic import MOST_LOAD
 from tests.gpu.devices import events_are_prompt, no_waits, on_gpu
 from tests.gpu.learners import Net, fit, syncer
 from tests.gpu.test_copies import filled, net, placed
@@ -93,7 +94,8 @@ def test_device_and_pinned_memory_are_within_the_estimate(gpus, fragments, apply
     """With one fragment, as under algorithm=diloco, that is a twelfth of the model."""
     schedule = {"fragments": fragments, "sync_every": max(2, fragments)}
     device, pinned = gpus.run(memory_taken, 6 + fragments, apply=apply, **schedule)
-    most_device, most_pinned = gpu_memory_of(24 * Wide.ELEMENTS, fragments, apply, 8e9)
+    parameters = 24 * Wide.ELEMENTS / (MOST_LOAD if fragments > 1 else 1)  # they are all equal
+    most_device, most_pinned = gpu_memory_of(parameters, fragments, apply, 8e9)
     print(f"{device / most_device:.2f} and {pinned / most_pinned:.2f} of the estimate")
     assert device <= most_device + SMALL_BYTES and pinned <= most_pinned + SMALL_BYTES
 

@@ -7,8 +7,10 @@ import itertools
 import pytest
 
 from dd_lightning.algorithm import DEFAULT_AVERAGE_PATTERN
-from dd_lightning.protocol import SyncerConfig, SyncerCore, TensorInfo, Welcome, build_layout
+from dd_lightning.lab.launch import check_settings
+from dd_lightning.protocol import Join, SyncerConfig, SyncerCore, TensorInfo, Welcome, build_layout
 from tests.scripted_core import ScriptedCore
+from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
 AUTO = {"preset": "auto"}
@@ -111,3 +113,38 @@ def test_a_run_that_found_heads_by_name_keeps_its_layout():
     assert build_layout(today, resumed).fingerprint == layout.fingerprint
     assert layout.difference(today) is None
     assert build_layout(today, SyncerConfig().algorithm).averaged == {"fc.weight"}
+
+
+def first_join(parameters, **more):
+    tensors = (TensorInfo("weight", (parameters,)), TensorInfo("base", (10**11,), "frozen"))
+    return Join(learner="0", incarnation="a", number=0, tensors=tensors, **more)
+
+
+def test_auto_follows_the_trained_parameters_and_the_gpu():
+    config = SyncerConfig.load({"max_steps": 7200, "learners": 4, "algorithm": AUTO})
+    large = config.for_join(first_join(8 * 10**9, gpu_memory_gb=24))
+    assert large.algorithm.fragments == large.algorithm.sync_every == 48
+    by_hand = {"max_steps": 7200, "learners": 4, "algorithm": AUTO | {"sync_every": 48}}
+    assert large.algorithm.outer == SyncerConfig.load(by_hand).algorithm.outer
+    assert config.for_join(first_join(10**8, gpu_memory_gb=24)).algorithm == config.algorithm
+    # a learner with a larger GPU comes first to a syncer that has lost its state
+    again = first_join(8 * 10**9, gpu_memory_gb=80, config=large.to_dict())
+    assert config.for_join(again) == config.as_before(large.to_dict()) == large
+
+
+@pytest.mark.parametrize(("given", "said"), [(24, 80), (None, 0), (None, float("nan"))])
+def test_the_setting_comes_before_what_a_learner_says_of_its_gpu(given, said):
+    config = SyncerConfig.load({"algorithm": AUTO, "gpu_memory_gb": given})
+    decided = config.for_join(first_join(8 * 10**9, gpu_memory_gb=said))
+    assert decided.algorithm.fragments == (48 if given else 24)
+
+
+def test_a_launch_leaves_the_choice_open_for_a_large_task():
+    settings = check_settings(resolved("trainer.max_steps=500"))
+    assert settings.for_model(10**8) is settings and settings.values["algorithm"]["fragments"] == 12
+    large = settings.for_model(8 * 10**9)
+    assert (
+        large.values["algorithm"]["fragments"] == large.values["algorithm"]["sync_every"] == "auto"
+    )
+    stored = SyncerConfig.load(large.syncer.to_dict())
+    assert stored.for_join(first_join(8 * 10**9, gpu_memory_gb=40)).algorithm.fragments == 36

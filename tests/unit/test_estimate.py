@@ -55,8 +55,9 @@ def test_a_learner_by_hand():
     assert learner.bytes_up_per_step == 100_000 + HEADER_BYTES_UP + REPORT_BYTES
     assert learner.bytes_down_per_step == 100_000 + HEADER_BYTES_DOWN
     assert learner.latency_steps == pytest.approx(0.9 + 1.0 + 0.2, rel=0.01)
-    assert found.bytes_per_hour == pytest.approx(found.bytes_per_step * 3600)
-    assert found.egress_per_day == pytest.approx(100_320 * 86400)
+    assert found.step_s == learner.step_s == pytest.approx(1 + 2 * 100_000 / 2e9)  # two copies
+    assert found.bytes_per_hour == pytest.approx(found.bytes_per_step * 3600 / found.step_s)
+    assert found.egress_per_day == pytest.approx(100_320 * 86400 / found.step_s)
 
 
 def test_a_run_of_so_many_steps_has_a_start_and_an_end():

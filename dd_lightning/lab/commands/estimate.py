@@ -1,6 +1,7 @@
-"""Predict the traffic, times, memory and bottleneck of a run before it is started.
+"""Predict the days, the bill, the traffic and the memory of a run before it is started.
 
-Example:
+Examples:
+  dd-lightning estimate --parameters 8e9 --sites sites.yaml budget.tokens=160e9
   dd-lightning estimate --parameters 7e9 --step-s 5 network=three_continents
 """
 
@@ -11,16 +12,29 @@ import json
 import math
 import os
 import sys
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
 from msgspec.structs import replace
 
-from dd_lightning.algorithm import embedding_names, head_names
+from dd_lightning.algorithm import embedding_names, head_names, refuse
 from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.commands.estimate_settings import (
+    BATCH,
+    batch_of,
+    candidates_of,
+    given_keys,
+    left_out,
+    machines_of,
+    regions_of,
+)
+from dd_lightning.lab.commands.estimate_text import show_plan, show_run, size
 from dd_lightning.lab.launch.command_line import with_open_keys
-from dd_lightning.lab.launch.site_settings import with_sites
+from dd_lightning.lab.launch.settings import NO_NETWORK, check_settings, is_data_parallel
+from dd_lightning.lab.launch.site_settings import sites_of, with_sites
+from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.simulate import (
     DEFAULT_MEMORY_BYTES,
     USUAL_TENSORS,
@@ -29,7 +43,9 @@ from dd_lightning.lab.simulate import (
     estimate_run,
     simulate_fleet,
 )
-from dd_lightning.learner.machine import CPUS_PER_GPU, DEFAULT_GPU_MEMORY_BYTES, node_memory
+from dd_lightning.lab.simulate.estimate import Machine
+from dd_lightning.lab.simulate.estimate_plan import Plan, Planner, Run
+from dd_lightning.learner.machine import CPUS_PER_GPU, codec_threads, node_memory
 from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
 from dd_lightning.protocol.checkpoint_interval import (
     BYTES_A_PARAMETER,
@@ -40,125 +56,293 @@ from dd_lightning.syncer.machine import checkpoint_bytes, free_cores, request_fo
 
 CONFIG_MODULE = "dd_lightning.conf"
 ENDLESS = -1  # as trainer.max_steps
+LONG_RUN_STEPS = 10**6  # for which `auto` chooses under --steps -1
 UNKNOWN_STEP_S = 1.0
+BATCH_TOKENS, MFU = 32_768, 0.4
+MEASURED_NETWORK = "eight_regions"  # for sites that name their regions, unless another is given
+OF_PLAN = ("syncer_price", "batch_tokens", "mfu")  # flags
 
 
 def main(argv: list[str] | None = None) -> int:
     """Estimate and print; exit 0. Raises ValueError for a wrong setting."""
     arguments = _parser().parse_intermixed_args(argv)
-    given, overrides = arguments.parameters, list(arguments.overrides)
-    if given is not None and not 0 < given < float("inf"):
-        raise SettingError(f"--parameters is {given:g}; allowed: a number above 0.")
-    if arguments.merge_threads is not None and arguments.merge_threads < 1:
-        raise SettingError(f"--merge-threads is {arguments.merge_threads}; allowed: 1 or more.")
+    _check_flags(arguments)
+    question = _Question(arguments)
+    if unused := question.unused():
+        print(f"warning: the estimate leaves out {', '.join(unused)}.", file=sys.stderr)
+    plan, run = question.plan() if question.is_plan else (None, question.run())
+    figures = {} if run is None else question.figures(run)
+    if arguments.json:
+        print(json.dumps(figures | {"plan": plan and asdict(plan)}))
+        return 0
+    if plan is not None:
+        show_plan(plan, question.parameters, question.budget)
+    if run is None:  # at most one site trains
+        return 0
+    if plan is not None:
+        _show_launch(figures, question.unpriced())
+    if plan is None or arguments.details:
+        _show_details(run.found, figures, arguments.egress_price)
+    for sentence in run.found.advice:
+        print(f"advice: {sentence}")
+    return 0
+
+
+class _Question:
+    """The command line: its flags, the settings of a launch, and the model."""
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        self._flags, self._keys = arguments, given_keys(arguments.overrides)
+        values = _values(arguments)
+        self._network = WanProfile.from_config(values["network"])  # under any launcher
+        if values["launcher"]["name"] != "local":
+            values["network"] = NO_NETWORK
+        self._steps = values["trainer"]["max_steps"] if arguments.steps is None else arguments.steps
+        if arguments.steps is not None:  # `auto` chooses by them
+            values["trainer"]["max_steps"] = self._steps if self._steps > 0 else LONG_RUN_STEPS
+        self._settings = settings = check_settings(values)
+        experiment, self._sites = settings.experiment, sites_of(values)
+        self._syncers = experiment.syncers if arguments.shards is None else arguments.shards
+        self._stands_for = experiment.simulate.parameters if values["mode"] == "simulate" else None
+        given = arguments.parameters or self._stands_for or settings.launcher.parameters
+        self._trained = None if given else _trainable(settings.values)
+        self.parameters = int(given or sum(math.prod(one.shape) for one in self._trained or ()))
+        self.is_plan = any(site.gpus for site in self._sites.values())
+        self.budget = experiment.budget.tokens or 0
+        self._device = "gpu" if self.is_plan else arguments.device or ("gpu" if given else "cpu")
+        self._measured_s: dict[tuple[int, int | None], float] = {}
+
+    def unused(self) -> list[str]:
+        """Return the settings and flags that were given, and that change no figure."""
+        flags, of_task = self._flags, self._trained is not None
+        used = ["task"] * of_task + ["seed"] * (flags.chips is not None)
+        used += ["budget", *BATCH] * self.is_plan
+        unused = ("gpu_memory_gb", "device") if self.is_plan else OF_PLAN
+        found = left_out(self._keys, self._settings, used)
+        if self.is_plan and (flags.batch_tokens or not of_task):
+            found += [key for key in self._keys if key in BATCH]
+        if not self.is_plan:
+            priced = (name for name, one in self._sites.items() if one.price or one.egress_price)
+            found += [f"the prices of {name} (it has no `gpus`)" for name in priced]
+        given = (name for name in unused if getattr(flags, name) is not None)
+        return found + [f"--{name.replace('_', '-')}" for name in given]
+
+    def unpriced(self) -> list[str]:
+        """Return the parts of a plan's bill that have no price."""
+        flags, sites = self._flags, self._sites.items()
+        found = [f"`price` of {name}" for name, site in sites if site.price is None]
+        if flags.egress_price is None:
+            found += [f"`egress_price` of {n}" for n, site in sites if site.egress_price is None]
+        return found + ["--syncer-price"] * (flags.syncer_price is None)
+
+    def run(self) -> Run:
+        """Estimate the run as its settings describe it."""
+        settings, flags = self._settings, self._flags
+        step_s = _step_s(settings.values) if flags.step_s is None else flags.step_s
+        config = self._config(settings.experiment.learners, None, flags.gpu_memory_gb)
+        network = replace(self._network, learner_regions=regions_of(settings, self._network))
+        machines = machines_of(settings, step_s, config.gpu_memory)
+        return self._estimate(config, network, machines, None)
+
+    def plan(self) -> tuple[Plan, Run | None]:
+        """Plan the budget for the sites."""
+        flags, settings = self._flags, self._settings
+        if not self.budget:
+            raise refuse("budget.tokens", None, "the tokens to train on, as budget.tokens=26e9")
+        has_batch = (
+            self._trained is not None and "sequence_length" in settings.values["task"]["data"]
+        )
+        if self._trained is not None and not has_batch and not flags.batch_tokens:
+            raise SettingError("the task's settings do not tell its tokens; give --batch-tokens.")
+        tokens = flags.batch_tokens or (batch_of(settings.values) if has_batch else BATCH_TOKENS)
+        speed = (flags.step_s, flags.mfu or MFU)
+        sites = candidates_of(
+            settings, self._network, self.parameters, tokens, *speed, flags.egress_price
+        )
+        has_length = flags.steps is not None or "trainer.max_steps" in self._keys
+        planner = Planner(
+            self.parameters,
+            self.budget,
+            self._network,
+            self._config,
+            self._estimate,
+            settings.syncer.max_steps if has_length else None,
+            self._network.syncer_region if "network.syncer_region" in self._keys else None,
+            flags.syncer_price or 0.0,
+            flags.egress_price or 0.0,
+        )
+        return planner.plan(sites)
+
+    def _config(
+        self, learners: int, steps: int | None, gpu_memory_gb: float | None
+    ) -> SyncerConfig:
+        """Return what the run's syncer would choose. `steps` replace those of the settings."""
+        flags, config = self._flags, self._settings.for_model(0).syncer
+        if self.is_plan and "syncer.gpu_memory_gb" in self._keys:
+            gpu_memory_gb = None
+        config = replace(
+            config,
+            algorithm=replace(
+                config.algorithm, quorum=min(config.quorum, learners), min_learners=None
+            ),
+            learners=learners,
+            max_steps=steps or config.max_steps,
+            gpu_memory_gb=gpu_memory_gb or config.gpu_memory_gb,
+            merge_threads=flags.merge_threads or config.merge_threads,
+        ).for_steps(None, self.parameters)
+        # The syncer has the cores that a scheduler would be asked for, of which one does not merge.
+        cores = request_for(config, self.parameters, max(1, self._syncers)).cores - 1
+        if self._stands_for:
+            cores = free_cores(config, self._settings.experiment.simulate.syncer_cores)
+        return replace(config, free_cores=cores)
+
+    def _estimate(
+        self,
+        config: SyncerConfig,
+        network: WanProfile,
+        machines: Sequence[Machine],
+        steps: int | None,
+    ) -> Run:
+        flags, steps, trained = self._flags, steps or self._steps, self._trained
+        layout = None if trained is None else build_layout(trained, config.algorithm)
+        if layout is not None:  # it may have fewer fragments
+            algorithm = replace(config.algorithm, fragments=layout.num_fragments)
+            config = replace(config, algorithm=algorithm)
+        cores = codec_threads(CPUS_PER_GPU) if self.is_plan else 1
+        memory = sys.float_info.max if self.is_plan else DEFAULT_MEMORY_BYTES  # a plan names it
+        found = estimate_run(
+            self.parameters if layout is None else sum(layout.elements()),
+            config,
+            network,
+            machines[0].step_s,
+            None if steps == ENDLESS else steps,
+            memory if flags.memory_gb is None else 1e9 * flags.memory_gb,
+            self._device,
+            self._syncers,
+            None if layout is None else len(layout.tensors),
+            (lambda: self._merge_s(config)) if flags.measure else None,
+            layout=layout,
+            learner_cores=cores if flags.learner_cores is None else flags.learner_cores,
+            machines=machines,
+        )
+        return Run(found, config, machines, steps)
+
+    def _merge_s(self, config: SyncerConfig) -> float:
+        """Time a merge on this machine, once for each kind of run that a plan tries."""
+        from dd_lightning.lab.simulate import measure_merge_s
+
+        if (kind := (config.algorithm.fragments, config.learners)) not in self._measured_s:
+            shape = (math.ceil(self.parameters / USUAL_TENSORS),)
+            usual = [TensorInfo(f"w{index}", shape) for index in range(USUAL_TENSORS)]
+            self._measured_s[kind] = measure_merge_s(self._trained or usual, config)
+        return self._measured_s[kind]
+
+    def figures(self, run: Run) -> dict[str, Any]:
+        """Return every figure of a run, with its checkpoints and the requests for its jobs."""
+        flags, (found, config, machines, steps) = self._flags, run
+        goodput = None
+        if flags.chips is not None:
+            years, seed = flags.mtbi_years, self._settings.experiment.seed
+            fleet = FleetParameters() if years is None else FleetParameters(mtbi_years=years)
+            goodput = simulate_fleet(len(machines), flags.chips, True, fleet, seed).goodput
+        request = request_for(config, self.parameters, found.syncers, found.thin_groups)
+        on = machines[0]
+        ranks, device = math.ceil(on.ranks / on.nodes), self._device
+        nodes = 1 if self._settings.experiment.learner.name == "fsdp" else on.nodes
+        price = flags.egress_price
+        return (
+            asdict(found)
+            | {"parameters": self.parameters, "step_s": on.step_s, "steps": steps}
+            | _storage(config, self.parameters, self._syncers)
+            | {
+                "syncer_job_cores": request.cores,
+                "syncer_job_memory": request.memory_bytes,
+                "syncer_job_disk": request.disk_bytes,
+                "learner_job_ranks": ranks,
+                "learner_job_cores": ranks * (CPUS_PER_GPU if device == "gpu" else 1),
+                "learner_job_memory": node_memory(
+                    config.algorithm,
+                    self.parameters,
+                    device,
+                    ranks,
+                    on.is_sharded,
+                    on.gpu_memory,
+                    nodes,
+                ),
+                "goodput": goodput,
+                "egress_cost_per_day": None
+                if price is None
+                else price * found.traffic_per_day / 1e9,
+            }
+        )
+
+
+def _check_flags(arguments: argparse.Namespace) -> None:
+    for name in ("parameters", "merge_threads", "step_s", "gpu_memory_gb", "batch_tokens", "mfu"):
+        value, most = getattr(arguments, name), 1 if name == "mfu" else sys.float_info.max
+        if value is not None and not 0 < value <= most:
+            allowed = "a number above 0" + ", and at most 1" * (name == "mfu")
+            raise SettingError(f"--{name.replace('_', '-')} is {value:g}; allowed: {allowed}.")
+    for name in ("egress", "syncer"):
+        if not 0 <= (price := getattr(arguments, f"{name}_price") or 0) < math.inf:
+            raise SettingError(f"--{name}-price is {price:g}; allowed: 0 or more.")
+    if arguments.steps is not None and arguments.steps < 1 and arguments.steps != ENDLESS:
+        raise SettingError(f"--steps is {arguments.steps}; allowed: 1 or more, or -1.")
     if arguments.mtbi_years is not None and arguments.chips is None:
         print("warning: --mtbi-years: no effect without --chips.", file=sys.stderr)
-    price = arguments.egress_price
-    if price is not None and not 0 <= price < math.inf:
-        raise SettingError(f"--egress-price is {price:g}; allowed: the price of a GB, 0 or more.")
+
+
+def _values(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Return the configuration that a launch would compose, with its sites."""
+    overrides = list(arguments.overrides)
+    if arguments.sites is not None:
+        file = json.dumps(arguments.sites, ensure_ascii=False)
+        overrides = ["launcher=sites", f"launcher.sites={file}", *overrides]
     if arguments.config_dir is not None:
         if not os.path.isdir(arguments.config_dir):
             raise SettingError(f"--config-dir is {arguments.config_dir!r}; allowed: a folder.")
         url = f"file://{os.path.abspath(arguments.config_dir)}"
         overrides.append(f"hydra.searchpath=[{json.dumps(url, ensure_ascii=False)}]")
-    values = _compose(overrides)
-    from dd_lightning.lab.launch import check_settings, is_data_parallel
-
+    values = with_sites(_compose(overrides))
     if is_data_parallel(values):
         raise SettingError(
             "algorithm is 'data_parallel'; allowed: the others, which have rounds and a syncer to "
             "estimate. Simulate the baseline instead (mode=simulate)."
         )
-    settings = check_settings(with_sites(values))
-    config, simulate = settings.syncer, settings.experiment.simulate
-    config = replace(config, merge_threads=arguments.merge_threads or config.merge_threads)
-    stands_for = simulate.parameters if values["mode"] == "simulate" else None
-    parameters = given = given or stands_for
-    tensors = layout = None
-    if given is None:
-        trained = _trainable(settings.values)
-        layout = build_layout(trained, config.algorithm)
-        parameters, tensors = sum(layout.elements()), len(layout.tensors)
-        algorithm = replace(config.algorithm, fragments=layout.num_fragments)  # may be fewer
-        config = replace(config, algorithm=algorithm)
-    else:
-        shape = (math.ceil(given / USUAL_TENSORS),)
-        trained = [TensorInfo(f"w{index}", shape) for index in range(USUAL_TENSORS)]
-    # The syncer has the cores that a scheduler would be asked for, of which one does not merge.
-    cores = request_for(config, parameters, max(1, arguments.shards)).cores - 1
-    config = replace(
-        config, free_cores=free_cores(config, simulate.syncer_cores) if stands_for else cores
-    )
+    has_regions = any(site.region for site in sites_of(values).values())
+    if has_regions and not values["network"]["links"] and "network" not in given_keys(overrides):
+        values["network"] = _compose([f"network={MEASURED_NETWORK}", *overrides])["network"]
+    return values
 
-    def measure() -> float:
-        from dd_lightning.lab.simulate import measure_merge_s
 
-        return measure_merge_s(trained, config)
-
-    step_s = _step_s(settings.values) if arguments.step_s is None else arguments.step_s
-    steps = settings.values["trainer"]["max_steps"] if arguments.steps is None else arguments.steps
-    device = arguments.device or ("cpu" if given is None else "gpu")
-    found = estimate_run(
-        int(parameters),
-        config,
-        settings.network,
-        step_s,
-        steps if steps != ENDLESS else None,
-        1e9 * arguments.memory_gb,
-        device,
-        arguments.shards,
-        tensors,
-        measure if arguments.measure else None,
-        1e9 * arguments.gpu_memory_gb,
-        layout=layout,
-        learner_cores=arguments.learner_cores,
-    )
-    goodput = None
-    if arguments.chips is not None:
-        years = arguments.mtbi_years
-        fleet = FleetParameters() if years is None else FleetParameters(mtbi_years=years)
-        learners, seed = settings.experiment.learners, settings.experiment.seed
-        goodput = simulate_fleet(learners, arguments.chips, True, fleet, seed).goodput
-    stored = _storage(config, parameters, arguments.shards)
-    request = request_for(config, parameters, found.syncers, found.thin_groups)
-    learner = settings.experiment.learner
-    jobs = {
-        "syncer_job_cores": request.cores,
-        "syncer_job_memory": request.memory_bytes,
-        "syncer_job_disk": request.disk_bytes,
-        "learner_job_cores": learner.devices * (CPUS_PER_GPU if device == "gpu" else 1),
-        "learner_job_memory": node_memory(
-            config.algorithm,
-            parameters,
-            device,
-            learner.devices,
-            learner.name.startswith("fsdp"),
-            1e9 * arguments.gpu_memory_gb,
-        ),
-    }
-    money = None if price is None else price * found.egress_per_day / 1e9
-    if arguments.json:
-        given_too = {"parameters": int(parameters), "step_s": step_s, "steps": steps}
-        optional = {"goodput": goodput, "egress_cost_per_day": money}
-        print(json.dumps(asdict(found) | given_too | stored | jobs | optional))
-        return 0
-    _show(found, int(parameters), step_s, steps, goodput)
+def _show_launch(figures: dict[str, Any], unpriced: Sequence[str]) -> None:
+    if unpriced:
+        print(f"The bill lacks {', '.join(unpriced)}.")
     print(
-        f"checkpoints: one every {stored['checkpoint_every_s']:,.0f} s writes "
-        f"{_size(stored['disk_bytes_per_day'])} a day; up to {_size(stored['checkpoint_bytes'])} "
-        f"are kept; a mirror gets up to {_size(stored['mirror_bytes_per_day'])} a day"
+        f"Give {'the syncer' if figures['syncers'] == 1 else 'each syncer'} "
+        f"{figures['syncer_job_cores']} cores and {size(figures['syncer_job_memory'])} of memory. "
+        f"Launch with trainer.max_steps={figures['steps']}, and each site's `learner` as above."
+    )
+
+
+def _show_details(found: Estimate, figures: dict[str, Any], price: float | None) -> None:
+    steps = None if figures["steps"] == ENDLESS else figures["steps"]
+    show_run(found, figures["parameters"], figures["step_s"], steps, figures["goodput"])
+    print(
+        "checkpoints: one every {checkpoint_every_s:,.0f} s writes ".format(**figures)
+        + f"{size(figures['disk_bytes_per_day'])} a day; up to {size(figures['checkpoint_bytes'])} "
+        f"are kept; a mirror gets up to {size(figures['mirror_bytes_per_day'])} a day"
     )
     print(
-        f"machines to ask for: {request.cores} cores, {_size(request.memory_bytes)} of memory and "
-        f"{_size(request.disk_bytes)} of disk for a syncer; {jobs['learner_job_cores']} cores and "
-        f"{_size(jobs['learner_job_memory'])} for a node with learner.devices={learner.devices}"
+        f"machines to ask for: {figures['syncer_job_cores']} cores, "
+        f"{size(figures['syncer_job_memory'])} of memory and {size(figures['syncer_job_disk'])} of "
+        f"disk for a syncer; {figures['learner_job_cores']} cores and "
+        f"{size(figures['learner_job_memory'])} for a node of {figures['learner_job_ranks']} ranks"
     )
-    if money is not None:
-        print(f"the syncer's egress costs {money:,.2f} a day at {price:g} a GB")
+    if price is not None:
+        money = figures["egress_cost_per_day"]
+        print(f"the traffic between regions, both ways, costs {money:,.2f} a day at {price:g} a GB")
     print(f"binding: {found.binding}")
-    for sentence in found.advice:
-        print(f"advice: {sentence}")
-    return 0
 
 
 def _storage(config: SyncerConfig, parameters: float, syncers: int) -> dict[str, float]:
@@ -217,99 +401,32 @@ def _step_s(values: dict[str, Any]) -> float:
     return float(values["launcher"]["step_floor_s"]) or UNKNOWN_STEP_S
 
 
-def _show(
-    found: Estimate, parameters: int, step_s: float, steps: int, goodput: float | None
-) -> None:
-    run = "without end, in steps" if steps == ENDLESS else f"of {steps} steps"
-    print(
-        f"{parameters:,} parameters, {len(found.learners)} learners, a run {run} of {step_s:g} s: "
-        f"effective H {found.effective_h:.1f} ({found.steady_h:.1f} without start and end), "
-        f"{found.in_flight} rounds in flight"
-    )
-    _show_learners(found)
-    if found.waiting_share > 0.005:
-        print(f"learners wait for merges {found.waiting_share:.0%} of the time")
-    print(
-        f"all learners: {_size(found.bytes_per_step)} a step, {_size(found.bytes_per_hour)} an "
-        f"hour, egress of the syncer {_size(found.egress_per_day)} a day"
-    )
-    whose = "syncer" if found.syncers == 1 else f"each of {found.syncers} syncers"
-    print(
-        f"{whose}: {_size(found.syncer_memory)} memory ({found.syncer_memory_share:.0%} of its "
-        f"machine), {found.syncer_cpu_share:.0%} of a core, "
-        f"{found.syncer_mbit_s:,.0f} Mbit/s on its line"
-    )
-    print(
-        f"merges are {found.merge}, and take {found.merge_s:.2g} s each with "
-        f"merge_threads={found.merge_threads}; boundary {found.boundary_share:.1%} of a step"
-    )
-    on_gpu = (
-        f", {_size(found.pinned_memory)} of it pinned; {_size(found.device_memory)} of its first "
-        "GPU beside training"
-    )
-    host = f"learner: {_size(found.learner_memory)} memory of its host"
-    cpu = f"; {found.learner_cpu_share:.0%} of a core to encode and decode"
-    print(host + on_gpu * bool(found.device_memory) + cpu)
-    if goodput is not None:
-        print(f"goodput under failures: {goodput:.1f}%")
-
-
-def _show_learners(found: Estimate) -> None:
-    print(f"\n{'learner':<8}{'region':<16}{'sends':>18}{'receives':>18}{'link':>7}{'merged':>8}")
-    for row in found.learners:
-        print(
-            f"{row.learner:<8}{row.region:<16}{_bits(row.bits_up, row.turns_up):>18}"
-            f"{_bits(row.bits_down, row.turns_down):>18}{row.link_share:>7.0%}"
-            f"{row.merged_share:>8.0%}"
-        )
-    print(
-        f"\n{'learner':<8}{'rtt ms':>7}{'up s':>9}{'down s':>9}{'latency':>9}{'lost':>6}"
-        f"{'up/step':>10}{'down/step':>11}{'load s':>8}"
-    )
-    for row in found.learners:
-        print(
-            f"{row.learner:<8}{row.rtt_ms:>7.1f}{row.transfer_up_s:>9.3f}"
-            f"{row.transfer_down_s:>9.3f}{row.latency_steps:>9.1f}{row.overwrite_cost:>6.0%}"
-            f"{_size(row.bytes_up_per_step):>10}{_size(row.bytes_down_per_step):>11}"
-            f"{row.first_weights_s:>8.0f}"
-        )
-    print()
-
-
-def _bits(bits: float, turns: float) -> str:
-    """Return "4 bits", or "1 bit, 50%" for a link that takes turns."""
-    shown = round(bits) if bits >= 1 else round(bits, 2)
-    return f"{shown} {'bit' if shown == 1 else 'bits'}" + f", {turns:.0%}" * (turns < 1)
-
-
-def _size(num_bytes: float) -> str:
-    for unit in ("B", "kB", "MB", "GB"):
-        if num_bytes < 1000:
-            return f"{num_bytes:.3g} {unit}"
-        num_bytes /= 1000
-    return f"{num_bytes:.3g} TB"
-
-
 def _parser() -> argparse.ArgumentParser:
     parser = OneLineParser(prog="dd-lightning estimate", description=__doc__)
     add = parser.add_argument
     add("--parameters", type=float, help="trainable elements; default: of the task's module")
+    add("--sites", metavar="FILE", help="sites.yaml; if it names GPUs, the answer is a plan for "
+        "budget.tokens")  # fmt: skip
     add("--config-dir", metavar="DIR", help="has your own network/NAME.yaml")
-    add("--step-s", type=float, help="seconds of one inner step; default: simulate.step_s under "
-        "mode=simulate, else launcher.step_floor_s, else 1")  # fmt: skip
+    add("--step-s", type=float, help="seconds of one inner step; default: from the sites' GPUs, "
+        "else simulate.step_s under mode=simulate, else launcher.step_floor_s, else 1")  # fmt: skip
     add("--steps", type=int, help="of each learner, for the share of start and end; -1: a run "
         "without end; default: trainer.max_steps")  # fmt: skip
-    add("--memory-gb", type=float, default=DEFAULT_MEMORY_BYTES / 1e9,
-        help="of the syncer's machine; default: %(default)g")  # fmt: skip
-    add("--shards", type=int, default=1, help="syncers that share the model; default: 1")
+    add("--memory-gb", type=float, help="of the syncer's machine; default: "
+        f"{DEFAULT_MEMORY_BYTES / 1e9:g}, and in a plan what it needs")  # fmt: skip
+    add("--shards", type=int, help="syncers that share the model; default: the setting syncers")
     add("--merge-threads", type=int, help="of each syncer; default: the setting merge_threads")
-    add("--learner-cores", type=int, default=1, help="that a learner's rank 0 has free for "
-        "encoding and decoding; default: 1")  # fmt: skip
+    add("--learner-cores", type=int, help="that a learner's rank 0 has free for encoding and "
+        "decoding; default: 1, and 2 in a plan")  # fmt: skip
     add("--device", choices=["cpu", "gpu"], help="on which learners train; default: gpu with "
         "--parameters, else cpu")  # fmt: skip
-    add("--gpu-memory-gb", type=float, default=DEFAULT_GPU_MEMORY_BYTES / 1e9,
-        help="of one GPU; default: %(default)g")  # fmt: skip
-    add("--egress-price", type=float, help="of a GB that the syncer sends, in any currency")
+    add("--gpu-memory-gb", type=float, help="of one GPU; default: the setting gpu_memory_gb, or 80")
+    add("--egress-price", type=float, help="of a GB that leaves a region, in any currency")
+    add("--syncer-price", type=float, help="in a plan: of an hour of the syncers' machines")
+    add("--batch-tokens", type=float, help="in a plan: of one GPU in a step; default: the task's, "
+        f"or {BATCH_TOKENS:,} with --parameters")  # fmt: skip
+    add("--mfu", type=float, help=f"in a plan: the share of a GPU's peak speed; default: {MFU}")
+    add("--details", action="store_true", help="after a plan, print the links and the syncer too")
     add("--chips", type=int, help="of the whole fleet: adds the goodput under failures")
     add("--mtbi-years", type=float, help="between failures of a chip; default: "
         f"{FleetParameters().mtbi_years:g}")  # fmt: skip

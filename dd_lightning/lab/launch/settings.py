@@ -662,6 +662,9 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
         proxied=network.needs_proxy or faults.needs_proxy,
     )
     syncer.algorithm.check_names()
+    gpus = [site.own_gpus.memory_gb for site in sites_of(values).values() if site.own_gpus]
+    if gpus and syncer.gpu_memory_gb is None:
+        syncer = replace(syncer, gpu_memory_gb=float(min(gpus)))
     by_size: tuple[str, ...] = ()
     if syncer.max_steps and not experiment.is_script:  # `config.yaml` gets numbers, for a replay
         stands_for = experiment.simulate.parameters if experiment.mode == "simulate" else None
@@ -738,7 +741,8 @@ def _check_cluster(experiment: Experiment, faults: frozenset[str]) -> None:
 
 def _check_loggers(loggers: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """`logger`, with the defaults of what is not given."""
-    check_keys(loggers, (CSV, *LOGGER_KINDS), "logger.")
+    named = [key for key, own in loggers.items() if isinstance(own, Mapping) and "_target_" in own]
+    check_keys(loggers, (CSV, *LOGGER_KINDS, *named), "logger.")
     own = {CSV: loggers[CSV]} if CSV in loggers else {}
     check_keys(own.get(CSV) or {}, ("flush_logs_every_n_steps", "prefix"), "logger.csv.")
     return own | check_loggers({name: loggers[name] for name in loggers if name != CSV})

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import is_url
+from dd_lightning.lab.launch.site_gpus import Gpus, read_gpus
 from dd_lightning.masking import bare_url
 from dd_lightning.protocol import read_struct
 from dd_lightning.transport import parse_address
@@ -23,6 +24,7 @@ DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that sa
 RUN_DATASET = "run"  # the files that the experiment itself names
 NAME = re.compile(r"\w[\w.-]{0,63}")
 OPEN_PORT, LOOPBACK = "tcp://0.0.0.0:29400", "tcp://127.0.0.1:0"
+Price = Annotated[float, Meta(ge=0, le=1e12)]
 
 
 class Site(Struct, frozen=True, kw_only=True):
@@ -40,8 +42,17 @@ class Site(Struct, frozen=True, kw_only=True):
     task: dict[str, Any] = {}
     trainer: dict[str, Any] = {}
     learner: dict[str, Any] = {}
+    gpus: str | None = None  # the kind and the number of all its GPUs, as H100:8
+    gpu_memory_gb: Annotated[float, Meta(ge=1, le=10_000)] | None = None  # None: that of the kind
+    # Only `estimate` reads these.
+    region: str | None = None  # one of network.regions
+    step_s: Annotated[float, Meta(gt=0, le=1e9)] | None = None  # None: from the GPUs' figures
+    price: Price | None = None  # of an hour of all its machines
+    egress_price: Price | None = None  # of a GB that leaves its region
 
     def __post_init__(self) -> None:
+        if self.own_gpus is None and self.gpu_memory_gb is not None:
+            raise refuse("gpu_memory_gb", self.gpu_memory_gb, "only beside `gpus: KIND:COUNT`")
         if self.ssh is not None and not re.fullmatch(r"\w[\w.@:/%\[\]-]*", self.ssh):
             fix = "Options belong in ~/.ssh/config or launcher.ssh_command."
             raise refuse("ssh", self.ssh, "HOST, USER@HOST or ssh://USER@HOST:PORT", fix)
@@ -63,6 +74,11 @@ class Site(Struct, frozen=True, kw_only=True):
             raise refuse("task.data", self.task["data"], "a mapping, as {train: PATH}")
         for one in () if self.address is None else self.address.split(","):
             parse_address(one.strip())
+
+    @property
+    def own_gpus(self) -> Gpus | None:
+        """`gpus` with its figures."""
+        return None if self.gpus is None else read_gpus(self.gpus, self.gpu_memory_gb)
 
     @property
     def overrides(self) -> dict[str, Any]:

@@ -29,11 +29,23 @@ from dd_lightning.lab.simulate.estimate_links import (
 from dd_lightning.lab.simulate.stand_in import element_bytes
 from dd_lightning.learner.machine import (
     DEFAULT_GPU_MEMORY_BYTES,
+    DEVICE_S,
     MOST_CODEC_THREADS,
+    NCCL_BYTES,
+    boundary_s,
     gpu_memory_of,
     host_memory,
+    largest_fragment,
+    piece_size,
 )
-from dd_lightning.protocol import AUTO, LATE_SHARE, Layout, SyncerConfig, room_bytes
+from dd_lightning.protocol import (
+    AUTO,
+    LATE_SHARE,
+    AlgorithmConfig,
+    Layout,
+    SyncerConfig,
+    room_bytes,
+)
 from dd_lightning.protocol.downloads import group_of
 from dd_lightning.protocol.first_download import LEAST_ELEMENTS
 from dd_lightning.protocol.link_plan import FULL, RETURN_USE, cost
@@ -48,10 +60,19 @@ IN_TIME_SHARE = 1 / 6  # of H: a latency that rounds wait for, and that loses li
 ENCODE_S, DECODE_S = 0.25, 0.25
 TOP_K_S = 6.0  # to encode by the codec topk
 PINNING_S = 0.12  # to copy a download into pinned memory
-# Snapshot or apply at a boundary. On an accelerator it is a copy on the device: 100M elements take
-# about 0.3 ms; what goes to the host leaves beside the next steps.
-COPY_BYTES_S = {"cpu": 2.0e9, "gpu": 1.0e12}
+COPY_BYTES_S = {device: 1e9 / seconds for device, seconds in DEVICE_S.items()}
 DEFAULT_MEMORY_BYTES = 64e9
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """The hardware of one learner, and how long a step of plain training takes there."""
+
+    step_s: float
+    ranks: int = 1  # on all its nodes
+    nodes: int = 1
+    is_sharded: bool = False
+    gpu_memory: float = DEFAULT_GPU_MEMORY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +97,7 @@ class LearnerEstimate:
     turns_up: float = 1.0  # share of the rounds in which it sends
     turns_down: float = 1.0
     first_weights_s: float = 0.0  # to download them
+    step_s: float = 0.0  # of its own, with every wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +118,7 @@ class Estimate:
     merge_s: float  # of one fragment, from all learners
     syncer_cpu_share: float  # of one core of each
     learner_memory: float  # on its host: with AdamW's training where that happens there too
-    boundary_share: float  # of a step, for copies
+    boundary_share: float  # of a step, in which all ranks wait for copies
     binding: str
     advice: tuple[str, ...]
     device_memory: float = 0.0  # of a learner's first GPU, on top of what training takes
@@ -107,6 +129,10 @@ class Estimate:
     merge_threads: int = 1
     thin_groups: int = 0  # of downlinks; the syncer keeps the weights once more for each
     learner_cpu_share: float = 0.0  # of one core of rank 0, for encoding and decoding
+    step_s: float = 0.0  # of the run, with every wait; bytes are counted for such a step
+    fragments: int = 0
+    traffic_per_day: float = 0.0  # between regions, both ways; without a network, all of it
+    in_pieces: bool = False  # on some learner's GPU
 
 
 def estimate_run(
@@ -124,6 +150,7 @@ def estimate_run(
     whitening_s: float | None = None,
     layout: Layout | None = None,
     learner_cores: int = 1,
+    machines: Sequence[Machine] = (),
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -141,6 +168,7 @@ def estimate_run(
         whitening_s: CPU seconds to whiten the whole model; None: computed from its shapes.
         layout: gives the shapes; None: those of a usual transformer.
         learner_cores: that a learner's rank 0 has free for encoding and decoding.
+        machines: one for each learner, in place of `step_s` and `gpu_memory`.
 
     Raises:
         ValueError: no parameter, step or learner.
@@ -149,6 +177,8 @@ def estimate_run(
     algorithm = config.algorithm
     fragments = algorithm.fragments
     learners, size = config.learners or 1, parameters / fragments
+    machines = machines or [Machine(step_s, gpu_memory=gpu_memory)] * learners
+    step_s = sorted(one.step_s for one in machines)[config.quorum - 1]  # rounds follow this one
     codec = resolve("algorithm.codec", algorithm.codec, CODECS)
     is_both_ways = codec.encodes == "delta" and getattr(codec, "makes_up", False)
     up, whole = size * element_bytes(codec), size * THETA_BYTES
@@ -164,12 +194,22 @@ def estimate_run(
     if network.syncer_mbit_s is not None:  # each syncer has a line of its own
         network = structs.replace(network, syncer_mbit_s=network.syncer_mbit_s / part)
     ways = ways_of(learners, network, up, down, step_s)
+    ways = [replace(w, slowness=m.step_s / step_s) for w, m in zip(ways, machines, strict=True)]
     cores = min(learner_cores, MOST_CODEC_THREADS)
     encode_s = whole / 1e9 * (TOP_K_S if codec.name == "topk" else ENCODE_S) / cores
     host_s = encode_s + whole / 1e9 * (DECODE_S + PINNING_S * (device == "gpu")) / cores
     rounds = RoundTimes(config, ways, step_s, room, max(merge_s * part, host_s), merge_s + host_s)
     interval_s, in_flight, steady_h = rounds.interval_s, rounds.in_flight, rounds.steady_h
-    paced_s = step_s + rounds.stall_s
+    # the share of each learner's time in which its ranks wait at boundaries
+    each_tensors = (tensors or USUAL_TENSORS) / fragments
+    copying = [
+        _boundary_s(algorithm, parameters, each_tensors, device, one)
+        * fragments
+        / steady_h
+        / step_s
+        for one in machines
+    ]
+    paced_s = step_s * (1 + min(copying)) + rounds.stall_s
 
     # learners that begin together compare their weights instead, unless the model is small
     is_downloaded = parameters * part < LEAST_ELEMENTS
@@ -186,7 +226,7 @@ def estimate_run(
         latency, lost = rounds.latency_steps(way), rounds.lost_share(way, steps)
         its_up, its_down = up * cost(way.up.bits), down * cost(way.down.bits)
         # a link that is too slow carries what it can: older fragments give way to newer ones
-        answered = min(way.up.share, interval_s / max(way.up_s, 1e-9))
+        answered = min(way.up.share, interval_s / max(way.up_s, 1e-9), steady_h / way.slowness)
         received = min(way.down.share, interval_s / max(way.down_s, 1e-9))
         per_step = made[index] * fragments / steady_h  # rounds
         # Once a run: the first learner hands in Θ and the others get it, and all take part in the
@@ -218,11 +258,13 @@ def estimate_run(
                 turns_up=way.up.share,
                 turns_down=way.down.share,
                 first_weights_s=fragments * whole / down * ways[index].down_s,
+                step_s=max(machines[index].step_s * (1 + copying[index]), rounds.waits * paced_s),
             )
         )
     sent_down = sum(row.bytes_down_per_step for row in rows)
     sent_up = sum(row.bytes_up_per_step for row in rows)
     per_step = sent_down + sent_up
+    far = [r for r in rows if r.region != network.syncer_region or not network.needs_proxy]
     behind = max(row.latency_steps for row in rows) / steady_h
     older = down / size if is_both_ways else 2 * (codec.encodes == "delta")
     # the syncer keeps the weights once more for each group of thin downlinks
@@ -238,12 +280,14 @@ def estimate_run(
         "link": max(row.link_share for row in rows),
         "syncer CPU": merge_s / interval_s * part,
         "learner CPU": host_s / interval_s,
-        "boundary": 2 * THETA_BYTES * parameters / steady_h / COPY_BYTES_S[device] / step_s,
+        "boundary": max(copying),
         "syncer memory": needed / memory,
     }
-    on_device, pinned = (0.0, 0.0)
-    if device == "gpu":
-        on_device, pinned = gpu_memory_of(parameters, fragments, algorithm.apply, gpu_memory)
+    on_gpus = machines if device == "gpu" else ()
+    taken = (device_memory(algorithm, parameters, one) for one in on_gpus)
+    on_device, pinned = max(taken, default=(0.0, 0.0))
+    in_pieces = any(_moves_in_pieces(algorithm, parameters, one) for one in on_gpus)
+    gpu_memory = max(one.gpu_memory for one in machines)
     binding = max(shares, key=lambda name: shares[name])
     line_s = learners * syncer_line_s(network, max(up + HEADER_BYTES_UP, down + HEADER_BYTES_DOWN))
     if binding == "link" and line_s >= 0.99 * max(way.busy_s for way in ways):
@@ -252,7 +296,7 @@ def estimate_run(
     if algorithm.merge == AUTO and strips != 1:
         advice.append(f"merges are {merge.describe(strips)}: {merge.remedy(learners, step_s)}")
     if shares["syncer CPU"] > 0.99:
-        advice.append("the syncer merges all the time: raise merge_threads, or take --shards")
+        advice.append("the syncer merges all the time: raise merge_threads, or take syncers=N")
     elif shares["learner CPU"] > 0.99:
         advice.append(
             f"a learner needs {host_s:.2g} s to encode and decode a fragment: leave its rank 0 "
@@ -261,12 +305,18 @@ def estimate_run(
         )
     else:
         advice += _about_pace(rounds, config, step_s, in_flight == room < fragments)
-    advice += _about_first_weights(rows, steps * paced_s if steps else math.inf, is_downloaded)
+    if in_pieces and fragments > 2:
+        advice.append(
+            f"fragments move in pieces, for which all ranks wait {max(copying):.0%} of a step: "
+            "take algorithm.fragments=auto, with gpu_memory_gb set to that of the smallest GPU"
+        )
+    run_s = steps * (step_s + rounds.stall_s) if steps else math.inf
+    advice += _about_first_weights(rows, run_s, is_downloaded)
     advice += _about_learners(rounds, rows, config, step_s)
     if needed > memory:
         advice.append(
             f"the syncer needs {needed / 1e9:.0f} GB, its machine has {memory / 1e9:.0f} "
-            "(--memory-gb): take a larger one, or more syncers (--shards)"
+            "(--memory-gb): take a larger one, or more syncers (syncers=N)"
         )
     return Estimate(
         learners=tuple(rows),
@@ -296,6 +346,41 @@ def estimate_run(
         merge_threads=config.threads,
         thin_groups=len(groups),
         learner_cpu_share=cores * shares["learner CPU"],
+        step_s=paced_s,
+        fragments=fragments,
+        traffic_per_day=sum(r.bytes_up_per_step + r.bytes_down_per_step for r in far)
+        / paced_s
+        * 86400,
+        in_pieces=in_pieces,
+    )
+
+
+def device_memory(
+    algorithm: AlgorithmConfig, parameters: float, on: Machine
+) -> tuple[float, float]:
+    """Return the most that a learner adds on its first GPU, with NCCL's part, and pinned."""
+    taken, pinned = gpu_memory_of(parameters, algorithm.fragments, algorithm.apply, on.gpu_memory)
+    return taken + NCCL_BYTES * on.is_sharded, pinned
+
+
+def _moves_in_pieces(algorithm: AlgorithmConfig, parameters: float, on: Machine) -> bool:
+    largest = largest_fragment(parameters, algorithm.fragments)
+    return piece_size(largest, parameters, on.gpu_memory) is not None
+
+
+def _boundary_s(
+    algorithm: AlgorithmConfig, parameters: float, tensors: float, device: str, on: Machine
+) -> float:
+    """Return how long a learner's ranks wait for one round."""
+    return boundary_s(
+        parameters / algorithm.fragments,
+        tensors,
+        device,
+        algorithm.apply != "overwrite",
+        device == "gpu" and _moves_in_pieces(algorithm, parameters, on),
+        on.ranks,
+        on.nodes,
+        on.is_sharded,
     )
 
 

@@ -34,6 +34,7 @@ from dd_lightning.protocol.link_plan import (
     merged_share,
     round_interval_s,
 )
+from dd_lightning.protocol.participation import SLOW
 from dd_lightning.transport import PIECE_BYTES, PIECES
 
 REPORT_BYTES = 450  # a learner's report after each step
@@ -56,6 +57,7 @@ class Way:
     up: Allowance = FULL
     down: Allowance = FULL
     needs_help: bool = False  # it is asked before the others, and keeps its unmerged work
+    slowness: float = 1.0  # its step, in steps of the run
 
     @property
     def arrival_s(self) -> float:
@@ -178,7 +180,9 @@ class RoundTimes:
     def latency_steps(self, way: Way) -> float:
         """Return the steps from the copy of a fragment until its merge is applied."""
         arrival_s = max(way.arrival_s, self._quorum_s + self._grace_s * self.adapts)
-        steps = LATENCY_STEPS + (arrival_s + self._work_s + way.down_s) / self._step_s
+        steps = (
+            LATENCY_STEPS * way.slowness + (arrival_s + self._work_s + way.down_s) / self._step_s
+        )
         return min(steps, self._algorithm.overlap) if self.waits else steps
 
     def is_left_out(self, way: Way) -> bool:
@@ -187,7 +191,7 @@ class RoundTimes:
             return False
         if way.needs_help:
             cycle_s = self._algorithm.fragments * self.interval_s
-            return self._step_s + way.arrival_s > MOST_LEAD * cycle_s
+            return way.slowness * self._step_s + way.arrival_s > MOST_LEAD * cycle_s
         is_late = way.arrival_s - self._quorum_s > max(self._cap_s, HALF_STEP * self._step_s)
         return is_late or way.busy_s > self.interval_s
 
@@ -227,6 +231,7 @@ class RoundTimes:
         nearest_s = min(way.arrival_s for way in self.ways)
         far_s = nearest_s + (algorithm.grace_cap_steps - 1) * self._step_s
         for index, way in enumerate(self.ways):
+            is_slow = way.slowness > SLOW and algorithm.shares_clock
             up, down = allowance_for(way.up_s, interval_s), allowance_for(way.down_s, interval_s)
             self.ways[index] = replace(
                 way,
@@ -235,7 +240,7 @@ class RoundTimes:
                 down_s=way.down_s * cost(down.bits),
                 up=up,
                 down=down,
-                needs_help=(up, down) != (FULL, FULL) or way.arrival_s > far_s,
+                needs_help=(up, down) != (FULL, FULL) or way.arrival_s > far_s or is_slow,
             )
         return interval_s
 

@@ -68,7 +68,7 @@ def test_egress_in_money_and_the_disks_traffic(capsys):
     given = "estimate --json --parameters 1e9 --steps -1 checkpoint.every_s=3600 --egress-price"
     assert main([*given.split(), "0.1"]) == 0
     found = json.loads(capsys.readouterr().out)
-    assert found["egress_cost_per_day"] == pytest.approx(0.1 * 4 * 0.5156 * 3600, rel=0.001)
+    assert found["egress_cost_per_day"] == pytest.approx(0.1 * 8 * 0.5156 * 3600, rel=0.002)
     assert found["disk_bytes_per_day"] == 24 * 8e9
     assert main([*given.split(), "-1"]) == 2 and "--egress-price is" in capsys.readouterr().err
 

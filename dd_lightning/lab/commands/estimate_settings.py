@@ -1,0 +1,147 @@
+"""What `dd-lightning estimate` reads from the settings of a launch, and which it leaves out."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.errors import SettingError
+from dd_lightning.lab.launch.command_line import with_open_keys
+from dd_lightning.lab.launch.settings import Settings, learner_values
+from dd_lightning.lab.launch.site_settings import DATA_FILES, sites_of
+from dd_lightning.lab.launch.slurm_scripts import gpus_per_node
+from dd_lightning.lab.launch.syncer_settings import value_at
+from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.report.stored_settings import flatten, is_below, name_of
+from dd_lightning.lab.simulate.estimate import Machine
+from dd_lightning.lab.simulate.estimate_plan import Candidate, step_s_of
+
+GPUS_PER_NODE = 8  # where a site does not say how many nodes it has
+BATCH = ("task.data.batch_size", "task.data.sequence_length", "trainer.accumulate_grad_batches")
+SHAPE = ("nodes", "gpus_per_node", "gpus", "gres", "num_gpus")  # of a learner's job
+GROUPS = ("algorithm", "learner", "launcher", "task", "experiment", "arm", "method", "condition")
+_OF_ALGORITHM = (
+    "fragments fragmentation sync_every overlap quorum grace_rule grace_cap merge apply mix_alpha "
+    "wait codec max_in_flight max_learners clock local_tensors average_tensors"
+)
+USED = (  # each with all that is below it
+    *(f"algorithm.{name}" for name in _OF_ALGORITHM.split()),
+    *("mode", "learners", "syncers", "network", "merge_threads", "checkpoint", "trainer.max_steps"),
+    *("syncer.gpu_memory_gb", "learner.name", "learner.devices", "learner.overrides"),
+    *("launcher.sites", "launcher.parameters", "launcher.step_floor_s"),
+    *(f"launcher.learner.{name}" for name in SHAPE),
+)
+OF_SIMULATION = tuple(f"simulate.{n}" for n in ("step_s", "speeds", "parameters", "syncer_cores"))
+
+
+def given_keys(overrides: Iterable[str]) -> list[str]:
+    """Return the keys that a command line sets, as `config.yaml` names them."""
+    return [name_of(word) for word in with_open_keys(overrides)]
+
+
+def left_out(keys: Iterable[str], settings: Settings, also_used: Iterable[str]) -> list[str]:
+    """Return the settings that an estimate does not read, of the command line and of the files."""
+    values = settings.values
+    used = (*USED, *also_used, *OF_SIMULATION * (values["mode"] == "simulate"))
+    found = [key for key in keys if key not in GROUPS and not is_below(key, used)]
+    events = ["network.outages", *(f"simulate.{n}" for n in ("trace", "jitter", "joins", "leaves"))]
+    found += [key for key in events if value_at(values, key)] + ["chaos"] * bool(
+        settings.faults.kinds
+    )
+    own = {name: site.overrides for name, site in sites_of(values).items()}
+    data = (f"task.data.{name}" for name in (*DATA_FILES, "validation"))  # any site has some
+    of_sites = (
+        "learner.name",
+        "learner.devices",
+        *data,
+        *(key for key in BATCH if is_below(key, used)),
+    )
+    for name, overrides in (own | (values["learner"].get("overrides") or {})).items():
+        found += [f"{key} of {name}" for key in flatten(overrides) if not is_below(key, of_sites)]
+    return list(dict.fromkeys(found))
+
+
+def machines_of(settings: Settings, step_s: float, gpu_memory: float) -> list[Machine]:
+    """Return each learner's machine, for a run whose sites name no GPUs."""
+    values, experiment, found = settings.values, settings.experiment, []
+    speeds = (experiment.mode == "simulate" and experiment.simulate.speeds) or (1.0,)
+    sites = list(sites_of(values).values())
+    for index in range(experiment.learners):
+        own, job, own_s = learner_values(values, str(index)), settings.launcher.learner, None
+        if sites:
+            site = sites[index]
+            own, job, own_s = site.applied_to(values), site.slurm or site.ray, site.step_s
+        nodes = _nodes(job) or 1
+        booked = gpus_per_node(job or {}) or math.ceil((job or {}).get("num_gpus") or 0)
+        ranks = nodes * (booked or own["learner"]["devices"])
+        is_sharded = ranks > 1 and own["learner"]["name"].startswith("fsdp")
+        own_s = own_s or step_s / speeds[index % len(speeds)]
+        found.append(Machine(own_s, ranks, nodes, is_sharded, gpu_memory))
+    return found
+
+
+def regions_of(settings: Settings, network: WanProfile) -> tuple[str, ...]:
+    """Return each learner's region: its site's own, or else the one that the network gives it."""
+    sites = sites_of(settings.values)
+    if not any(site.region for site in sites.values()):
+        return tuple(map(network.region_of, range(settings.experiment.learners)))
+    for name, site in sites.items():
+        if site.region not in network.regions:
+            allowed = f"{' | '.join(network.regions)}, of network={network.name}"
+            fix = "Take the nearest, or describe your own links as a network (--config-dir)."
+            raise refuse(f"site {name}: region", site.region, allowed, fix)
+    return tuple(str(site.region) for site in sites.values())
+
+
+def candidates_of(
+    settings: Settings,
+    network: WanProfile,
+    parameters: float,
+    gpu_tokens: float,
+    step_s: float | None,
+    utilization: float,
+    egress_price: float | None,
+) -> list[Candidate]:
+    """Return the sites for a plan.
+
+    Args:
+        gpu_tokens: of one GPU in a step, at a site that keeps the run's batch.
+        step_s, egress_price: of a site that gives none.
+    """
+    values, found = settings.values, []
+    regions = regions_of(settings, network)
+    for (name, site), region in zip(sites_of(values).items(), regions, strict=True):
+        if (gpus := site.own_gpus) is None:
+            raise SettingError(f"site {name} has no `gpus`; give them to all sites, as H100:8.")
+        own = site.applied_to(values)
+        tokens = gpus.number * gpu_tokens * batch_of(own) / batch_of(values)
+        learner = own["learner"]["name"]
+        candidate = Candidate(
+            name=name,
+            gpus=gpus,
+            nodes=min(
+                _nodes(site.slurm or site.ray) or -(-gpus.number // GPUS_PER_NODE), gpus.number
+            ),
+            region=region,
+            learner=None if learner == "single" else learner,
+            step_tokens=tokens,
+            step_s=site.step_s or step_s or step_s_of(gpus, parameters, tokens, utilization),
+            price=site.price,
+            egress_price=egress_price if site.egress_price is None else site.egress_price,
+        )
+        found.append(candidate)
+    return found
+
+
+def batch_of(values: Mapping[str, Any]) -> float:
+    """Return the tokens of one rank's step, as far as the task's settings tell them."""
+    factors = (value_at(values, key) for key in BATCH)
+    return math.prod(one for one in factors if isinstance(one, int | float) and one > 0)
+
+
+def _nodes(job: Mapping[str, Any] | None) -> int:
+    """Return the nodes that the options of a job ask for at least; 0 if they do not say."""
+    least = str((job or {}).get("nodes")).partition("-")[0]
+    return int(least) if least.isdecimal() else 0

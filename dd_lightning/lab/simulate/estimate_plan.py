@@ -1,0 +1,217 @@
+"""Says whether unequal sites are worth it: what fits where, the days for a budget, and the bill."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from msgspec import structs
+
+from dd_lightning.errors import SettingError
+from dd_lightning.lab.launch.site_gpus import Gpus
+from dd_lightning.lab.network import WanProfile
+from dd_lightning.lab.simulate.estimate import Estimate, Machine, device_memory
+from dd_lightning.protocol import SyncerConfig
+
+# By the number of equal learners: how many times as fast as one machine they reached a loss in our
+# benchmark, from the worst seed to the best. A test holds this to the README's table.
+SPEED_UPS = {2: (1.3, 1.9), 4: (2.0, 2.5), 8: (2.5, 3.2), 16: (2.7, 3.0)}
+
+DAY_S = 86400
+FLOP_A_TOKEN = 6  # for each parameter, forward and backward
+STATE_BYTES = 16  # for each parameter: the weight, its gradient and AdamW's state, in float32
+LEAST_FREE = 0.1  # of a GPU's memory, for activations
+SAME_TIME = 1.01  # of two places for the syncer whose days differ by less, the cheaper is better
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A site as the user has described it. A price that is not given is None."""
+
+    name: str
+    gpus: Gpus
+    nodes: int
+    region: str
+    learner: str | None  # ddp, fsdp or fsdp2; None: the first of ddp and fsdp2 that fits
+    step_tokens: float
+    step_s: float
+    price: float | None  # of an hour
+    egress_price: float | None  # of a GB that leaves its region
+
+    @property
+    def machine(self) -> Machine:
+        """Its learner, as `estimate_run` takes it."""
+        is_sharded = self.gpus.number > 1 and (self.learner or "").startswith("fsdp")
+        memory = 1e9 * self.gpus.memory_gb
+        return Machine(self.step_s, self.gpus.number, self.nodes, is_sharded, memory)
+
+
+class Run(NamedTuple):
+    """An estimate, and what it was made for."""
+
+    found: Estimate
+    config: SyncerConfig
+    machines: Sequence[Machine]
+    steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What the budget takes at some sites. Money is 0 where no price is given."""
+
+    sites: tuple[str, ...]
+    syncer_region: str | None  # None: one site trains alone
+    tokens_per_day: dict[str, float]  # that are merged, by site
+    days: float
+    machines: float  # the syncer's too
+    traffic: float
+    traffic_bytes: float  # between regions, both ways
+
+    @property
+    def bill(self) -> float:
+        """For machines and traffic."""
+        return self.machines + self.traffic
+
+
+@dataclass(frozen=True, slots=True)
+class SitePlan:
+    """One site's part in the plan."""
+
+    site: Candidate  # with the `learner` that was chosen
+    gpu_bytes: float  # on its first GPU, without activations
+    fits: bool
+    without: Outcome | None = None  # of the other sites
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The answer. The outcomes are None, or empty, if the model fits no site."""
+
+    sites: tuple[SitePlan, ...]
+    together: Outcome | None = None
+    alone: Outcome | None = None  # the fastest single site
+    places: tuple[Outcome, ...] = ()  # with the syncer in each site's region, the best first
+    days_to_equal_loss: tuple[float, float] | None = None  # as `alone` has, by `SPEED_UPS`
+
+
+def step_s_of(gpus: Gpus, parameters: float, step_tokens: float, utilization: float) -> float:
+    """Return the seconds of a step in which the GPUs reach this share of their peak."""
+    if gpus.tflops is None:
+        raise SettingError(f"the speed of the GPU {gpus.kind} is unknown; give the site's step_s.")
+    return (
+        FLOP_A_TOKEN * parameters * step_tokens / (gpus.number * gpus.tflops * 1e12 * utilization)
+    )
+
+
+def loss_efficiency(learners: int) -> tuple[float, float]:
+    """Return the range of the speed-up for each learner, of the measured numbers next to this."""
+    below = max(count for count in SPEED_UPS if count <= learners)
+    above = min((count for count in SPEED_UPS if count >= learners), default=None)
+    least = SPEED_UPS[above][0] / above if above else SPEED_UPS[below][0] / learners
+    return least, SPEED_UPS[below][1] / (below if above else learners)
+
+
+@dataclass(frozen=True, slots=True)
+class Planner:
+    """Plans a run of `budget` merged tokens.
+
+    Args:
+        config_for: gives the settings that a run would choose, for its learners, its steps and the
+            GB of its smallest GPU.
+        estimate: is `estimate_run` for these settings, network, machines and steps.
+        steps: the run's length, if the user has given one.
+        syncer_region: where the user wants the syncer; None: wherever it is best.
+        syncer_price: of an hour of all syncers' machines.
+        egress_price: in a region that has no site.
+    """
+
+    parameters: float
+    budget: float
+    network: WanProfile
+    config_for: Callable[[int, int, float], SyncerConfig]
+    estimate: Callable[[SyncerConfig, WanProfile, list[Machine], int], Run]
+    steps: int | None = None
+    syncer_region: str | None = None
+    syncer_price: float = 0.0
+    egress_price: float = 0.0
+
+    def plan(self, candidates: Sequence[Candidate]) -> tuple[Plan, Run | None]:
+        """Return the plan, and the run at the sites that the model fits, if they are several."""
+        rows = [self._fit(one) for one in candidates]
+        if not (sites := [row.site for row in rows if row.fits]):
+            return Plan(tuple(rows)), None
+        alone = min((self._alone(one) for one in sites), key=lambda one: (one.days, one.bill))
+        if len(sites) == 1:
+            return Plan(tuple(rows), alone, alone), None
+        for index, row in enumerate(rows):
+            if row.fits:
+                others = [one for one in sites if one is not row.site]
+                rows[index] = replace(row, without=self._best(others))
+        places = self._places(sites)
+        together, run = self._together(sites, self.syncer_region or str(places[0].syncer_region))
+        least, most = loss_efficiency(len(sites))
+        days = (together.days / most, together.days / least)
+        return Plan(tuple(rows), together, alone, places, days), run
+
+    def _fit(self, site: Candidate) -> SitePlan:
+        """Say whether the training state fits a GPU beside what a learner adds to it."""
+        algorithm = self.config_for(1, self._steps([site]), site.gpus.memory_gb).algorithm
+        for learner in (site.learner,) if site.learner else ("ddp", "fsdp2"):
+            machine = (site := replace(site, learner=learner)).machine
+            needed = STATE_BYTES * self.parameters / (machine.ranks if machine.is_sharded else 1)
+            needed += device_memory(algorithm, self.parameters, machine)[0]
+            if fits := needed <= (1 - LEAST_FREE) * machine.gpu_memory:
+                break
+        return SitePlan(site, needed, fits)
+
+    def _steps(self, sites: Sequence[Candidate]) -> int:
+        """Return how many steps the fastest site makes until the budget is trained."""
+        seconds = self.budget / sum(one.step_tokens / one.step_s for one in sites)
+        return self.steps or math.ceil(seconds / min(one.step_s for one in sites))
+
+    def _best(self, sites: Sequence[Candidate]) -> Outcome:
+        if len(sites) == 1:
+            return self._alone(sites[0])
+        if self.syncer_region is not None:
+            return self._together(sites, self.syncer_region)[0]
+        return self._places(sites)[0]
+
+    def _places(self, sites: Sequence[Candidate]) -> tuple[Outcome, ...]:
+        """Try the syncer in each site's region that has a link to all the others."""
+        regions = dict.fromkeys(one.region for one in sites)
+        pairs = {frozenset(pair) for pair in self.network.links}
+        linked = [a for a in regions if all(a == b or {a, b} in pairs for b in regions)]
+        found = [self._together(sites, one)[0] for one in linked or [self.network.syncer_region]]
+        enough = SAME_TIME * min(one.days for one in found)
+        return tuple(sorted(found, key=lambda o: (max(o.days, enough), o.traffic, o.traffic_bytes)))
+
+    def _alone(self, site: Candidate) -> Outcome:
+        per_day = site.step_tokens / site.step_s * DAY_S
+        days = self.budget / per_day
+        money = 24 * days * (site.price or 0.0)
+        return Outcome((site.name,), None, {site.name: per_day}, days, money, 0.0, 0.0)
+
+    def _together(self, sites: Sequence[Candidate], region: str) -> tuple[Outcome, Run]:
+        regions, steps = tuple(one.region for one in sites), self._steps(sites)
+        network = structs.replace(self.network, syncer_region=region, learner_regions=regions)
+        config = self.config_for(len(sites), steps, min(one.gpus.memory_gb for one in sites))
+        run = self.estimate(config, network, [one.machine for one in sites], steps)
+        found = run.found
+        pairs = list(zip(sites, found.learners, strict=True))
+        per_day = {
+            site.name: site.step_tokens / row.step_s * DAY_S * row.merged_share
+            for site, row in pairs
+        }
+        days = self.budget / max(sum(per_day.values()), 1.0)
+        rounds = days * DAY_S / found.step_s  # the run's steps, by which bytes are counted
+        home = next((one.egress_price for one in sites if one.region == region), None)
+        far = [(site, row) for site, row in pairs if site.region != region]
+        up = [(rounds * row.bytes_up_per_step, site.egress_price or 0.0) for site, row in far]
+        down = rounds * sum(row.bytes_down_per_step for _, row in far)
+        sent = [*up, (down, self.egress_price if home is None else home)]
+        hour = self.syncer_price + sum(one.price or 0.0 for one in sites)
+        traffic = sum(num_bytes * price for num_bytes, price in sent) / 1e9
+        total = sum(num_bytes for num_bytes, _ in sent)
+        return Outcome((*per_day,), region, per_day, days, 24 * days * hour, traffic, total), run

@@ -1,0 +1,175 @@
+"""The plan for unequal sites: by hand, beside a simulated run, and what it refuses."""
+
+import json
+import re
+
+import estimate_examples
+import pytest
+
+from dd_lightning.cli import main
+from dd_lightning.lab.launch import check_settings
+from dd_lightning.lab.launch.site_settings import with_sites
+from dd_lightning.lab.simulate.estimate_plan import SPEED_UPS, loss_efficiency
+from tests.pages import DOCS, ROOT
+from tests.stand_in_runs import play, settings_of
+from tests.unit.test_launch_settings import resolved
+
+pytestmark = pytest.mark.unit
+EXAMPLE = DOCS / "examples" / "three_sites.yaml"
+TWO = "a: {gpus: H100:8, region: us_east}\nb: {gpus: H100:8, region: eu_west}"
+
+
+@pytest.fixture
+def estimate(tmp_path, capsys):
+    """Return the exit code and the output of `estimate` for a file of sites."""
+
+    def run(sites, words="--parameters=1e9 budget.tokens=1e10"):
+        (tmp_path / "my sites.yaml").write_text(sites)
+        code = main(["estimate", "--sites", str(tmp_path / "my sites.yaml"), *words.split()])
+        return code, capsys.readouterr()
+
+    return run
+
+
+@pytest.fixture
+def planned(estimate):
+    def run(sites, words):
+        code, said = estimate(sites, f"--json {words}")
+        assert (code, said.err) == (0, "")
+        return json.loads(said.out)
+
+    return run
+
+
+def test_days_and_the_bill_by_hand(planned):
+    sites = """
+    near: {gpus: H100:8, region: us_east, step_s: 4, price: 20, egress_price: 0.1}
+    far: {gpus: H100:8, region: eu_west, step_s: 8, price: 5, egress_price: 0.3}
+    """
+    words = "--parameters=1e9 --batch-tokens=1e4 --syncer-price=1 budget.tokens=1e11"
+    found = planned(sites, f"{words} network.syncer_region=us_east algorithm.apply=rebase")
+    run, alone = found["plan"]["together"], found["plan"]["alone"]
+    assert alone["sites"] == ["near"] and alone["days"] == pytest.approx(1e11 / 2e4 / 86400)
+    assert run["days"] == pytest.approx(alone["days"] / 1.5, rel=0.002)
+    assert run["machines"] == pytest.approx(26 * 24 * run["days"])
+    each_way = run["days"] * 86400 / 4 * 0.5156 / 24  # GB; `near` is in the syncer's region
+    assert run["traffic"] == pytest.approx(each_way * (0.1 + 0.3), rel=0.005)
+    assert [one["without"]["sites"] for one in found["plan"]["sites"]] == [["far"], ["near"]]
+
+
+def test_the_syncer_goes_where_its_traffic_is_cheapest(planned):
+    for cheap, region in enumerate(["us_east", "eu_west", "us_west"]):
+        sites = "\n".join(
+            f"s{k}: {{gpus: H100:8, region: {its}, egress_price: {0.1 if k == cheap else 0.2}}}"
+            for k, its in enumerate(["us_east", "eu_west", "us_west"])
+        )
+        words = "--parameters=1e9 --step-s=20 budget.tokens=1e11"
+        assert planned(sites, words)["plan"]["together"]["syncer_region"] == region
+
+
+def test_a_model_fits_by_the_sites_gpus_and_its_learner(planned, estimate):
+    sites = """
+    sharded: {gpus: A100:8}
+    replicated: {gpus: A100:8, learner: {name: ddp, devices: 8}}
+    few: {gpus: A100:4}
+    large: {gpus: b200:2, task.data.batch_size: 16}
+    """
+    found = planned(sites, "--parameters=8e9 budget.tokens=1e11")
+    rows = {one["site"]["name"]: one for one in found["plan"]["sites"]}
+    fit = {name: one["site"]["learner"] for name, one in rows.items() if one["fits"]}
+    assert fit == {"sharded": "fsdp2", "large": "ddp"} and found["fragments"] == 36
+    assert rows["large"]["site"]["step_s"] == pytest.approx(6 * 8e9 * 65_536 / 2250e12 / 0.4)
+    assert "fits none" in estimate(sites, "--parameters=7e10 budget.tokens=1e11")[1].out
+    assert "large alone" in estimate(sites, "--parameters=15e9 budget.tokens=1e11")[1].out
+
+
+def test_a_launch_takes_the_file_and_suits_its_smallest_gpu():
+    settings = check_settings(with_sites(resolved("launcher=sites", f"launcher.sites={EXAMPLE}")))
+    assert settings.syncer_for(8e9).algorithm.fragments == 36
+
+
+@pytest.mark.parametrize(
+    ("sites", "said"),
+    [
+        ("a: {gpus: 8}", "site a: gpus is 8"),
+        ("a: {gpus: 8xH100}", "as H100:8"),
+        ("a: {gpus: H100:0}", "as H100:8"),
+        ("a: {gpus: RTX4090:2}", "give the site's gpu_memory_gb"),
+        ("a: {gpus: RTX4090:2, gpu_memory_gb: 24}", "give the site's step_s"),
+        ("a: {gpus: H100:8, price: $24}", "site a: price is"),
+        ("a: {gpus: H100:8, region: iowa}", "allowed: us_east | us_east2"),
+        ("a: {gpus: H100:8, region: us_east}\nb: {gpus: H100:8}", "site b: region is None"),
+        ("a: {gpus: H100:8}\nb: {}", "site b has no `gpus`"),
+    ],
+)
+def test_a_wrong_site_is_refused_by_name(sites, said, estimate):
+    code, output = estimate(sites)
+    assert code == 2 and said in output.err and not output.out
+
+
+def test_a_plan_needs_a_budget_and_says_which_prices_it_lacks(estimate):
+    assert "budget.tokens" in estimate(TWO, "--parameters=1e9")[1].err
+    assert "The bill lacks `price` of a" in estimate(TWO)[1].out
+
+
+def test_a_setting_is_used_or_named(estimate, capsys):
+    unused = "algorithm.outer.lr=0.5 seed=3 task.data.batch_size=2 timeouts.lease=20"
+    sites = TWO.replace("eu_west", "eu_west, trainer.max_steps: 5")
+    warning = estimate(sites, f"--parameters=1e9 budget.tokens=1e10 --device=cpu {unused}")[1].err
+    assert all(one in warning for one in ("--device", "trainer.max_steps of b"))
+    assert all(word.partition("=")[0] in warning for word in unused.split())
+
+    def output(*more):
+        words = "--parameters=8e9 --step-s=8 mode=simulate learners=3 network=three_continents"
+        assert main(["estimate", *words.split(), *more]) == 0
+        said = capsys.readouterr()
+        assert not said.err
+        return said.out
+
+    used = ("simulate.speeds=[1,1,0.02]", "gpu_memory_gb=40", "--shards=2", "--steps=100")
+    assert len({output(), *map(output, used)}) == 1 + len(used)
+
+
+def test_the_range_of_speed_ups_is_the_benchmarks():
+    table = (ROOT / "README.md").read_text().partition("results of speed-up")[2]
+    rows = re.findall(r"^\| (\d+) \| [\d.]+ \(([\d.]+) to ([\d.]+)\)", table, re.M)
+    assert {int(count): (float(a), float(b)) for count, a, b in rows} == SPEED_UPS
+    assert loss_efficiency(3) == (SPEED_UPS[4][0] / 4, SPEED_UPS[2][1] / 2)
+    assert loss_efficiency(64) == (SPEED_UPS[16][0] / 64, SPEED_UPS[16][1] / 64)
+
+
+def test_the_manual_shows_what_its_commands_print():
+    page = (DOCS / "estimate.md").read_text()
+    assert page.count("Equal tokens are not equal loss") == 2 and EXAMPLE.read_text() in page
+    assert estimate_examples.renewed(page) == page, "run scripts/estimate_examples.py"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("parameters", "gpus"), [(1.3e9, "A100:4"), (8e9, "A100-80GB:4")])
+def test_tokens_and_bytes_are_within_a_tenth_of_a_simulated_run(
+    parameters, gpus, planned, tmp_path
+):
+    steps = 360
+    same = f"trainer.max_steps={steps} algorithm.fragments=12 algorithm.sync_every=12"
+    same += " merge_threads=32"
+    words = f"--parameters={parameters} --learner-cores=8 budget.tokens=1e12 {same}"
+    found = planned(EXAMPLE.read_text().replace("A100:4", gpus), words)
+    run, sites = found["plan"]["together"], [one["site"] for one in found["plan"]["sites"]]
+    step_s = sites[0]["step_s"]
+    speeds = ",".join(str(step_s / one["step_s"]) for one in sites)
+    same += f" simulate.step_s={step_s} simulate.speeds=[{speeds}] simulate.parameters={parameters}"
+    values = settings_of([(1, 1)] * 3, same).values
+    values["network"] = resolved("network=eight_regions")["network"] | {
+        "syncer_region": run["syncer_region"],
+        "learner_regions": [one["region"] for one in sites],
+    }
+    played = play(check_settings(values), tmp_path / "run")
+    summary, learners = played.summary, played.summary["per_learner"].values()
+    days = steps * step_s / 86400
+    merged = [
+        its["step_tokens"] * one["steps"] * one["tokens_merged"] / one["tokens"] / days
+        for its, one in zip(sites, learners, strict=True)
+    ]
+    print(merged, run["tokens_per_day"], summary["bytes"], found["bytes_per_step"] * steps)
+    assert found["bytes_per_step"] * steps == pytest.approx(sum(summary["bytes"].values()), rel=0.1)
+    assert list(run["tokens_per_day"].values()) == pytest.approx(merged, rel=0.1)
