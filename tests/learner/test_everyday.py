@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import copy
 import pickle
 import signal
@@ -16,7 +17,6 @@ from torch import nn
 from torch.utils.data import DataLoader, random_split
 
 from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner, folders
-from dd_lightning.learner.data import preparing
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.learner_core import LearnerCore
@@ -272,10 +272,10 @@ def test_a_syncer_that_stays_long_says_so_in_days(monkeypatch):
         assert "waits up to 365 days" in str(staying.events("note"))
 
 
-def test_a_second_copy_skips_the_prepare_data_that_the_first_has_run(monkeypatch):
+def test_each_copy_prepares_the_data_that_its_config_object_names(monkeypatch):
     class Files(pl.LightningDataModule):
         def prepare_data(self):
-            Path("data").mkdir()  # raises at a second call
+            Path(self.config.file).touch()
 
         def train_dataloader(self):
             return loader(rows=8)
@@ -283,9 +283,9 @@ def test_a_second_copy_skips_the_prepare_data_that_the_first_has_run(monkeypatch
     monkeypatch.setenv("DD_RUN", "config.yaml")
     monkeypatch.setattr("dd_lightning.lab.RUN_CONFIG", "NOT_SET")  # no callbacks of a run
     for name in "01":
-        preparing._calls.clear()  # as in a new process
-        trainer_of(name, max_epochs=1).fit(Regression(), Files())
-    assert Path("data").is_dir()
+        (data := Files()).config = argparse.Namespace(file=f"text-{name}")
+        trainer_of(name, max_epochs=1).fit(Regression(), data)
+    assert len(list(Path().glob("text-?"))) == 2
 
 
 def test_a_learner_finds_its_checkpoint_in_a_shared_folder_whose_owner_has_none(tmp_path):

@@ -1,7 +1,6 @@
-"""Copies of a script prepare their data once, or in turn. Threads stand for the processes."""
+"""Copies of a script prepare their data in turn. Threads stand for the processes."""
 
 import time
-from collections import Counter
 
 import pytest
 from lightning.fabric import Fabric
@@ -17,30 +16,26 @@ pytestmark = pytest.mark.unit
 def in_a_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DD_RUN", str(tmp_path / "config.yaml"))
-    yield
-    preparing._close_locks()
 
 
 @pytest.mark.parametrize("per_node", [True, False])
-@pytest.mark.parametrize("kind", ["same", "own folders", "sets an attribute", "first has ended"])
-def test_the_hook_runs_again_only_where_it_has_to(monkeypatch, kind, per_node):
+def test_every_copy_calls_the_hook_in_turn(per_node):
     class Data:
         prepare_data_per_node = per_node
 
         def prepare_data(self):
-            calls.append(self.folder)
-            if kind == "sets an attribute":
-                self.rows = [1]
+            events.append("in")
+            time.sleep(0.02)
+            events.append("out")
 
-    calls = []
-    for name in "ab":
-        monkeypatch.setattr(preparing, "_calls", Counter())
-        (data := Data()).folder = name if kind == "own folders" else "data"
-        preparing.guard_hook(data)
+    def prepare():
+        preparing.guard_hook(data := Data())
         data.prepare_data()
-        if kind == "first has ended":
-            preparing._in_use.pop().close()
-    assert len(calls) == (1 if kind == "same" else 2) and "prepare_data" not in vars(data)
+        assert "prepare_data" not in vars(data)
+
+    events = []
+    run_threads(prepare, prepare, prepare)
+    assert events == ["in", "out"] * 3
 
 
 @pytest.mark.parametrize("loop", ["plain", "fabric"])

@@ -6,7 +6,6 @@ another living process prepares the data, and after a crash the next copy takes 
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import fcntl
 import functools
@@ -14,11 +13,10 @@ import hashlib
 import logging
 import os
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from contextvars import ContextVar
-from pathlib import Path, PurePath
-from typing import IO, Any
+from pathlib import Path
+from typing import Any
 
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.scheduler import RUN_CONFIG
@@ -26,8 +24,6 @@ from dd_lightning.scheduler import RUN_CONFIG
 log = logging.getLogger(__name__)
 
 _is_in_block = ContextVar("is_in_block", default=False)  # a nested block must not wait
-_calls: Counter[str] = Counter()  # of each hook in this process
-_in_use: list[IO[bytes]] = []  # locks that say, while this process lives, that its data is ready
 
 
 @contextlib.contextmanager
@@ -66,75 +62,31 @@ def release_hook(owner: Any) -> None:
 
 
 def _prepare(owner: Any) -> None:
-    """Call the hook, unless another copy in this run has called it with the same settings.
-
-    A hook that sets attributes runs in every copy, one after the other.
-    """
+    """Call the hook in turn with this machine's other copies, or with those of all machines."""
     release_hook(owner)
-    run, before = os.environ.get(RUN_CONFIG), dict(vars(owner))
+    run = os.environ.get(RUN_CONFIG)
     is_for_all = run and not owner.prepare_data_per_node
-    folder = Path(run or "").parent / ".locks" if is_for_all else _machines_folder()
-    with _turn(folder, "hook") as has_lock:
-        if not (run and has_lock):
-            owner.prepare_data()
-            return
-        settings = f"{type(owner).__qualname__} {_settings(before)}"
-        _calls[settings] += 1
-        _in_use.append(ready := _lock_file(folder, f"{run} {settings} {_calls[settings]}"))
-        if _try_lock(ready):  # nobody uses such data
-            fcntl.flock(ready, fcntl.LOCK_UN)
-            owner.prepare_data()
-        else:
-            log.warning("prepare_data is skipped, since another learner has run it in this folder")
-        if all(name in before and before[name] is value for name, value in vars(owner).items()):
-            fcntl.flock(ready, fcntl.LOCK_SH)
-
-
-def _settings(value: Any, depth: int = 3) -> Any:
-    """Return the names, paths and numbers in a value, by which copies may differ in their data."""
-    if isinstance(value, str | PurePath | int | float):
-        return value
-    if depth and isinstance(value, dict | list | tuple):
-        items = value.values() if isinstance(value, dict) else value
-        return [_settings(one, depth - 1) for one in items]
-    return None
+    with _turn(Path(run or "").parent / ".locks" if is_for_all else _machines_folder(), "hook"):
+        owner.prepare_data()
 
 
 @contextlib.contextmanager
-def _turn(folder: Path, name: str) -> Iterator[bool]:
-    """Hold the lock of the working directory. Yields False if the file system has no locks."""
+def _turn(folder: Path, name: str) -> Iterator[None]:
+    """Hold the lock of the working directory, or warn if the file system has no locks."""
+    digest = hashlib.sha256(os.fsencode(f"{Path.cwd()} {name}")).hexdigest()
     with contextlib.ExitStack() as stack:
-        has_lock = True
         try:
-            file = stack.enter_context(_lock_file(folder, name))
-            if not _try_lock(file):
+            folder.mkdir(mode=0o700, exist_ok=True)
+            file = stack.enter_context((folder / digest[:32]).open("a+b"))
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
                 log.warning("waiting for another process that prepares data in %s", Path.cwd())
                 fcntl.flock(file, fcntl.LOCK_EX)
             stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a fork may keep the file open
         except OSError as error:
             log.warning("other learners may prepare their data at the same time: %s", error)
-            has_lock = False
-        yield has_lock
-
-
-def _try_lock(file: IO[bytes]) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
-def _lock_file(folder: Path, name: str) -> IO[bytes]:
-    folder.mkdir(mode=0o700, exist_ok=True)
-    digest = hashlib.sha256(os.fsencode(f"{Path.cwd()} {name}")).hexdigest()
-    return (folder / digest[:32]).open("a+b")
-
-
-@atexit.register
-def _close_locks() -> None:
-    while _in_use:
-        _in_use.pop().close()
+        yield
 
 
 def _machines_folder() -> Path:
