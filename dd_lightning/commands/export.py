@@ -30,6 +30,7 @@ from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
+from dd_lightning.protocol import some_names
 from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
 from dd_lightning.syncer.history import checkpoint_at, read_history
@@ -46,6 +47,10 @@ from dd_lightning.yaml_files import read_yaml
 SUFFIXES = {"lightning": ".ckpt", "safetensors": ".safetensors", "state_dict": ".pt"}
 FOLDERS = ("hf", "open_clip")
 NOT_EXPORTED = ("optimizer_states", "lr_schedulers", "callbacks", "decoupled_diloco")
+TIED = (
+    "Tied weights ({names}) are stored under each name, as `load_state_dict` needs.\n"
+    "For `safetensors.torch.load_model`, export with --tied-once."
+)
 _NEEDED = (
     "--format is 'lightning', which needs what only the module knows. Give --learner FILE, a "
     "checkpoint that a learner's Trainer wrote; or --module your_package.YourModule, if it is "
@@ -200,6 +205,17 @@ def save_tensors(tensors: Mapping[str, Tensor], out: Path, form: str) -> None:
     )
 
 
+def repeated_names(tensors: Mapping[str, Tensor]) -> list[str]:
+    """Return all names of tied tensors except the first of each."""
+    firsts: dict[Any, str] = {}
+    return [
+        name
+        for name, one in tensors.items()
+        if one.layout == torch.strided and one.numel()
+        if firsts.setdefault((one.data_ptr(), one.dtype, one.shape, one.stride()), name) != name
+    ]
+
+
 def without_prefix(tensors: Mapping[str, Any], prefix: str, state: TrainedState) -> dict[str, Any]:
     """Those below a prefix, without it. Raises ValueError where there are none."""
     inside = {n.removeprefix(prefix): one for n, one in tensors.items() if n.startswith(prefix)}
@@ -224,6 +240,7 @@ def _parser() -> OneLineParser:
     add("--allow-mixed", action="store_true", help="of several syncers, take each one's newest")
     add("--format", choices=[*SUFFIXES, *FOLDERS], default="lightning", help="see above")
     add("--strip-prefix", metavar="NAME", default="", help="only this submodule, without its name")
+    add("--tied-once", action="store_true", help="one name for tied weights, for `load_model`")
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--learner", metavar="FILE", help="a learner's own checkpoint")
     which.add_argument("--module", help="dotted path of a module built without arguments")
@@ -284,6 +301,8 @@ def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out
     prefix += "." if prefix else ""
     if prefix and form == "lightning":
         raise SettingError("--strip-prefix needs --format safetensors, state_dict or hf.")
+    if arguments.tied_once and form not in ("safetensors", "state_dict"):
+        raise SettingError("--tied-once needs --format safetensors or state_dict.")
     checkpoint, module, unplaced = None, None, {}
     if arguments.learner is not None:
         file = local_path("--learner", arguments.learner)
@@ -309,6 +328,11 @@ def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out
             others = [name for name, one in tensors.items() if not isinstance(one, Tensor)]
             state.warn(others, "left out, since safetensors holds only tensors")
             tensors = {name: one for name, one in tensors.items() if name not in others}
+        repeated = repeated_names({n: one for n, one in tensors.items() if isinstance(one, Tensor)})
+        if arguments.tied_once:
+            tensors = {name: one for name, one in tensors.items() if name not in repeated}
+        elif repeated and form == "safetensors" and not arguments.json:
+            print(TIED.format(names=some_names(repeated, 3)))
         save_tensors(tensors, out, form)
         return len(tensors)
     state.warn(unplaced, "left out, since a new module lacks them; --format state_dict has them")

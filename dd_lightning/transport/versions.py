@@ -167,11 +167,13 @@ class Published:
     def message(self, action: SendFragment) -> tuple[Fragment, Encoded]:
         """What to send to a learner that has received the version `action.since`: all changes from
         there on; or the fragment whole, where they are not kept. Of the extra records it gets all
-        at first, and later the averages."""
+        at first, and later the averages and the masks of pruned weights, for `load_global`."""
         extra = tuple(
             one
             for one in self.extra.values()
-            if action.since in (None, NOTHING_HELD) or (one.fate == Fate.AVERAGED and one.data)
+            if action.since in (None, NOTHING_HELD)
+            or (one.data and one.fate == Fate.AVERAGED)
+            or (one.data and one.fate == Fate.OWN and one.name.endswith("_mask"))
         )
         if (action.copy or self.keyframed == self.version) and action.since != self.version:
             is_source = action.since is not None and action.since[0] == self.version[0]

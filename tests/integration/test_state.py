@@ -8,7 +8,9 @@ import random as seeded
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import prune
 
+from dd_lightning.commands import export
 from tests import stateful as s
 from tests.stateful import model_of, run
 
@@ -66,6 +68,39 @@ def test_what_appears_or_changes_its_shape_reaches_a_new_module(tmp_path):
     assert result.fates["1.lazy.weight"] == "averaged" and result.fates["0.scale"] == "own"
     first, second = (model[1].lazy.weight for model in models)
     assert (first - second).norm() < 0.2 * first.norm()  # they began at other random values
+
+
+@pytest.mark.parametrize("is_permanent", [False, True])
+def test_load_global_and_the_export_agree_after_pruning(tmp_path, is_permanent):
+    models = pair(s.Pruned)
+    models[1][0].after_step = lambda step: (  # another mask than the first learner's
+        step == 2 and prune.random_unstructured(models[1][0].net, "weight", 0.5)
+    )
+    result = run(tmp_path, models)
+    exported = result.export()[0]["0.net.weight"]
+    assert (exported == 0).float().mean() == 0.5
+    for learner, model in zip(result.learners, models, strict=True):
+        if is_permanent:
+            prune.remove(model[0].net, "weight")
+        learner.load_global()
+        if not is_permanent:
+            prune.remove(model[0].net, "weight")
+        assert torch.equal(model[0].net.weight == 0, exported == 0)
+        torch.testing.assert_close(model[0].net.weight.detach(), exported, atol=0.01, rtol=0)
+
+
+def test_tied_weights_are_exported_for_either_way_of_loading(tmp_path, capsys):
+    from safetensors.torch import load_file, load_model
+
+    run(tmp_path, pair(s.Tied))
+    file, (first, second) = tmp_path / "model.safetensors", pair(s.Tied, seeds=(7, 8))
+    command = [str(tmp_path), "--format", "safetensors", "--out", str(file)]
+    export.main(command)
+    assert "--tied-once" in capsys.readouterr().out
+    first.load_state_dict(load_file(file))
+    export.main([*command, "--tied-once"])
+    load_model(second, file)
+    torch.testing.assert_close(first.state_dict(), second.state_dict(), atol=0, rtol=0)
 
 
 def test_replaced_and_complex_parameters_are_merged(tmp_path):

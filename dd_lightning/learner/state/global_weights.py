@@ -26,6 +26,7 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
     Raises:
         ValueError: the module does not fit, or its ranks cannot be reached.
     """
+    weights = _with_masks_applied(weights, module)
     if group is None:
         _require(weights)
         load_theta(module, weights)
@@ -51,6 +52,21 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
         else:
             whole[name] = value
     load_theta(module, whole)
+
+
+def _with_masks_applied(weights: Mapping[str, Tensor], module: nn.Module) -> dict[str, Tensor]:
+    """Make the pruning of each weight permanent for which the module has no mask."""
+    found = dict(weights)
+    has = {
+        canonical_name(name) for name, _ in (*module.named_parameters(), *module.named_buffers())
+    }
+    for mask in weights.keys() - has:
+        name = mask.removesuffix("_mask")
+        if name != mask and name in has:
+            pruned, factors = found.pop(f"{name}_orig", found.get(name)), found.pop(mask)
+            if pruned is not None:  # else it is frozen
+                found[name] = pruned * factors
+    return found
 
 
 def _require(weights: Sized) -> None:

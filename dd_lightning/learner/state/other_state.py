@@ -75,6 +75,7 @@ class OtherState:
         self._changed: set[str] = set()
         self._reported: list[list[Extra]] = [[] for _ in range(self._values.num_fragments)]
         self._averages: dict[str, Tensor] = {}  # that came after the last step
+        self._masks: dict[str, Tensor] = {}  # of pruned weights, as the run stores them
         self._steps = 0
 
     # ------------------------------------------------------------------ the start
@@ -216,7 +217,7 @@ class OtherState:
         now = (self._fate_now(one.name) for one in self._reported[fragment])
         return self._snapshot([one for one in now if one], MOST_EXTRA_BYTES, MOST_EXTRA_BYTES)
 
-    def apply(self, theirs: Iterable[Extra], is_finished: bool) -> None:
+    def apply(self, theirs: Sequence[Extra], is_finished: bool) -> None:
         """Write the averaged tensors that arrived with a fragment into the module.
 
         If `is_finished`, keep them for `take_final_averages` instead.
@@ -225,6 +226,11 @@ class OtherState:
             one.name: tensor_of(one)
             for one in theirs
             if one.fate == Fate.AVERAGED and self._fits(one) and not self._is_local(one.name)
+        }
+        self._masks |= {
+            one.name: tensor_of(one)
+            for one in theirs
+            if self._is_mask(one.name) and self._fits(one)
         }
         if is_finished:
             self._averages |= averages
@@ -239,6 +245,8 @@ class OtherState:
         """Compare the full digest of every tensor that still seems constant after the last step."""
         assert self._watch is not None  # it has started
         self._look()
+        for name in filter(self._is_mask, self._entries.by_name.keys() - self._masks.keys()):
+            self._masks[name] = self._values.whole_named(name).to("cpu", copy=True)
         unnoticed = {
             name
             for name, digest in self._watch.digests.items()
@@ -253,10 +261,18 @@ class OtherState:
             self._look(unnoticed)
 
     def as_module_has(self, theta: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the global weights under the module's current names, without local tensors."""
+        """Return the global weights under the module's current names, without local tensors, and
+        with the masks of pruned weights."""
         names = {self._entries.tied[name]: name for name in self._entries.renamed}
         fitting = {name: value for name, value in theta.items() if not self._has_left(name)}
-        return {names.get(name, name): value for name, value in fitting.items()} | self._averages
+        renamed = {names.get(name, name): value for name, value in fitting.items()}
+        return renamed | self._averages | self._masks
+
+    def _is_mask(self, name: str) -> bool:
+        """Return whether the tensor is a mask of `torch.nn.utils.prune`."""
+        original = name.removesuffix("_mask") + "_orig"
+        has_original = original in self._entries.by_name or original in self._entries.tied
+        return name.endswith("_mask") and has_original
 
     def _look(self, changed: Collection[str] = ()) -> None:
         """Record the tensors that have changed or appeared. Raises CannotTakePart for a trained
