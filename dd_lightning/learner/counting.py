@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.transfers import LateNumbers
 
@@ -87,13 +89,7 @@ class TokenCounter:
         return count
 
     def _guess(self, batch: Any) -> int | Tensor:
-        if isinstance(batch, Mapping):
-            mask, ids = batch.get(ATTENTION_MASK), batch.get(INPUT_IDS)
-            if isinstance(mask, Tensor) and mask.dim() < 4:  # else it is of pairs of positions
-                return mask.sum()
-            if isinstance(ids, Tensor):
-                return ids.numel()
-        size = _first_size(batch)
+        size = guarded("the number of tokens in a batch", None, _size_of, batch)
         if size is None and not self._warned:
             self._warned = True
             warnings.warn(
@@ -118,13 +114,21 @@ def _tensors(batch: Any) -> Iterator[Tensor]:
         return
     if isinstance(batch, Mapping):
         batch = list(batch.values())
-    elif hasattr(batch, "__dataclass_fields__"):
-        batch = [getattr(batch, name) for name in batch.__dataclass_fields__]
+    elif dataclasses.is_dataclass(batch):
+        batch = [getattr(batch, field.name, None) for field in dataclasses.fields(batch)]
     for item in batch if isinstance(batch, list | tuple) else ():
         yield from _tensors(item)
 
 
-def _first_size(batch: Any) -> int | None:
+def _size_of(batch: Any) -> int | Tensor | None:
+    if isinstance(batch, Mapping):
+        mask, ids = batch.get(ATTENTION_MASK), batch.get(INPUT_IDS)
+        if isinstance(mask, Tensor) and mask.dim() < 4:  # else it is of pairs of positions
+            if not mask.is_floating_point():
+                return mask.sum()
+            return torch.where((mask < 0).any(), mask == 0, mask > 0).sum()  # additive, or weights
+        if isinstance(ids, Tensor):
+            return ids.numel()
     return next((tensor.size(0) for tensor in _tensors(batch)), None)
 
 
@@ -142,6 +146,9 @@ class BatchDigest:
         if self.is_over or self._batches == DIGEST_BATCHES:
             return
         self._batches += 1
+        guarded("whether the learners' batches differ", None, self._add, batch)
+
+    def _add(self, batch: Any) -> None:
         for tensor in _tensors(batch):
             if tensor.layout != torch.strided or tensor.is_nested or tensor.is_meta:
                 continue

@@ -24,6 +24,7 @@ from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checks.base import Check, Closure, Training
 from dd_lightning.learner.checks.first_pass import FirstPass
 from dd_lightning.learner.checks.first_weights import replacement_remark, sample_weights
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
 from dd_lightning.learner.checks.outsiders import Outsiders
 from dd_lightning.learner.checks.ranks import RanksAgree
@@ -60,11 +61,12 @@ from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)
 
-CHECKS = (Outsiders, Unsaved, FirstPass, Uploaded)  # on rank 0
+CHECKS: Sequence[Any] = (Outsiders, Unsaved, FirstPass, Uploaded)  # on rank 0
 IDLE = (
     "the run has ended, but this learner's loop goes on, since it counts its own steps. These "
     "change nothing: end the loop when `learner.done`."
 )
+FIRST_WEIGHTS, SAME_MODEL = "the first weights", "whether a second training has the same model"
 A_COPY = "this is a copy of a learner. Only the original takes part in the run."
 NOT_REPEATED = (
     "its loop has ended at step {position} of {length} after a rollback, so the other steps are "
@@ -150,6 +152,7 @@ class Learner(Pacing):
         self._earlier: Finished | None = None  # a training of this process in the same run
         self._step_watch = StepWatch(self._module, self._warn)
         self._checks: list[Check] = []  # from `start` to `leave`
+        self._ranks: RanksAgree | None = None  # likewise, in a group
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._is_plain = adapter is None
@@ -314,11 +317,12 @@ class Learner(Pacing):
         self.streams.make_own()
         if length_of(loader) > length_of(self.data_report.training):  # others are for validation
             self.data_report.training = loader
-        self.has_own_part = self.has_own_part or is_shard(loader)
+        self.has_own_part = self.has_own_part or guarded("the loader", False, is_shard, loader)
         if self._is_plain and self.adapter.options.data == "shard":
             self.has_own_part = self.has_own_part or None  # `prepare` may have been forgotten
         if self.adapter.options.data == "seed":
-            self.streams.reseed(loader, 1 if self.group is None else self.group.size)
+            ranks = 1 if self.group is None else self.group.size
+            guarded("the seeds of the loader", None, self.streams.reseed, loader, ranks)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that this learner needs to resume. Save it with model and optimizer.
@@ -381,7 +385,7 @@ class Learner(Pacing):
         load_shared(target, self._global.weights(), self.group)
         self._remember(target)
         for check in self._checks:
-            check.after_finish()
+            check.run(check.after_finish)
 
     # ------------------------------------------------------------------ beginning
 
@@ -498,9 +502,8 @@ class Learner(Pacing):
         optimizers = [stepping(one) for one in self.optimizers]
         adapter.stop.listen()
         if self.group is not None:
-            algorithm = session.config.algorithm
-            ranks = RanksAgree(module, adapter.root, optimizers, algorithm, self.group, self._warn)
-            self._checks = [ranks]
+            root, algorithm = adapter.root, session.config.algorithm
+            self._ranks = RanksAgree(module, root, optimizers, algorithm, self.group, self._warn)
         others = () if self.has_checkpoint else adapter.companions
         with following(self._bare, others, session.syncers, self.group, self._warn):
             self._load(optimizers)
@@ -526,18 +529,21 @@ class Learner(Pacing):
     def _load(self, optimizers: Sequence[Optimizer]) -> None:
         """Take over the global weights, and say so if the run's first ones replace others."""
         session = self._joined
-        own = sample_weights(self._module) if session.syncers and not self.restored else {}
+        own: dict[str, Tensor] = {}
+        if session.syncers and not self.restored:
+            own = guarded(FIRST_WEIGHTS, own, sample_weights, self._module)
         session.load(optimizers)
         if not own or any(f.version[1] for one in session.syncers for f in one.core.fragments):
             return  # after a merge, all weights differ
-        if remark := replacement_remark(own, sample_weights(self._module)):
+        loaded: dict[str, Tensor] = guarded(FIRST_WEIGHTS, {}, sample_weights, self._module)
+        if remark := guarded(FIRST_WEIGHTS, None, replacement_remark, own, loaded):
             log.log(logging.INFO if remark.is_note else logging.WARNING, "%s", remark.text)
             self._say(remark)
 
     def _refuse_new_model(self) -> None:
         if self._earlier is None or self.was_interrupted:
             return
-        is_same = self._earlier.has_left(self._module)
+        is_same = guarded(SAME_MODEL, True, self._earlier.has_left, self._module)
         if self.group is not None:
             is_same = all(row[0] for row in self.group.all_gather([is_same]))
         if not is_same:
@@ -552,13 +558,13 @@ class Learner(Pacing):
 
     def _begin_checks(self, optimizers: Sequence[Optimizer]) -> None:
         session, module = self._joined, self._module
-        self.trail = Trail(stepped_by(optimizers, module))
-        self._checks.append(self.trail)
+        self.trail = guarded(Trail.subject, self.trail, Trail, stepped_by(optimizers, module))
+        self._checks = [self.trail]
         if session.syncers:
             tensors, algorithm = session.syncers[0].join.tensors, session.config.algorithm
             is_first = self._earlier is None
             training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
-            self._checks += [check(training) for check in CHECKS]
+            self._checks += [guarded(check.subject, Check(), check, training) for check in CHECKS]
 
     # ------------------------------------------------------------------ training
 
@@ -582,7 +588,7 @@ class Learner(Pacing):
         """
         self._joined.copies.settle()
         for check in self._checks:
-            closure = check.before_step(closure)
+            closure = check.run(check.before_step, closure) or closure
         return closure
 
     def boundary(self) -> None:
@@ -607,8 +613,10 @@ class Learner(Pacing):
                 self.saw(None, tokens=1)
             is_last = self.is_done_at(session.steps + 1)
             tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
+            if self._ranks is not None:
+                self._ranks.after_step()
             for check in self._checks:
-                check.after_step()
+                check.run(check.after_step)
             session.rate, self.own_steps = self._rates.rate, self.own_steps + 1
             for syncer in session.syncers:
                 syncer.core.rate_factor = self._rates.factor
@@ -631,7 +639,7 @@ class Learner(Pacing):
         if is_compared and (summary := report.take_summary()):
             self._say(summary)
         for check in self._checks:
-            check.after_merges()
+            check.run(check.after_merges)
         self.streams.make_own()
         if session.cut_is_ordered:
             self.adapter.answer_cut(session.syncers)
@@ -689,7 +697,7 @@ class Learner(Pacing):
         FINISHED[self.adapter.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
         self._remember(self._module)
         for check in self._checks:
-            check.after_finish()
+            check.run(check.after_finish)
 
     def holds_other_weights(self) -> bool:
         """Return whether the weights were replaced since the last step. All ranks call it."""
@@ -728,8 +736,8 @@ class Learner(Pacing):
         elif self.has_finished:
             self._remember(self._module)
             for check in self._checks:
-                check.before_leave()
-        self.trail, self._checks = Trail(()), []
+                check.run(check.before_leave)
+        self.trail, self._checks, self._ranks = Trail(()), [], None
         self._last_state = self.position()
         if error is not None and not self.has_finished and self.own_steps:
             interrupts.keep_state(self.optimizers, self._last_state)
@@ -754,7 +762,7 @@ class Learner(Pacing):
         if (finished := FINISHED.get(self.adapter.options.identity)) is not None:
             if self.group is not None and dist.is_initialized():
                 reshard(module)
-            finished.add(module)
+            guarded(SAME_MODEL, None, finished.add, module)
 
     # ------------------------------------------------------------------ pieces
 

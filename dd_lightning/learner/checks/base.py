@@ -10,6 +10,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.protocol import (
     MOST_REMARK_CHARACTERS,
     AlgorithmConfig,
@@ -21,6 +22,7 @@ from dd_lightning.protocol import (
 log = logging.getLogger(__name__)
 
 Closure = Callable[..., Any]
+_FAILED = object()
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,17 @@ def warn(text: str, say: Callable[[Message], None]) -> None:
 class Check:
     """Follows a training. A check is made right before the first forward pass, and overrides the
     events that it needs. The events of a step must not wait for the device."""
+
+    subject = "the model"  # what the log names if the check fails
+    has_failed = False
+
+    def run(self, event: Callable[..., Any], *arguments: Any) -> Any:
+        """Call one of this check's methods under the guard. After a failure, return None always."""
+        if self.has_failed:
+            return None
+        result = guarded(self.subject, _FAILED, event, *arguments)
+        self.has_failed |= result is _FAILED
+        return None if self.has_failed else result
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """Run before an optimizer step, and return the closure that the step is to use."""

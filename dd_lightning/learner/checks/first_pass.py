@@ -44,6 +44,8 @@ class FirstPass(Check):
     So are embeddings with `max_norm`, which every forward pass rescales.
     """
 
+    subject = "what the first forward pass changes"
+
     def __init__(self, training: Training) -> None:
         module, self._warn = training.module, training.warn
         names = with_outer_step(training.tensors, training.algorithm)
@@ -65,7 +67,7 @@ class FirstPass(Check):
 
         def compared(*args: Any, **kwargs: Any) -> Any:
             loss = closure(*args, **kwargs)
-            self._compare()
+            self.run(self._compare)
             return loss
 
         return compared

@@ -46,6 +46,8 @@ class Trail(Check):
     Only `is_replaced` and `has_moved` wait for the device.
     """
 
+    subject = "whether the trained weights were replaced"
+
     def __init__(self, parameters: Iterable[Tensor]) -> None:
         dense = [one for one in parameters if is_plain(one) and local_part(one).numel()]
         large = [one for one in dense if local_part(one).numel() >= SAMPLE] or dense
@@ -67,6 +69,9 @@ class Trail(Check):
     @property
     def is_replaced(self) -> bool:
         """Whether the weights have moved far more since the last step than during that step."""
+        return bool(self.run(self._is_replaced))
+
+    def _is_replaced(self) -> bool:
         if self._step is None or self._shapes != self._present_shapes():
             return False
         samples = [*self._step, self._now, self._sample()]
@@ -80,7 +85,7 @@ class Trail(Check):
     @property
     def has_moved(self) -> bool:
         """Whether the weights have changed at all since the last step. Waits for the device."""
-        return not torch.equal(self._now, self._sample())
+        return bool(self.run(lambda: not torch.equal(self._now, self._sample())))
 
     def _present_shapes(self) -> list[tuple[torch.Size, tuple[int, ...]]]:
         return [(part.shape, part.stride()) for part in map(local_part, self._parameters)]
@@ -94,6 +99,8 @@ class Trail(Check):
 
 class Uploaded(Check):
     """Warns of tensors that change between the last upload and the end of the loop."""
+
+    subject = "what changes after the last upload"
 
     def __init__(self, training: Training) -> None:
         self._module = training.module

@@ -10,6 +10,8 @@ from dd_lightning.protocol import some_names
 class Outsiders(Check):
     """Warns at the start if the optimizer trains parameters that are not in the model."""
 
+    subject = "the optimizer's parameters"
+
     def __init__(self, training: Training) -> None:
         if outside := stepped_outside(training.optimizers, training.module):
             shapes = some_names(str(list(one.shape)) for one in outside)

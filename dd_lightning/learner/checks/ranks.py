@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.checks.base import Check
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.errors import PrintedAlone
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.state.entries import Entries, is_plain, stepped_by
@@ -53,7 +53,7 @@ def require_same_tensors(tensors: Sequence[TensorInfo], group: Group) -> None:
         )
 
 
-class RanksAgree(Check):
+class RanksAgree:
     """Checks that all ranks of a learner train the same parameter values.
 
     Create it on all ranks before the global weights are loaded. It raises RanksDiffer for
@@ -95,6 +95,7 @@ class RanksAgree(Check):
         self._unwrapped = {} if in_ddp or group.size == 1 else whole
 
     def after_step(self) -> None:
+        """Compare the parameters again, during the first steps. All ranks call it."""
         self._steps += 1
         if self._suspects and self._steps <= STEPS:
             _refuse(list(self._differing(self._suspects)))
@@ -104,7 +105,7 @@ class RanksAgree(Check):
                 self._warn(OWN_VALUES.format(names=some_names(parted)))
 
     def _differing(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-        own = {name: int(digest_of(rounded_sample(one))) for name, one in tensors.items()}
+        own: dict[str, int] = guarded("whether the ranks agree", {}, _digests, tensors)
         first = self._group.shared(lambda: own, dict[str, int])
         rows = self._group.all_gather(
             [0, *(own.get(name, its) != its for name, its in first.items())]
@@ -112,6 +113,10 @@ class RanksAgree(Check):
         return {
             name: tensors[name] for at, name in enumerate(first, 1) if any(row[at] for row in rows)
         }
+
+
+def _digests(tensors: dict[str, Tensor]) -> dict[str, int]:
+    return {name: int(digest_of(rounded_sample(one))) for name, one in tensors.items()}
 
 
 def _refuse(names: Sequence[str]) -> None:

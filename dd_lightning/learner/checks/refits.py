@@ -43,7 +43,7 @@ class Finished:
     def has_left(self, module: nn.Module) -> bool:
         """Return whether the module holds weights with which this training ended."""
         own = {canonical_name(name): one for name, one in module.named_parameters()}
-        return any(
+        return not self.samples or any(
             all(
                 name in own and torch.equal(rounded_sample(own[name]), was)
                 for name, was in one.items()

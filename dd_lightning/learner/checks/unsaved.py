@@ -19,6 +19,8 @@ class Unsaved(Check):
     """Sends the digests of non-persistent buffers, unless an earlier training may have changed
     them."""
 
+    subject = "the non-persistent buffers"
+
     def __init__(self, training: Training) -> None:
         if training.is_first:
             training.say(unsaved_buffers(training.module, training.algorithm))

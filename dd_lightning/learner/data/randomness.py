@@ -44,7 +44,7 @@ class RandomStreams:
         self._other: dict[str, Any] | None = None  # the states that are not in use
         self._common_seed: int | None = None
         self._kept_seed: int | None = None
-        self._reseeded: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._reseeded: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy has seen no loader: the weak references to them cannot be pickled."""
@@ -127,25 +127,26 @@ class RandomStreams:
     def reseed(self, loader: Any, ranks: int) -> None:
         """Mix the seeds that a loader and its samplers keep for themselves, once and in place.
 
-        A `DistributedSampler` over more replicas than the learner has `ranks` keeps its seed: it
-        divides the data among learners, which needs one order for all.
+        A sampler over more replicas than the learner has `ranks` keeps its seed: it divides the
+        data among learners, which needs one order for all.
         """
         if not self._loader_salt:
             return
         generators = set()
         for part in parts_of(loader):
-            if not hasattr(part, "__weakref__") or not part.__hash__ or part in self._reseeded:
+            if not hasattr(part, "__weakref__") or id(part) in self._reseeded:
                 continue
-            self._reseeded.add(part)
-            if isinstance(part, DistributedSampler) and part.num_replicas == ranks:
-                part.seed = mixed(part.seed, self._loader_salt)
+            self._reseeded[id(part)] = part
+            own = getattr(part, "__dict__", {})
+            if has_generator := isinstance(getattr(part, "generator", None), torch.Generator):
+                generators.add(part.generator)
             if isinstance(seed := getattr(part, "initial_seed", None), int):  # of accelerate
                 part.initial_seed = mixed(seed, self._loader_salt)
-            if isinstance(generator := getattr(part, "generator", None), torch.Generator):
-                generators.add(generator)
-                # such a sampler seeds its generator anew in each epoch
-                if isinstance(vars(part).get("seed"), int) and not hasattr(part, "rank"):
-                    part.seed = mixed(part.seed, self._loader_salt)
+            replicas = own.get("num_replicas", own.get("world_size", 0 if "rank" in own else ranks))
+            if isinstance(own.get("seed"), int) and replicas == ranks:
+                own["seed"] = mixed(own["seed"], self._loader_salt)
+                if not (has_generator or isinstance(part, DistributedSampler)):
+                    own["seed"] %= 1_000_000  # numpy takes `1000 * seed + epoch` below 2**32 only
         for generator in generators:
             generator.manual_seed(mixed(generator.initial_seed(), self._loader_salt))
 

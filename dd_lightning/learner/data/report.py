@@ -10,9 +10,10 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.counting import BatchDigest, batch_of
 from dd_lightning.learner.data.epochs import epoch_remark
-from dd_lightning.learner.data.splits import length_of, sketch_split
+from dd_lightning.learner.data.splits import Sketch, length_of, sketch_split
 from dd_lightning.learner.wrappers import UncopiedHook
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.protocol.messages import DataSummary, FirstBatches, Message
@@ -76,7 +77,10 @@ class DataReport:
         if self._has_summed_up or (self.training is None and not self.steps):
             return None
         self._has_summed_up = True
-        trained, held_out = sketch_split(self.training, self._held_out)
+        nothing: tuple[Sketch, Sketch] = (), ()
+        trained, held_out = guarded(
+            "the validation split", nothing, sketch_split, self.training, self._held_out
+        )
         batches = length_of(self.training)
         if not (self.steps or batches):
             return None
