@@ -7,11 +7,14 @@ files. Importing it imports no Lightning.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import inspect
 import io
 import logging
+import pickle
 import random
 import shutil
+import uuid
 import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
@@ -24,11 +27,12 @@ import torch
 
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.errors import SettingError
-from dd_lightning.files import PARTIAL
+from dd_lightning.files import PARTIAL, replacing
 
 log = logging.getLogger(__name__)
 META = "meta.pt"  # Lightning's: all but weights and optimizer state
-BEFORE = ".before"
+TABLE = ".metadata"  # torch's: where each shard lies
+SHARDS = "shards-"  # begins the name of the folder into which one save has written
 CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
@@ -109,28 +113,41 @@ def has_every_part(folder: Path) -> bool:
 
 
 @contextlib.contextmanager
-def replaced(path: Path, leads: bool, barrier: Callable[[str], None]) -> Iterator[Path]:
-    """A directory to write into, which takes the place of `path` once all ranks have written.
+def replaced(path: Path, leads: bool, broadcast: Callable[[str], str]) -> Iterator[Path]:
+    """Yield a new folder inside `path` for a distributed checkpoint, which then replaces the old.
 
-    A kill while it is written loses that one only. Between the two renames that put it in the place
-    of another, the older lies under NAME.before, and a learner takes another checkpoint.
+    No shard is ever renamed or overwritten, because a node may keep its files in a cache of its own
+    and store them later. Rank 0 only points the table at the new shards. So a kill during the
+    writing leaves the old checkpoint, and shards that were never stored show as missing.
 
     Every rank calls it; `leads` on one of them.
     """
-    partial = path.with_name(path.name + PARTIAL)
-    before = path.with_name(path.name + BEFORE)
-    if leads:
-        shutil.rmtree(partial, ignore_errors=True)  # of a process that was killed
-    barrier("dd_lightning.checkpoint_begins")
-    yield partial
-    barrier("dd_lightning.checkpoint_written")
-    if leads:
-        remove(before)
-        if path.exists():
-            path.rename(before)
-        partial.rename(path)
-        remove(before)
-    barrier("dd_lightning.checkpoint_replaced")
+    from torch.distributed.checkpoint import FileSystemReader
+
+    if leads and (path.is_symlink() or path.is_file()):
+        path.unlink()
+    new = path / broadcast(f"{SHARDS}{uuid.uuid4().hex[:12]}")
+    yield new
+    if not leads:
+        return
+    table = FileSystemReader(new).read_metadata()
+    table.storage_data = {
+        index: dataclasses.replace(part, relative_path=f"{new.name}/{part.relative_path}")
+        for index, part in table.storage_data.items()
+    }
+    with replacing(path / TABLE, fsync=True, before_rename=lambda: remove(path / META)) as file:
+        pickle.dump(table, file)
+    (new / META).rename(path / META)
+    for old in {*path.glob(f"{SHARDS}*"), *path.glob("*.distcp")} - {new}:
+        remove(old)
+
+
+def remove_unfinished(folder: Path) -> None:
+    """Delete the checkpoints that a killed process had only begun."""
+    begun = {one.parent for one in folder.glob(f"*.ckpt/{SHARDS}*")}
+    for left in (*folder.glob(f"*.ckpt*{PARTIAL}"), *begun):
+        if left not in begun or not (left / TABLE).exists():
+            remove(left)
 
 
 def remove(path: Path) -> None:

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import copy
 import logging
-import os
-import shutil
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
@@ -26,7 +24,7 @@ from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, local_path, replacing
-from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY, META, replaced
 from dd_lightning.learner.folders import folder_name
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.learner import Learner
@@ -131,7 +129,7 @@ def cut_path(root: Path, learner: str, cut: str) -> Path:
 class ShardFiles:
     """The part of a sharded learner: every rank writes its own slices, at the same time.
 
-    A directory as `ModelParallelStrategy` reads it, in one rename when all is on the disk. Ranks
+    A directory as `ModelParallelStrategy` reads it, complete when all is on the disk. Ranks
     agree in their writing threads, over a process group that nothing else uses.
 
     Args:
@@ -162,20 +160,19 @@ class ShardFiles:
         """
         import torch.distributed.checkpoint as dcp
 
-        partial = path.with_name(path.name + PARTIAL)
         states = {"state_dict": checkpoint.pop("state_dict")}
         for index, state in enumerate(checkpoint.pop("optimizer_states", [])):
             states[f"optimizer_{index}"] = state
-        writer = dcp.FileSystemWriter(partial, per_thread_copy_ahead=0)  # else it opens GPU 0
-        dcp.save(states, storage_writer=writer, process_group=self._own)
-        if not self._group.leads:
-            return
-        with open(partial / META, "wb") as file:
-            torch.save(checkpoint, file)
-            file.flush()
-            os.fsync(file.fileno())
-        shutil.rmtree(path, ignore_errors=True)  # of a cut of that number that came to nothing
-        partial.rename(path)
+        with replaced(path, self._group.leads, self._broadcast) as folder:
+            writer = dcp.FileSystemWriter(folder, per_thread_copy_ahead=0)  # else it opens GPU 0
+            dcp.save(states, storage_writer=writer, process_group=self._own)
+            if self._group.leads:
+                write_whole(checkpoint, folder / META)
+
+    def _broadcast(self, name: str) -> str:
+        names = [name]
+        dist.broadcast_object_list(names, 0, self._own)
+        return names[0]
 
 
 class CutRecorder(UncopiedCallback):

@@ -31,7 +31,7 @@ from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.preparing import one_at_a_time
 from dd_lightning.learner.data.slots import ask_slot
 from dd_lightning.learner.data.splits import length_of
-from dd_lightning.learner.folders import path_to_load, path_to_save
+from dd_lightning.learner.folders import Places
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.optimizers import parameter_ids
 from dd_lightning.learner.options import Options
@@ -177,8 +177,12 @@ class FabricStrategy:
         """
         this: Any = self
         package = _fabric_classes(self)[0].__module__.partition(".strategies.")[0]
-        if (fabric := locals_of_caller(sys.modules[package].Fabric).get("self")) is not None:
+        given, places = locals_of_caller(sys.modules[package].Fabric), Places.begin(self.options)
+        if (fabric := given.get("self")) is not None:
             fabric.rank_zero_first = functools.partial(_rank_zero_first, fabric)
+        if this.is_global_zero and (loggers := given.get("loggers")):
+            for logger in loggers if isinstance(loggers, list) else [loggers]:
+                places.place_logger(logger)
         if not self._is_auto or this.num_nodes * this.num_processes > 1:
             self._inner._configure_launcher()
             return
@@ -189,6 +193,11 @@ class FabricStrategy:
         kind: Any = type(single)
         self.__class__ = _combined(type(self).__bases__[0], kind)
         vars(self).update(vars(single))
+
+    def setup_environment(self) -> None:
+        """Once the ranks have met, all take rank 0's id."""
+        self._inner.setup_environment()
+        self.options = self.options.named(self._inner.broadcast(self.options.identity.learner))
 
     def add_scheduler(self, scheduler: Any, begins_at: int | None = None) -> None:
         """Make a scheduler follow the run. Call this before the scheduler's first step.
@@ -248,7 +257,7 @@ class FabricStrategy:
 
         When the loader is first iterated, the learner joins and gives it an order of its own.
         """
-        if self._shards:
+        if self._shards and self.options.identity.syncer:
             slot = ask_slot(self.options) if self._learner is None else self._learner.slot
             dataloader = slot.shard(dataloader)
         loader = self._inner.process_dataloader(dataloader)
@@ -257,7 +266,7 @@ class FabricStrategy:
             self._loaders.append(loader)
 
         def iterate(loader: Any) -> Iterator[Any]:
-            if self._trained and not (self._learner is not None and self._learner.has_finished):
+            if self._trains and self.options.identity.syncer:
                 _set_class(loader, kind)
                 self.learner.reseed(loader)
             return kind.__iter__(loader)  # type: ignore[no-any-return]
@@ -421,9 +430,10 @@ class FabricStrategy:
         learner = self._learner
         if learner is not None and _has_optimizer(state):
             state = state | {CHECKPOINT_KEY: learner.state_dict()}
-        if self._inner.is_global_zero:  # sharded strategies take rank 0's path
-            path = path_to_save(path, self.options.identity.learner)
-        self._inner.save_checkpoint(path, state, *args, **kwargs)
+        with contextlib.ExitStack() as stack:
+            if self._inner.is_global_zero:  # sharded strategies take rank 0's path
+                path = stack.enter_context(Places.of(self.options).saving(path))
+            self._inner.save_checkpoint(path, state, *args, **kwargs)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Load Fabric's checkpoint. Before training, the learner resumes from it.
@@ -439,7 +449,7 @@ class FabricStrategy:
                     "allowed: before the first forward pass, and before `done` or `steps` is read."
                 )
             learner.end()
-        path = path_to_load(path, self.options.identity.learner)
+        path = Places.of(self.options).to_load(path)
         rest = self._inner.load_checkpoint(path, state, *args, **kwargs)
         own = rest.pop(CHECKPOINT_KEY, None)
         if learner is not None and learner.has_finished:

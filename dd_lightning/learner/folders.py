@@ -1,26 +1,35 @@
-"""Gives each learner a place of its own where copies of one script save to the same path.
+"""Gives each learner a place of its own where copies of one script write to the same path.
 
-The first learner to use a folder or file keeps it. Any other gets `learner-ID` beside the first
-one's files. A mark on the disk names the owner, so each finds its place again after a restart.
+A file or folder belongs to the first learner of the run that writes to it. Any other learner writes
+to `learner-ID` inside that folder, or beside that file, and reads from there what it has written.
+A mark in `.learners/` names the run and these learners, so each finds its place after a restart.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import fcntl
 import logging
+import os
+import re
+import threading
 import time
-from collections.abc import Iterable
+import warnings
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
-from dd_lightning.files import PARTIAL
-from dd_lightning.learner.checkpoints import remove
+from dd_lightning.files import is_url
+from dd_lightning.learner.data.slots import ask_run
+from dd_lightning.learner.options import Options
 
 log = logging.getLogger(__name__)
 
-OWNER_FILE = "learner.txt"  # beside checkpoints: whose they are
-FILE_OWNERS = ".learners"  # a folder with such a mark for each file that a script has named
-OWNER_S = 1.0  # at most, for whoever made the file to have written it
+MARKS = ".learners"  # NAME.txt for a file, and .txt for the folder itself
+OLD_MARK = "learner.txt"  # of a folder, up to 0.5.0
+ASK_S, LOCK_S = 3.0, 10.0  # the longest waits for a syncer that may be gone, and for a mark
+_thread = threading.local()  # learners can be threads
 
 
 def folder_name(learner: str) -> str:
@@ -29,100 +38,199 @@ def folder_name(learner: str) -> str:
     return name if name.strip(".") else name.replace(".", "%2E")
 
 
-def own_folder(folder: Path, learner: str) -> Path:
-    """The folder, which is marked as this learner's; or one inside it, if it is another's."""
-    is_own = _owner(folder / OWNER_FILE, learner) in ("", learner)
-    return folder if is_own else _inside(folder, learner)
+def own_path(path: str | os.PathLike[str]) -> Path:
+    """Return this learner's place for a file that the script itself writes and reads::
+
+        torch.save(state, dd_lightning.own_path("last.pt"))
+
+    It is the path itself, unless another learner of the run has taken that. One rank may call it.
+    """
+    return Path((Places.latest() or Places.begin(Options.of())).to_save(path))
 
 
-def path_to_save(path: Any, learner: str) -> Any:
-    """Return the path, or the learner's own if another learner saves a file of that name."""
-    if "://" in str(path):
-        return path
-    folder, name = Path(path).parent, Path(path).name
-    if (owner := _owner(folder / FILE_OWNERS / f"{name}.txt", learner)) in ("", learner):
-        return path
-    if not (own := _inside(folder, learner)).exists():
-        log.warning("learner %s saves to %s, so this one saves into %s", owner, path, own)
-    return own / name
-
-
-def path_to_load(path: Any, learner: str) -> Any:
-    """Return the learner's own checkpoint of that name if it has one, and else the path."""
-    own = _inside(Path(path).parent, learner) / Path(path).name
-    return str(own) if own.exists() else path
-
-
-def place_callbacks(callbacks: Iterable[Any], learner: str, marks: bool = False) -> None:
-    """Point each of Lightning's checkpoint callbacks that has a folder at the learner's own.
+class Places:
+    """One learner's places. URLs stay as they are, and so does every path without a syncer.
 
     Args:
-        marks: whether to mark a folder that is nobody's. Before a callback's setup, the mark would
-            make Lightning warn that the folder is not empty.
+        ask_s: how long to ask the syncer for the run's id, where a mark may be an earlier run's.
     """
-    for callback in filter(_writes_locally, callbacks):
-        if not (marks or Path(callback.dirpath, OWNER_FILE).exists()):
-            continue
-        if (own := own_folder(given := Path(callback.dirpath), learner)) != given:
-            callback.dirpath = str(own)
-            log.warning("%s is another learner's folder, so this one saves into %s", given, own)
 
+    def __init__(self, options: Options, ask_s: float) -> None:
+        self.options, self.ask_s = options, ask_s
+        self._own = f"learner-{folder_name(options.identity.learner)}"
+        self._run = ""  # its id, once it is known
+        self._claimed: set[tuple[Path, str]] = set()  # since the last join
+        _thread.places = self
 
-def place_default_callbacks(trainer: Any, learner: str) -> None:
-    """Choose the folder before Lightning does, which without a logger is the same for all."""
-    root = trainer.default_root_dir
-    if not trainer.loggers and Path(root, "checkpoints", OWNER_FILE).exists():
-        for callback in filter(_writes, trainer.checkpoint_callbacks):
-            if getattr(callback, "dirpath", "") is None:
-                callback.dirpath = str(own_folder(Path(root).absolute() / "checkpoints", learner))
+    @staticmethod
+    def latest() -> Places | None:
+        """Return the places that this thread has used last."""
+        return getattr(_thread, "places", None)
 
+    @classmethod
+    def of(cls, options: Options) -> Places:
+        """Return this learner's places."""
+        latest = cls.latest()
+        is_same = latest is not None and latest.options.identity == options.identity
+        return latest if latest and is_same else cls(options, ASK_S)
 
-def claim(trainer: Any, learner: str) -> None:
-    """Settle the folders that Lightning has chosen, and clear what a killed process left there."""
-    place_callbacks(trainer.checkpoint_callbacks, learner, marks=True)
-    for callback in filter(_writes_locally, trainer.checkpoint_callbacks):
-        for left in Path(callback.dirpath).glob(f"*.ckpt*{PARTIAL}"):
-            with contextlib.suppress(FileNotFoundError):  # another rank was faster
-                remove(left)
+    @classmethod
+    def begin(cls, options: Options) -> Places:
+        """Return new places for a training, which may be part of another run than the last one."""
+        return cls(options, ASK_S if cls.of(options)._run else options.connect_timeout_s)
 
+    def joined(self, run: str) -> None:
+        """Write the run's id into the marks that this learner has made before it joined."""
+        self._run, claimed, self._claimed = run, self._claimed, set()
+        for folder, name in claimed:
+            with contextlib.suppress(OSError), _locked(_mark(folder, name)) as file:
+                if self._own in (writers := _read(folder, name)[1]):
+                    _write(file, run, writers)
 
-def number_logs(trainer: Any) -> None:
-    """Give each logger that numbers its folders one that nobody has. Processes that start together
-    find the same next `version_N`, and would write into one."""
-    from dd_lightning.learner.lightning import CSVLogger, TensorBoardLogger
+    def folder(self, path: Any) -> Any:
+        """Return the folder to write into, and mark it."""
+        if not self._applies(path):
+            return path
+        if not self._claim(folder := _whole(path), ""):
+            return self.folder(os.path.join(path, self._own))
+        if all(one.name.startswith((MARKS, "learner-")) for one in folder.glob("*")):
+            warnings.filterwarnings("ignore", f".* directory {re.escape(str(path))}/? exists and")
+        return path
 
-    for logger in trainer.loggers:
-        numbers = isinstance(logger, CSVLogger | TensorBoardLogger) and logger._version is None
-        while numbers and "://" not in str(logger.root_dir):
+    def place_logger(self, logger: Any) -> None:
+        """Give Lightning's CSVLogger or TensorBoardLogger a folder that no other learner uses."""
+        if not hasattr(logger, "_get_next_version") or not self._applies(logger.root_dir):
+            return
+        while logger._version is None:  # copies that start together find the same next version
             try:
-                (Path(logger.root_dir) / f"version_{logger.version}").mkdir(parents=True)
-                break
+                _whole(logger.log_dir).mkdir(parents=True)
+                return
             except FileExistsError:
-                logger._version = None  # it looks again
+                logger._version = None
+        if (own := self.folder(given := logger.log_dir)) == given:
+            return
+        if getattr(logger, "sub_dir", None):
+            logger._sub_dir = os.path.join(logger.sub_dir, self._own)
+        else:
+            version = logger.version
+            version = version if isinstance(version, str) else f"version_{version}"
+            logger._version = os.path.join(version, self._own)
+        if hasattr(writer := logger._experiment, "metrics_file_path"):  # the script has logged
+            writer.log_dir = own
+            writer.metrics_file_path = os.path.join(own, writer.NAME_METRICS_FILE)
+        else:
+            logger._experiment = None
+
+    def to_save(self, path: Any) -> Any:
+        """Return the file to write, and mark it unless it lies in a folder that has a mark."""
+        if not self._applies(path):
+            return path
+        if (own := self._find(whole := _whole(path), saves=True)) is None:
+            is_first = self._claim(whole.parent, whole.name)
+            own = whole if is_first else whole.parent / self._own / whole.name
+        if own == whole:
+            return path
+        own.parent.mkdir(parents=True, exist_ok=True)
+        return own
+
+    @contextlib.contextmanager
+    def saving(self, path: Any) -> Iterator[Any]:
+        """Yield the file to write. A second learner's first save waits for that of the owner, so
+        that the path exists when it returns."""
+        own = self.to_save(path)
+        with contextlib.ExitStack() as stack:
+            if own is path and self._applies(path):
+                with contextlib.suppress(OSError):
+                    if (mark := _mark(_whole(path).parent, _whole(path).name)).exists():
+                        stack.enter_context(_locked(mark))
+            yield own
+
+    def to_load(self, path: Any) -> Any:
+        """Return what this learner has saved under the path in this run, or else the path."""
+        own = self._find(_whole(path), saves=False) if self._applies(path) else None
+        return str(own) if own and own != _whole(path) and own.exists() else path
+
+    def _applies(self, path: Any) -> bool:
+        is_local = isinstance(path, str | os.PathLike) and not is_url(path)
+        return is_local and bool(self.options.identity.syncer)
+
+    def _find(self, path: Path, saves: bool) -> Path | None:
+        """Return the place by the nearest mark that names this learner; None if there is none."""
+        for folder, name in ((path.parent, path.name), *((one, "") for one in path.parents)):
+            run, writers = _read(folder, name)
+            is_first = writers[:1] == [self._own]
+            if (is_first and not saves) or (self._own in writers and self._is_this(run)):
+                if saves and not (run and self._run):
+                    is_first = self._claim(folder, name)  # so that the mark gets the run's id
+                return path if is_first else folder / self._own / path.relative_to(folder)
+        return None
+
+    def _claim(self, folder: Path, name: str) -> bool:
+        """Add this learner to those that write to a path, and return whether it is the first."""
+        run, writers = _read(folder, name)
+        if writers != [self._own]:
+            self._is_this(run)  # it may ask the syncer, which nobody is to wait for
+        try:
+            with _locked(_mark(folder, name)) as file:
+                run, writers = _read(folder, name)
+                if writers == [self._own] or not self._is_this(run):
+                    run, writers = "", []
+                writers = list(dict.fromkeys([*writers, self._own]))
+                _write(file, self._run or run, writers)
+        except OSError as error:
+            log.warning("other learners may write to %s too: %s", folder / name, error)
+            return True
+        self._claimed.add((folder, name))
+        if writers[0] != self._own:
+            own = folder / self._own / name
+            log.warning("%s writes %s, so this learner uses %s", writers[0], folder / name, own)
+        return writers[0] == self._own
+
+    def _is_this(self, run: str) -> bool:
+        """Return whether a mark is of this learner's run. In doubt it is, and so protects files."""
+        if run and self.ask_s and not self._run:
+            options, self.ask_s = dataclasses.replace(self.options, connect_timeout_s=self.ask_s), 0
+            with contextlib.suppress(ConnectionError):  # a join reports it
+                self._run = ask_run(options)
+        return not run or self._run in ("", run)
 
 
-def _inside(folder: Path, learner: str) -> Path:
-    return folder / f"learner-{folder_name(learner)}"
+def _whole(path: Any) -> Path:
+    return Path(os.path.abspath(os.path.expanduser(path)))
 
 
-def _writes(callback: Any) -> bool:
-    return getattr(callback, "save_top_k", 0) != 0 or bool(getattr(callback, "save_last", False))
+def _mark(folder: Path, name: str) -> Path:
+    return folder / MARKS / f"{name}.txt"
 
 
-def _writes_locally(callback: Any) -> bool:
-    folder = getattr(callback, "dirpath", None)
-    return folder is not None and _writes(callback) and "://" not in str(folder)
+def _read(folder: Path, name: str) -> tuple[str, list[str]]:
+    """Return a mark's run, which is "" if it was unknown, and its learners with the owner first."""
+    text = ""
+    for mark in (_mark(folder, name), *([] if name else [folder / OLD_MARK])):
+        with contextlib.suppress(OSError, UnicodeError):
+            text = text or mark.read_text()
+    if "\n" in text or not text:
+        run, *writers = text.splitlines() or [""]
+        return run, [one for one in writers if one.startswith("learner-")]
+    others = [one.name for one in folder.glob("learner-*") if (one / name).exists()]
+    return "", [f"learner-{folder_name(text)}", *others]  # 0.5.0 wrote the owner's id alone
 
 
-def _owner(mark: Path, learner: str) -> str:
-    """Whose folder it is; ours from now on, if it was nobody's."""
+def _write(file: IO[str], run: str, writers: list[str]) -> None:
+    file.write("".join(f"{line}\n" for line in (run, *writers)))
+    file.truncate()
+
+
+@contextlib.contextmanager
+def _locked(mark: Path) -> Iterator[IO[str]]:
+    """Open a mark for one learner at a time, if the file system has locks."""
     mark.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        with mark.open("x") as file:
-            file.write(learner)
-        return learner
-    except FileExistsError:
-        deadline = time.monotonic() + OWNER_S
-    while not (owner := mark.read_text()) and time.monotonic() < deadline:
-        time.sleep(0.01)  # it is being written
-    return owner
+    with open(os.open(mark, os.O_RDWR | os.O_CREAT, 0o666), "r+") as file:
+        deadline = time.monotonic() + LOCK_S
+        with contextlib.suppress(OSError):
+            while time.monotonic() < deadline:
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(0.01)
+        yield file

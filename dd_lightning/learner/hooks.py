@@ -8,6 +8,7 @@ Searches of the `Tuner` run the same loops without the Trainer's callbacks, and 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import math
@@ -24,7 +25,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
-from dd_lightning.learner import checkpoints, folders, interrupts
+from dd_lightning.learner import checkpoints, interrupts, trainer_folders
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
@@ -32,6 +33,7 @@ from dd_lightning.learner.data import preparing
 from dd_lightning.learner.data.samplers import keep_order, sampler_kwargs, with_own_order
 from dd_lightning.learner.data.sharding import DataSlot, is_shard, shard_loader
 from dd_lightning.learner.data.slots import ask_slot
+from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.joining import Session
 from dd_lightning.learner.learner import Learner
@@ -39,7 +41,6 @@ from dd_lightning.learner.lightning import (
     SIGTERMException,
     Strategy,
     TorchCheckpointIO,
-    Trainer,
     TrainerFn,
 )
 from dd_lightning.learner.meaning import with_datamodule
@@ -47,7 +48,6 @@ from dd_lightning.learner.options import Identity, Options
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
 from dd_lightning.learner.trainer_loops import FirstCallback, TrainerLoops
-from dd_lightning.learner.wrappers import locals_of_caller
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
@@ -98,6 +98,7 @@ class LearnerHooks(Strategy):
     _replaces_samplers = False  # it is one process, and shuffles as the ranks of a group would
 
     runtime: Runtime | None = None  # None: the real clock, and sockets
+    places_log_dir = False  # whether reading `trainer.log_dir` marks that folder
     _learner: Learner | None = None  # of the fit that runs, or of the last one
     _finished: Learner | None = None  # of the fit before, until this one begins to train
     _restored: dict[str, Any] | None = None  # our part of a checkpoint that was loaded, maybe empty
@@ -188,30 +189,28 @@ class LearnerHooks(Strategy):
 
     # ------------------------------------------------------------------ beginning
 
-    def _configure_launcher(self) -> None:
-        self._place_given_callbacks()
-        super()._configure_launcher()
-
-    def _place_given_callbacks(self) -> None:
-        """Settle the checkpoint folders while the Trainer is made, because `fit` looks for
-        `ckpt_path="last"` before it calls any hook."""
-        given = locals_of_caller(Trainer)
-        if not given.get("fast_dev_run") and (callbacks := given.get("callbacks")):
-            callbacks = callbacks if isinstance(callbacks, Sequence) else [callbacks]
-            folders.place_callbacks(callbacks, self.identity.learner)
-
     def setup_environment(self) -> None:
         """Keep copies of the script from each other's logs, checkpoints and half-made data."""
         if type(self.checkpoint_io) is TorchCheckpointIO:  # not the user's choice
             self.checkpoint_io = StreamedCheckpointIO()
         self._only_searches = any(getattr(c, "_early_exit", False) for c in self._trainer.callbacks)
+        if takes_part := self._is_fitting and not self._only_searches:
+            self.options.require_syncer()
         super().setup_environment()
+        self.options = self.options.named(self.broadcast(self.identity.learner))
+        places = Places.begin(self.options) if takes_part else Places.of(self.options)
+        if self.runtime is not None:  # it has no sockets
+            places.ask_s = 0
         if self.global_rank == 0:
-            folders.number_logs(self._trainer)
-        if self._is_fitting and not self._trainer.fast_dev_run:
-            folders.place_default_callbacks(self._trainer, self.identity.learner)
+            trainer_folders.place_logs(self._trainer, places)
+        self._place_checkpoints()
+        self.places_log_dir = bool(self._trainer.profiler.filename)  # any profiler reads it
         for owner in (self._trainer.datamodule, self.lightning_module):
             preparing.guard_hook(owner)
+
+    def _place_checkpoints(self) -> None:
+        if self._is_fitting and not (self._only_searches or self._trainer.fast_dev_run):
+            trainer_folders.place_checkpoints(self._trainer, Places.of(self.options))
 
     def model_to_device(self) -> None:
         """From here on the learner joins as soon as somebody needs its data slot."""
@@ -226,6 +225,9 @@ class LearnerHooks(Strategy):
         if name == "pre_setup":
             for owner in (self._trainer.datamodule, self.lightning_module):
                 preparing.release_hook(owner)
+            self.places_log_dir = True
+        elif name == "post_setup":  # the callbacks have chosen their default folders
+            self._place_checkpoints()
         elif name == checkpoints.ALL_LOADED and self._restored and self._is_fitting:
             ranks = getattr(self, "world_size", 1)
             checkpoints.begin_rng(self._restored, self.global_rank, ranks)
@@ -237,7 +239,7 @@ class LearnerHooks(Strategy):
 
     @property
     def _slot(self) -> DataSlot:
-        if self._only_searches:
+        if self._only_searches or not self.identity.syncer:
             return DataSlot(0, 1)
         if self._session is None and not (self._may_join and self._is_fitting):
             if self._learner is not None and self._learner.is_retired:
@@ -250,8 +252,6 @@ class LearnerHooks(Strategy):
         if self._session is not None:
             return
         trainer, module = self._trainer, self._trainer.lightning_module
-        if not trainer.fast_dev_run:
-            folders.claim(trainer, self.identity.learner)
         scaler = getattr(self.precision_plugin, "scaler", None)
         adapter = TrainerAdapter(
             with_datamodule(self.options, module, trainer.datamodule),
@@ -585,7 +585,8 @@ class LearnerHooks(Strategy):
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
         """Lightning's, with what this learner needs to go on in its run."""
-        session = None if Path(filepath).name.startswith(OF_TUNER) else self._session
+        is_search = Path(filepath).name.startswith(OF_TUNER)
+        session = None if is_search else self._session
         state = None if session is None else session.state()
         if state is not None:  # rank 0's is written
             counter = self._joined.counter
@@ -593,25 +594,17 @@ class LearnerHooks(Strategy):
                 state["step"] += 1  # its boundary comes after the hooks of this batch
             state |= self._joined.schedule_state()
             checkpoint[checkpoints.CHECKPOINT_KEY] = state | {"release": __version__}
-        if session is not None and session.config.learners != 1:
-            filepath = self._own_path(filepath)
         reach("learner.checkpoint_begun")
-        if self._writes_folder:
-            path = Path(self.broadcast(filepath))
-            with checkpoints.replaced(path, self.is_global_zero, self.barrier) as partial:
-                super().save_checkpoint(checkpoint, partial, storage_options)
-        else:
+        with contextlib.ExitStack() as stack:
+            if self.is_global_zero and not is_search:
+                filepath = stack.enter_context(Places.of(self.options).saving(filepath))
+            if self._writes_folder:
+                path, leads = Path(self.broadcast(filepath)), self.is_global_zero
+                filepath = stack.enter_context(checkpoints.replaced(path, leads, self.broadcast))
             super().save_checkpoint(checkpoint, filepath, storage_options)
         reach("learner.checkpoint_written")
         if session is not None:
             session.checkpointed()
-
-    def _own_path(self, path: Any) -> Any:
-        """Return where to save during a fit. Callbacks' folders are this learner's already."""
-        settled = (getattr(one, "dirpath", None) for one in self._trainer.checkpoint_callbacks)
-        if not self.is_global_zero or any(Path(path).is_relative_to(one) for one in settled if one):
-            return path
-        return folders.path_to_save(path, self.identity.learner)
 
     def load_checkpoint(
         self, checkpoint_path: Any, weights_only: bool | None = None
@@ -621,11 +614,13 @@ class LearnerHooks(Strategy):
             return checkpoints.read_with(super().load_checkpoint, checkpoint_path, weights_only)
         if self.ckpt_weights_only is not None:
             weights_only = self.ckpt_weights_only
-        checkpoint_path = folders.path_to_load(checkpoint_path, self.identity.learner)
+        checkpoint_path = Places.of(self.options).to_load(checkpoint_path)
         read = super().load_checkpoint
         if checkpoints.is_distributed(checkpoint_path) and not self.restore_checkpoint_after_setup:
             read = checkpoints.load_in_one
         checkpoint = checkpoints.read_with(read, checkpoint_path, weights_only)
+        if self._trainer.state.fn not in (None, TrainerFn.FITTING):  # only the weights are used
+            checkpoint.pop(checkpoints.CHECKPOINT_KEY, None)
         self._restored = checkpoints.take_out(checkpoint, self.identity.learner)
         self._data_restored = type(self._trainer.datamodule).__qualname__ in checkpoint
         return checkpoint

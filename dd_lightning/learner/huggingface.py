@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import logging
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,21 +13,21 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
+from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.counting import batch_of
 from dd_lightning.learner.data.sharding import is_shard, shard_dataset
-from dd_lightning.learner.data.slots import ask_slot
-from dd_lightning.learner.folders import OWNER_FILE, own_folder
+from dd_lightning.learner.data.slots import as_on_rank_zero, ask_slot
+from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import of_rank_zero
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
 from dd_lightning.learner.wrappers import UncopiedHook, locals_of_caller
-
-log = logging.getLogger(__name__)
 
 
 class DecoupledDiLoCoCallback(TrainerCallback):
@@ -50,6 +50,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     ) -> None:
         self.options = Options.of(syncer, learner, **options)
         self._learner: Learner | None = None
+        self._has_folder = False
         self._is_divided = False  # the training data
         self._hook: RemovableHandle | None = None
 
@@ -78,24 +79,19 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
         This must happen before the Trainer looks for a checkpoint and counts its steps.
         """
+        given = args.output_dir
         self._choose_folder(args)
+        if args.output_dir != given and (trainer := locals_of_caller(Trainer).get("self")):
+            trainer.train = functools.partial(_train, trainer, Path(given))
         if self.options.data == "shard":
             trainer = _calling_trainer()
             make = trainer.get_train_dataloader
             trainer.get_train_dataloader = functools.partial(self._divided_loader, trainer, make)
 
     def _choose_folder(self, args: Any) -> None:
-        given, name = Path(args.output_dir), self.options.identity.learner
-        own = of_rank_zero(lambda: str(own_folder(given, name)), str)
-        if own != str(given):
-            args.output_dir = own
-            log.warning(
-                "output_dir is %s, the folder of another learner, so this one saves into %s. If "
-                "that learner is gone for good, delete %s.",
-                given,
-                own,
-                given / OWNER_FILE,
-            )
+        self.options = as_on_rank_zero(self.options)
+        places, self._has_folder = Places.begin(self.options), True
+        args.output_dir = of_rank_zero(lambda: str(places.folder(args.output_dir)), str)
 
     def _divided_loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
         """Build the training loader from this learner's part of the data set.
@@ -137,7 +133,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
                 "DeepSpeed cannot be a learner: it steps on copies of the parameters that it keeps "
                 "to itself, which would overwrite every merge. Use DDP, or FSDP under Fabric."
             )
-        self._choose_folder(args)  # of a callback that was added later
+        if not self._has_folder:  # the callback was added later
+            self._choose_folder(args)
         model = parts["model"]
         learner = self._learner = Learner(
             model,
@@ -240,6 +237,30 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if self._hook is not None:
             self._hook.remove()
         self._hook = None
+
+
+def _train(
+    trainer: Any, shared: Path, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
+) -> Any:
+    """Call `train`, with this learner's own checkpoint for one that was found in another's folder.
+
+    A script looks for it before the Trainer exists, and so before `output_dir` has changed.
+    """
+    given, own = resume_from_checkpoint, Path(trainer.args.output_dir)
+    if given is True and (newest := get_last_checkpoint(shared)):
+        given = newest
+    if given and given is not True and Path(given).resolve().parent == shared.resolve():
+        same, newest = own / Path(given).name, get_last_checkpoint(shared) or ""
+        if same.is_dir() and same.name != Path(newest).name:  # the script has chosen a step
+            given = str(same)
+        elif (last := get_last_checkpoint(own)) or guarded(given, True, _is_a_learners, given):
+            given = last
+    return type(trainer).train(trainer, given, *args, **kwargs)
+
+
+def _is_a_learners(checkpoint: str) -> bool:
+    state = json.loads(Path(checkpoint, "trainer_state.json").read_text())
+    return CHECKPOINT_KEY in state["stateful_callbacks"]
 
 
 def _calling_trainer() -> Any:

@@ -65,7 +65,6 @@ class OverDDP(LearnerHooks, DDPStrategy):
         if self._is_group:
             super()._configure_launcher()
             return
-        self._place_given_callbacks()
         device = self.root_device
         self._extend(SingleDeviceStrategy)
         vars(self).update(_root_device=device, global_rank=0, local_rank=0, world_size=1)

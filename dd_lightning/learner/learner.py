@@ -35,8 +35,10 @@ from dd_lightning.learner.counting import StepCounter, TokenCounter
 from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
+from dd_lightning.learner.data.slots import as_on_rank_zero
 from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
 from dd_lightning.learner.joining import Joining, Session
@@ -140,8 +142,11 @@ class Learner(Pacing):
         if max_steps is not None and (not isinstance(max_steps, int) or max_steps < 1):
             raise SettingError(f"max_steps is {max_steps!r}; allowed: an integer above 0, or None.")
         adapter = adapter or door
-        self.door = adapter or Adapter.of(model, Options.of(**options))
+        self.door = adapter or Adapter.of(model, as_on_rank_zero(Options.of(**options)))
+        self.door.options.require_syncer()
         super().__init__(self.door, _several(optimizer), _several(scheduler), max_steps)
+        if adapter is None:
+            Places.of(self.door.options)  # for `own_path`
         self.model, self._bare, self._scaler = model, unwrapped(model), scaler
         self.counter: StepCounter | None = None  # from `start` to `leave`
         self.streams, self.data_report = RandomStreams(), DataReport()
@@ -435,6 +440,7 @@ class Learner(Pacing):
             former._cannot_join = interrupts.REPLACED
         interrupts.JOINED.learners[options.identity] = self
         interrupts.forget_state(self.optimizers)
+        Places.of(options).joined(self.welcome.run_id)
         self._place(session, earlier)
         session.data_position = checkpoints.position_of(
             options, session.data_position, self.welcome.data_position

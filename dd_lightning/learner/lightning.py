@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from dd_lightning.lightnings import PACKAGES, package_in_use
 
 __all__ = [
-    "CSVLogger",
     "Callback",
     "DDPStrategy",
     "DeepSpeedStrategy",
@@ -22,12 +21,13 @@ __all__ = [
     "SingleDeviceStrategy",
     "Strategy",
     "StrategyRegistry",
-    "TensorBoardLogger",
     "TorchCheckpointIO",
     "Trainer",
     "TrainerFn",
     "XLAStrategy",
+    "_CheckpointConnector",
     "_update_dataloader",
+    "saving",
 ]
 
 if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
@@ -35,7 +35,7 @@ if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
     from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning.pytorch import Callback, LightningModule, Trainer
     from lightning.pytorch.callbacks import LambdaCallback
-    from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+    from lightning.pytorch.core import saving
     from lightning.pytorch.plugins.precision import FSDPPrecision
     from lightning.pytorch.strategies import (
         DDPStrategy,
@@ -48,6 +48,7 @@ if TYPE_CHECKING or package_in_use() == PACKAGES[0]:
         StrategyRegistry,
     )
     from lightning.pytorch.strategies.xla import XLAStrategy
+    from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
     from lightning.pytorch.trainer.states import TrainerFn
     from lightning.pytorch.utilities.data import _update_dataloader
     from lightning.pytorch.utilities.exceptions import SIGTERMException
@@ -56,7 +57,7 @@ else:
     from lightning_fabric.utilities.distributed import DistributedSamplerWrapper
     from pytorch_lightning import Callback, LightningModule, Trainer
     from pytorch_lightning.callbacks import LambdaCallback
-    from pytorch_lightning.loggers import CSVLogger, TensorBoardLogger
+    from pytorch_lightning.core import saving
     from pytorch_lightning.plugins.precision import FSDPPrecision
     from pytorch_lightning.strategies import (
         DDPStrategy,
@@ -69,6 +70,7 @@ else:
         StrategyRegistry,
     )
     from pytorch_lightning.strategies.xla import XLAStrategy
+    from pytorch_lightning.trainer.connectors.checkpoint_connector import _CheckpointConnector
     from pytorch_lightning.trainer.states import TrainerFn
     from pytorch_lightning.utilities.data import _update_dataloader
     from pytorch_lightning.utilities.exceptions import SIGTERMException

@@ -25,7 +25,7 @@ _ADDRESS = re.compile(r"^tcp://(\[[0-9a-fA-F:]+\]|[^\s:/\[\]]+):(\d{1,5})$")
 class Identity:
     """The syncer's address, and the id and key with which this learner connects to it."""
 
-    syncer: str  # tcp://HOST:PORT, of several syncers with commas, or the run's folder
+    syncer: str  # tcp://HOST:PORT, of several syncers with commas, or the run's folder; or ""
     learner: str
     via: str  # the proxy that the address belongs to, "" for none
     key: str = ""  # path of its key file, "" for a plain channel
@@ -53,6 +53,15 @@ class Options:
         """Return the options without the user's functions and objects, which may not pickle."""
         return replace(self, tokens=None, skip_to=None, tokenizer=None, meaning=None)
 
+    def require_syncer(self) -> None:
+        """Raise NotARun if no syncer is named. Only a training needs one."""
+        if not self.identity.syncer:
+            raise _no_syncer()
+
+    def named(self, learner: str) -> Options:
+        """Return the options with another learner's id."""
+        return replace(self, identity=replace(self.identity, learner=learner))
+
     @classmethod
     def of(
         cls,
@@ -76,7 +85,7 @@ class Options:
         if not seconds > 0:
             raise SettingError(f"connect_timeout is {connect_timeout!r}; allowed: seconds above 0.")
         seconds = max(seconds, float(os.environ.get("DD_CONNECT_TIMEOUT") or 0))  # a launcher's
-        identity = identify(syncer, learner, key)
+        identity = identify(syncer, learner, key, needs_syncer=False)
         if data not in DATA_MODES:
             raise SettingError(
                 f"data is {data!r}; allowed: {' | '.join(DATA_MODES)}. Use seed for an order of "
@@ -109,7 +118,18 @@ def _patterns(given: str | Sequence[str]) -> tuple[str, ...]:
     return tuple(one.strip() for one in parts if one.strip())
 
 
-def identify(syncer: str | None, learner: str | int | None, key: str | None) -> Identity:
+def _no_syncer() -> NotARun:
+    script = Path(sys.argv[0]).name or "train.py"
+    return NotARun(
+        f"No syncer is named, so there is nothing to take part in: `dd-lightning run {script}` "
+        "starts one, with two learners; or set DD_SYNCER to the address that `dd-lightning "
+        "syncer` prints."
+    )
+
+
+def identify(
+    syncer: str | None, learner: str | int | None, key: str | None, needs_syncer: bool = True
+) -> Identity:
     """Take the identity from the arguments, or else from DD_SYNCER, DD_LEARNER, DD_KEY and DD_VIA.
     The default id is the host's name, which stays the same after a restart.
 
@@ -118,15 +138,10 @@ def identify(syncer: str | None, learner: str | int | None, key: str | None) -> 
         ValueError: no usable key file or id.
     """
     address = syncer or os.environ.get("DD_SYNCER", "")
-    if not address:
-        script = Path(sys.argv[0]).name or "train.py"
-        raise NotARun(
-            f"No syncer is named, so there is nothing to take part in: `dd-lightning run {script}` "
-            "starts one, with two learners; or set DD_SYNCER to the address that `dd-lightning "
-            "syncer` prints."
-        )
-    matches = [_ADDRESS.match(one) for one in address.split(",")]
-    if "://" not in address and Path(address).is_dir():
+    if needs_syncer and not address:
+        raise _no_syncer()
+    matches = [_ADDRESS.match(one) for one in address.split(",") if address]
+    if address and "://" not in address and Path(address).is_dir():
         address = str(Path(address).absolute())
     elif any(match is None or not 0 < int(match.group(2)) < 65536 for match in matches):
         raise NotARun(

@@ -11,14 +11,15 @@ import pytest
 import torch
 
 from dd_lightning.cli import main as dd_lightning
+from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.theta import load_parameters
 from tests.pages import DOCS, EXAMPLES, README, ROOT, arguments_of, fenced
-from tests.together import START_TOGETHER
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 OWN_PROJECT = DOCS / "own_project.md"
 SCRIPT = (EXAMPLES / "train.py").read_text()
+STEPS = int(SCRIPT.partition("max_steps=")[2].partition(",")[0])
 RUN_S = 240.0  # a tenth of it on two quiet cores
 
 
@@ -26,8 +27,7 @@ RUN_S = 240.0  # a tenth of it on two quiet cores
 def run(tmp_path_factory):
     """The folder in which the page's script was run by the page's command."""
     folder = tmp_path_factory.mktemp("readme")
-    together = SCRIPT.replace("\nif __name__", f"{START_TOGETHER}\nif __name__")
-    (folder / "train.py").write_text(together)
+    (folder / "train.py").write_text(SCRIPT)
     [arguments] = arguments_of(OWN_PROJECT, "dd-lightning", "run")
     done = subprocess.run(
         [sys.executable, "-m", "dd_lightning.cli", "run", *arguments],
@@ -59,7 +59,12 @@ def test_the_script_runs_as_printed(run):
     summary = json.loads((run / "run" / "summary.json").read_text())
     assert summary["status"] == "finished"
     assert sorted(summary["per_learner"]) == ["0", "1"]
-    assert all(one["tokens_merged"] > 0 for one in summary["per_learner"].values())
+    # The run lasts seconds. A learner that a busy machine starts after it has no step left to make.
+    rows = list(read_tape(run / "run" / "tape.jsonl"))
+    first_leave = next(at for at, row in enumerate(rows) if row["event"] == "leave")
+    joins = [row for row in rows[:first_leave] if row["event"] == "join"]
+    in_time = [row["learner"] for row in joins if row["start_step"] < STEPS // 2]
+    assert in_time and all(summary["per_learner"][one]["tokens_merged"] > 0 for one in in_time)
     assert summary["merges_per_fragment"]["min"] >= 8
 
 

@@ -16,7 +16,7 @@ from lightning.fabric import Fabric
 from torch import nn
 from torch.utils.data import DataLoader, random_split
 
-from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner, folders
+from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, Learner, Options, folders
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.protocol.ending import RunEnding
 from dd_lightning.protocol.learner_core import LearnerCore
@@ -293,7 +293,7 @@ def test_a_learner_finds_its_checkpoint_in_a_shared_folder_whose_owner_has_none(
         saver = pl.callbacks.ModelCheckpoint("checkpoints", save_last=True)
         return trainer_of(name, max_epochs=epochs, callbacks=[saver], enable_checkpointing=True)
 
-    folders.claim(fitter("0", 1), "0")
+    folders.Places.of(Options.of(**options("0"))).folder("checkpoints")
     for epochs in (1, 2):
         (last := fitter("1", epochs)).fit(Regression(), loader(rows=8), ckpt_path="last")
     assert last.ckpt_path == str(tmp_path / "checkpoints/learner-1/last.ckpt")

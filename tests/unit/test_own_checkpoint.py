@@ -7,15 +7,13 @@ import os
 import random
 import shutil
 
-import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.distributed.checkpoint import FileSystemWriter
 
-from dd_lightning.learner import RNG_OF_RANKS, folders, packed, restore_rng, rng_states, unpacked
+from dd_lightning.learner import RNG_OF_RANKS, packed, restore_rng, rng_states, unpacked
 from dd_lightning.learner import checkpoints as distributed_files
 from dd_lightning.learner import checkpoints as own_checkpoint
 
@@ -86,23 +84,31 @@ def test_a_directory_is_whole_or_passed_over(tmp_path):
         before = written("step=3.ckpt")
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_a_directory_takes_the_place_of_another_when_it_is_whole(tmp_path):
-    path, met = tmp_path / "last.ckpt", []
+    import torch.distributed.checkpoint as dcp
 
-    def write(text, fails=False):
-        with distributed_files.replaced(path, leads=True, barrier=met.append) as partial:
-            partial.mkdir()
-            (partial / "part").write_text(text)
+    path = tmp_path / "last.ckpt"
+
+    def write(number, fails=False):
+        with distributed_files.replaced(path, leads=True, broadcast=str) as folder:
+            dcp.save({"x": torch.tensor(number)}, checkpoint_id=folder)
+            torch.save({}, folder / distributed_files.META)
             assert not fails
 
-    write("1")
-    write("2")
+    def read():
+        dcp.load(state := {"x": torch.tensor(0)}, checkpoint_id=path)
+        return distributed_files.whole(path) and state["x"].item()
+
+    path.write_text("the file of a learner that was not sharded")
+    write(1)
+    write(2)
     with pytest.raises(AssertionError):
-        write("3", fails=True)
-    assert (path / "part").read_text() == "2"
-    write("4")
-    assert (path / "part").read_text() == "4"
-    assert [found.name for found in tmp_path.iterdir()] == ["last.ckpt"] and len(met) == 10
+        write(3, fails=True)
+    distributed_files.remove_unfinished(tmp_path)
+    assert read() == 2
+    write(4)
+    assert read() == 4 and len(list(path.rglob("*.distcp"))) == 1
 
 
 def test_ranks_go_on_with_their_own_random_states():
@@ -136,18 +142,9 @@ def test_a_newer_state_is_refused_and_anothers_warned_of():
     own_checkpoint.begin_rng(found, 1, 2)  # nothing to restore, and nothing to say
 
 
-def test_two_learners_never_write_into_one_folder(tmp_path):
-    def folder_of(learner):
-        callback = ModelCheckpoint(dirpath=tmp_path)
-        folders.claim(pl.Trainer(accelerator="cpu", logger=False, callbacks=[callback]), learner)
-        return callback.dirpath
-
-    assert list(map(folder_of, "0101")) == [str(tmp_path), str(tmp_path / "learner-1")] * 2
-
-
 def test_what_a_killed_learner_left_half_written_is_removed(tmp_path):
-    callback = ModelCheckpoint(dirpath=tmp_path)
     (tmp_path / "epoch=1.ckpt.1.partial").write_bytes(b"half")
     (tmp_path / "last.ckpt.partial").mkdir()
-    folders.claim(pl.Trainer(accelerator="cpu", logger=False, callbacks=[callback]), "0")
-    assert [path.name for path in tmp_path.iterdir()] == [folders.OWNER_FILE]
+    (tmp_path / "epoch=2.ckpt" / "shards-0").mkdir(parents=True)
+    own_checkpoint.remove_unfinished(tmp_path)
+    assert not list(tmp_path.iterdir())

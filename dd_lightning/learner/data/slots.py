@@ -36,11 +36,22 @@ def data_slot(
 
 def ask_slot(options: Options, runtime: Runtime | None = None) -> DataSlot:
     """Ask the syncer for the data slot of the learner with these options, and remember it."""
+    options.require_syncer()
     given = of_rank_zero(
         lambda: _ask(options, runtime or SocketRuntime(options.identity.key)), SlotGiven
     )
     _PROMISED[options.identity] = given
     return DataSlot(given.index, given.count, given.seed)
+
+
+def ask_run(options: Options) -> str:
+    """Ask the syncer for the id of its run. One rank may call it alone."""
+    return _ask(options, SocketRuntime(options.identity.key)).run_id
+
+
+def as_on_rank_zero(options: Options) -> Options:
+    """Return the options with rank 0's id, since the default one differs between the nodes."""
+    return options.named(of_rank_zero(lambda: options.identity.learner, str))
 
 
 def _ask(options: Options, runtime: Runtime) -> SlotGiven:

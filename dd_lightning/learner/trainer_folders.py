@@ -1,0 +1,91 @@
+"""Applies the rule of `folders.py` to what Lightning's Trainer writes and reads.
+
+Rank 0 decides, and tells the others. Lightning has no hook for `log_dir`, for the search of
+`ckpt_path="last"` or for `load_from_checkpoint`, so importing this module wraps these three. The
+wrappers change nothing in a process without a learner.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from pathlib import Path
+from typing import Any
+
+from dd_lightning.learner import checkpoints
+from dd_lightning.learner.folders import Places
+from dd_lightning.learner.lightning import Trainer, _CheckpointConnector, saving
+
+
+def place_logs(trainer: Any, places: Places) -> None:
+    """Settle the loggers' folders. The checkpoints' default folder does not move with them."""
+    for callback in trainer.checkpoint_callbacks:
+        resolve = getattr(callback, "_ModelCheckpoint__resolve_ckpt_dir", None)
+        if resolve and getattr(trainer.logger, "_version", None) is not None:
+            callback.dirpath = resolve(trainer)
+    for logger in trainer.loggers:
+        places.place_logger(logger)
+
+
+def place_checkpoints(trainer: Any, places: Places) -> None:
+    """Settle the folder of each checkpoint callback that has one. All ranks call it."""
+    for callback in trainer.checkpoint_callbacks:
+        writes = getattr(callback, "save_top_k", 0) or getattr(callback, "save_last", False)
+        if writes and hasattr(callback, "dirpath"):
+            if trainer.is_global_zero and callback.dirpath is not None:
+                callback.dirpath = places.folder(callback.dirpath)
+                checkpoints.remove_unfinished(Path(callback.dirpath))
+            callback.dirpath = trainer.strategy.broadcast(callback.dirpath)
+
+
+def _is_learner(trainer: Any) -> bool:
+    return hasattr(trainer.strategy, "places_log_dir")
+
+
+def _own_log_dir(trainer: Any) -> Any:
+    """Return `log_dir`. Where no logger has a folder in it, it is marked when it is first used."""
+    folder = _log_dir(trainer)
+    is_placed = hasattr(trainer.logger, "_get_next_version")
+    if is_placed or not (_is_learner(trainer) and trainer.strategy.places_log_dir):
+        return folder
+    if trainer.is_global_zero:
+        folder = Places.of(trainer.strategy.options).folder(folder)
+    return trainer.strategy.broadcast(folder)
+
+
+def _search_later(
+    connector: Any, state_fn: Any, ckpt_path: Any, model_provided: bool, model_connected: bool
+) -> Any:
+    """Put off the search for a checkpoint until the ranks have met and the folders are settled."""
+    arguments = connector, state_fn, ckpt_path, model_provided, model_connected
+    is_search = ckpt_path in ("last", "hpc") or (ckpt_path is None and model_provided)
+    if is_search and _is_learner(connector.trainer):
+        return functools.partial(_search, *arguments)
+    return _search(*arguments)
+
+
+def _restore_found(connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+    if isinstance(checkpoint_path, functools.partial):
+        found, trainer = checkpoint_path(), connector.trainer
+        is_distributed = found and trainer.is_global_zero and os.path.isdir(found)
+        if is_distributed and not checkpoints.whole(Path(found)):  # a node's shards were lost
+            found = checkpoints.newest_whole(Path(found).parent)
+        checkpoint_path = trainer.strategy.broadcast(found and str(found))
+    _restore(connector, checkpoint_path, *args, **kwargs)
+
+
+def _load_own(path: Any, *arguments: Any, **options: Any) -> Any:
+    places = Places.latest()
+    return _load(path if places is None else places.to_load(path), *arguments, **options)
+
+
+def _wrap(owner: Any, name: str, wrapper: Any) -> Any:
+    original = getattr(owner, name)
+    setattr(owner, name, wrapper)
+    return original
+
+
+_log_dir = _wrap(Trainer, "log_dir", property(_own_log_dir, doc=Trainer.log_dir.__doc__)).fget
+_search = _wrap(_CheckpointConnector, "_parse_ckpt_path", _search_later)
+_restore = _wrap(_CheckpointConnector, "_restore_modules_and_callbacks", _restore_found)
+_load = _wrap(saving, "pl_load", _load_own)

@@ -1,0 +1,173 @@
+"""Copies of a script that share a folder each read back what the script reads back alone."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from lightning.fabric import Fabric
+
+from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, NotARun, Options
+from dd_lightning.learner.folders import Places
+from dd_lightning.protocol import SyncerConfig
+from tests.learner.drawn_files import Copy, Files
+from tests.loops import ADDRESS, Net
+from tests.memory_syncer import memory_syncers
+from tests.trainers import QUIET, WAIT_S, Regression, loader
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore:You defined a `validation_step`|no token count"),
+    pytest.mark.filterwarnings("ignore:LightningCLI's args parameter|Your `IterableDataset`"),
+]
+QUICK_SEEDS, SEEDS = 2, 40
+EARLIER_FILES = "ignore:.* exists and is not empty"
+REPORTED = {
+    "a named log": Files(logger="named", validates_first=True),
+    "the config of LightningCLI": Files("cli", dirpath="checkpoints", file="out/model.ckpt"),
+    "a file among the checkpoints": Files(logger="board", file="checkpoints/final.ckpt"),
+    "fabric": Files("fabric", logger="flat", batch="closed"),
+    "plain": Files("plain", batch="object"),
+}
+
+
+@pytest.fixture
+def start(monkeypatch, tmp_path):
+    """A function that starts a run. Its learners may come one after the other."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("dd_lightning.learner.fabric.at_end_of_script", lambda _: None)
+    algorithm = {"preset": "auto", "min_learners": 1, "quorum": 1}
+    config = {"learners": 2, "algorithm": algorithm, "timeouts": {"stay": WAIT_S}}
+    with memory_syncers(monkeypatch) as start:
+        yield lambda run: start(SyncerConfig.load(config), run_id=run)
+
+
+def play(copies, rng):
+    """Run the copies' phases in a drawn order, each copy in its thread. The first one begins."""
+    phases, found = [copy.phases() for copy in copies], [None] * len(copies)
+    with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        for index in [0, 0, *(rng.randrange(len(copies)) for _ in range(99))]:
+            if found[index] is None:
+                found[index] = (first, second)[index].submit(next, phases[index]).result(WAIT_S)
+    return found
+
+
+def check(start, files, rng):
+    (alone,) = play([Copy(files, 0, None)], rng)
+    assert all(one[0] for one in alone.values() if isinstance(one, tuple))
+    for one in Path().iterdir():
+        shutil.rmtree(one) if one.is_dir() else one.unlink()
+    for run, names in enumerate(["01", rng.choice(["10", "ab", "1"])]):
+        start(f"run {run}")
+        learners = [{"syncer": ADDRESS, "learner": name} for name in names]
+        copies = [Copy(files, 10 * run + at, options) for at, options in enumerate(learners)]
+        assert play(copies, rng) == [alone] * len(copies)
+        assert torch.load(files.file)["stamp"][0] == 10 * run  # the first has the plain path
+        Path("earlier run").touch()
+
+
+@pytest.mark.filterwarnings(EARLIER_FILES)
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= QUICK_SEEDS)) for n in range(SEEDS)]
+)
+def test_a_drawn_script_reads_back_what_it_would_alone(start, seed):
+    print(files := Files.draw(rng := random.Random(seed)))
+    check(start, files, rng)
+
+
+@pytest.mark.filterwarnings(EARLIER_FILES)
+@pytest.mark.parametrize("name", REPORTED)
+def test_common_scripts_read_back_what_they_would_alone(start, name):
+    check(start, REPORTED[name], random.Random(1))
+
+
+def test_marks_and_other_learners_do_not_make_lightning_warn_of_a_used_folder(start):
+    start("run")
+    files = Files(logger="named", dirpath="checkpoints")
+    play([Copy(files, n, {"syncer": ADDRESS, "learner": n}) for n in (0, 1)], random.Random(0))
+
+
+def places(name, run=None):
+    found = Places.begin(Options.of(ADDRESS, name))
+    if run:
+        found.joined(run)
+    return found
+
+
+def save(name, run, path, text):
+    Path(places(name, run).to_save(path)).write_text(text)
+
+
+def test_a_restarted_learner_finds_its_file_and_one_of_a_new_run_finds_the_path(start):
+    start("first")
+    for name in "01":
+        save(name, "first", "last.pt", name)
+    assert Path(places("1").to_load("last.pt")).read_text() == "1"
+    start("second")
+    assert places("1").to_load("last.pt") == "last.pt"
+    save("0", "second", "last.pt", "new")
+    assert places("1").to_load("last.pt") == "last.pt"
+
+
+def test_the_marks_of_0_5_0_hold_for_the_run_that_resumes_and_no_later_one(start):
+    for folder in ("out/learner-1", "saved/learner-0", "out/.learners"):
+        Path(folder).mkdir(parents=True)
+    Path("out/learner-1/last.pt").touch()
+    Path("out/.learners/last.pt.txt").write_text("0")
+    Path("saved/learner.txt").write_text("1")
+    save("0", "first", "out/last.pt", "")
+    assert places("1", "first").to_load("out/last.pt").endswith("out/learner-1/last.pt")
+    assert [places(name, "first").folder("saved") for name in "01"] == ["saved/learner-0", "saved"]
+    assert places("0", "second").folder("saved") == "saved"
+    assert places("1", "second").to_save("out/last.pt") == "out/last.pt"
+
+
+@pytest.mark.parametrize("has_own", [False, True])
+def test_hugging_faces_last_checkpoint_is_the_learners_own(start, has_own):
+    import transformers
+    from transformers.trainer_utils import get_last_checkpoint
+
+    from dd_lightning.learner import DecoupledDiLoCoCallback
+
+    class First(transformers.TrainerCallback):
+        def on_train_begin(self, args, state, control, **_):
+            began.append(state.global_step)
+
+    def train(name, steps, last=None):
+        quiet = {"report_to": [], "use_cpu": True, "disable_tqdm": True}
+        settings = transformers.TrainingArguments("out", max_steps=steps, save_steps=1, **quiet)
+        callbacks = [DecoupledDiLoCoCallback(ADDRESS, name), First()]
+        rows = [{"x": torch.ones(3)}] * 64
+        trainer = transformers.Trainer(Net(), settings, train_dataset=rows, callbacks=callbacks)
+        trainer.train(resume_from_checkpoint=last)
+
+    start("run")
+    began = []
+    train("0", 2)
+    shutil.copytree("out/checkpoint-2", "out/checkpoint-70")
+    if has_own:
+        shutil.copytree("out/checkpoint-1", "out/learner-1/checkpoint-1")
+        state = Path("out/learner-1/checkpoint-1/trainer_state.json")
+        state.write_text(state.read_text().replace('"learner": "0"', '"learner": "1"'))
+    train("1", 4, get_last_checkpoint("out"))
+    assert began == [0, int(has_own)]
+
+
+def test_only_a_training_needs_a_syncer(start, monkeypatch):
+    monkeypatch.delenv("DD_SYNCER", raising=False)
+    trainer = pl.Trainer(**QUIET | {"max_epochs": 1}, strategy=DecoupledDiLoCoStrategy())
+    assert trainer.validate(Regression(), loader(), verbose=False)
+    assert trainer.strategy.slot.count == 1
+    fabric = Fabric(
+        accelerator="cpu", strategy=FabricStrategy(package="lightning.fabric"), devices=1
+    )
+    fabric.save("model.pt", {"model": (model := fabric.setup(Net()))})
+    fabric.load("model.pt", {"model": model})
+    assert model(torch.ones(1, 3)) and [one.name for one in Path().iterdir()] == ["model.pt"]
+    with pytest.raises(NotARun, match="No syncer is named"):
+        trainer.fit(Regression(), loader())
