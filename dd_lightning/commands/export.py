@@ -31,7 +31,7 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
-from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step
+from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step, flaws
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
 from dd_lightning.syncer.history import checkpoint_at, read_history
 from dd_lightning.syncer.parts import common_files
@@ -97,6 +97,8 @@ def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[s
     """Warnings, where the model looks ruined or several syncers' parts are of different steps."""
     ruined = parts[0].state.get("core", {}).get("loss_watch", {}).get("ruined")
     said = [f"{ruined}."] if ruined else []
+    found = {one for part in parts for one in flaws(part.state.get("core", {}))}
+    said += [f"the checkpoint is not of one step: {one}." for one in sorted(found)]
     if len(parts) == 1:
         return said
     saved = [SavedStep.of(part.state["core"]) for part in parts]

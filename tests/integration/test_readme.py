@@ -60,9 +60,7 @@ def test_the_script_runs_as_printed(run):
     assert summary["status"] == "finished"
     assert sorted(summary["per_learner"]) == ["0", "1"]
     # The run lasts seconds. A learner that a busy machine starts after it has no step left to make.
-    rows = list(read_tape(run / "run" / "tape.jsonl"))
-    first_leave = next(at for at, row in enumerate(rows) if row["event"] == "leave")
-    joins = [row for row in rows[:first_leave] if row["event"] == "join"]
+    joins = [row for row in read_tape(run / "run" / "tape.jsonl") if row["event"] == "join"]
     in_time = [row["learner"] for row in joins if row["start_step"] < STEPS // 2]
     assert in_time and all(summary["per_learner"][one]["tokens_merged"] > 0 for one in in_time)
     assert summary["merges_per_fragment"]["min"] >= 8
