@@ -20,7 +20,7 @@ from dd_lightning.protocol.checkpoints import Checkpoints
 from dd_lightning.protocol.config import STAY_UNTIL_STOPPED_S
 from dd_lightning.protocol.last_merge import LastMerge
 from dd_lightning.protocol.link_plan import FULL
-from dd_lightning.protocol.members import FINISHING, JOINING, Final, Member, median_step
+from dd_lightning.protocol.members import FINISHING, GONE, JOINING, Final, Member, median_step
 from dd_lightning.protocol.messages import (
     BY_ITSELF,
     HELD,
@@ -59,6 +59,38 @@ class RunEnding:
         self.short_s: float | None = None  # since when too few learners train for a budget
         self.decided: tuple[str, str] | None = None  # (status, reason) of the end
         self.over = False
+        if run.config.algorithm.shares_clock and self._is_extended:
+            run.is_plan_done = False
+            run.finished_learners.clear()
+
+    @property
+    def _is_extended(self) -> bool:
+        """Whether a learner has made all its steps, and yet the run has more to train."""
+        run, config = self.run, self.run.config
+        has_steps_left = (config.max_steps or 0) > run.progress + config.algorithm.sync_every
+        has_tokens_left = bool(config.budget_tokens) and config.algorithm.shares_clock
+        return run.is_plan_done and not run.has_met_budget and (has_steps_left or has_tokens_left)
+
+    def is_short(self, member: Member) -> bool:
+        """Return whether the learner's schedule is shorter than that of a resumed run, as if it
+        were from before an extension. Its last step is then not the run's."""
+        run, config = self.run, self.run.config
+        if not run.resumed or config.budget_tokens or not self.progress.follows(member):
+            return False
+        return 0 < (member.join.max_steps or 0) < (config.max_steps or 0)
+
+    def _expect_short_ones_back(self) -> None:
+        run = self.run
+        for learner in () if run.is_plan_done else sorted(run.finished_learners):
+            member = run.members.get(learner)
+            if member is not None and member.state == GONE and self.is_short(member):
+                run.finished_learners.remove(learner)
+                self.checkpoints.request()  # the last one has it as finished
+                run.warn_once(
+                    f"short {learner}",
+                    f"learner {learner} has ended at its max_steps={member.join.max_steps}, and "
+                    f"the run goes on to step {run.config.max_steps}. Start it with that length",
+                )
 
     def advance(self, now: float) -> None:
         """After every event, while the end is not decided."""
@@ -66,6 +98,7 @@ class RunEnding:
             self.run.warn_once("no quorum", reason)
             self.stop(reason)
             return
+        self._expect_short_ones_back()
         self._tell_stragglers(now)
         self.progress.tell_the_end(now)
         for member in self.run.in_state(FINISHING):
@@ -566,11 +599,9 @@ class RunEnding:
         Those that wait to be released are back soon. New processes come if the syncer stays for
         them or the run was made longer, and may first be queued or build a large model.
         """
-        run, config, timeouts = self.run, self.run.config, self.run.config.timeouts
-        has_steps_left = (config.max_steps or 0) > run.progress + config.algorithm.sync_every
-        is_extended = has_steps_left and run.is_plan_done and not run.has_met_budget
+        timeouts = self.run.config.timeouts
         soon_s = min(timeouts.rejoin, timeouts.reanchor)
-        return max(soon_s, timeouts.stay, timeouts.resume if is_extended else 0.0)
+        return max(soon_s, timeouts.stay, timeouts.resume if self._is_extended else 0.0)
 
     def deadlines(self, now: float) -> list[float]:
         """When something here falls due."""
