@@ -17,7 +17,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from statistics import fmean
 from typing import Any, Self
 
 from rich.console import Console, Group
@@ -30,6 +29,7 @@ from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.records import SUMMARY, clean, plain_line, render
 from dd_lightning.records.overview import TimeLeft, overview
+from dd_lightning.records.whole_status import whole_status
 from dd_lightning.transport import (
     OPERATOR,
     Declined,
@@ -52,6 +52,7 @@ TIMEOUT_S = 5.0
 CONNECT_S = 60.0  # at most, however long the answer may take
 EVERY_S = 1.0  # between two looks of --watch
 NARROWEST = 150  # columns where stdout is no terminal: a file wraps nothing
+Answer = dict[str, Any] | OSError
 
 
 def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
@@ -155,10 +156,12 @@ class Asker:
             Declined: the syncer says why it does not, or the address of one is not known.
             OSError: it cannot be reached, or did not answer.
         """
-        bodies, errors = self._statuses()
+        answers = self._statuses()
+        bodies, errors = _apart(answers)
         count, lacking = len(self._lines), self._lacking(bodies[0])
         if what == "status":
-            status = bodies[0] if len(self._lines) == 1 else _one_status(bodies, errors)
+            said = [_one_line(one) if isinstance(one, OSError) else one for one in answers]
+            status = bodies[0] if count == 1 else whole_status(said)
             status["warnings"] += [f"this is a part of the run: {lacking}"] if lacking else []
             return status
         if lacking:
@@ -166,7 +169,7 @@ class Asker:
         if what == "checkpoint" and len(self._lines) > 1:
             cut = 1 + max(one["number"] for one in self._of_all("last_cut"))
             return _one_cut(self._of_all(what, cut))
-        bodies, errors = self._of_each(what)
+        bodies, errors = _apart(self._of_each(what))
         if not bodies:
             raise errors[0]
         if errors:  # of several syncers only a stop is left
@@ -179,7 +182,7 @@ class Asker:
 
     def count_syncers(self) -> int:
         """How many the run has. Raises as `ask`, unless all of them answer."""
-        bodies, errors = self._statuses()
+        bodies, errors = _apart(self._statuses())
         if errors:
             raise errors[0]
         if lacking := self._lacking(bodies[0]):
@@ -208,29 +211,28 @@ class Asker:
     def _where(self) -> str:
         return ", ".join(line.address for line in self._lines)
 
-    def _statuses(self) -> tuple[list[dict[str, Any]], list[OSError]]:
+    def _statuses(self) -> list[Answer]:
         """Of at least one. Number 0 alone stands for all whose addresses it knows."""
-        bodies, errors = self._of_each("status")
+        answers = self._of_each("status")
+        bodies, errors = _apart(answers)
         if not bodies:
             raise errors[0]
         first = bodies[0]
         if len(self._lines) == 1 and first.get("other_shards") and first["shard"].startswith("0/"):
             self._lines += [_Line(address, self._keys) for address in first["other_shards"]]
             return self._statuses()
-        return bodies, errors
+        return answers
 
     def _of_all(self, what: str, cut: int = 0) -> list[dict[str, Any]]:
-        bodies, errors = self._of_each(what, cut)
+        bodies, errors = _apart(self._of_each(what, cut))
         if errors:  # where one refuses a cut, the others only see that nobody records
             raise type(errors[0])("; ".join(map(_one_line, errors)))
         return bodies
 
-    def _of_each(self, what: str, cut: int = 0) -> tuple[list[dict[str, Any]], list[OSError]]:
+    def _of_each(self, what: str, cut: int = 0) -> list[Answer]:
         with ThreadPoolExecutor(len(self._lines)) as threads:
             each = map if len(self._lines) == 1 else threads.map  # Ctrl-C ends a plain call at once
-            answers = list(each(lambda line: line.ask(what, self.timeout_s, cut), self._lines))
-        bodies = [answer for answer in answers if isinstance(answer, dict)]
-        return bodies, [answer for answer in answers if isinstance(answer, OSError)]
+            return list(each(lambda line: line.ask(what, self.timeout_s, cut), self._lines))
 
     def ask_or_tell(self, what: str) -> dict[str, Any] | None:
         """As `ask`; None where there is no answer, once stderr says why in one line."""
@@ -239,6 +241,11 @@ class Asker:
         except OSError as error:
             print(_unreachable(self._where, error), file=sys.stderr)
             return None
+
+
+def _apart(answers: Sequence[Answer]) -> tuple[list[dict[str, Any]], list[OSError]]:
+    bodies = [answer for answer in answers if isinstance(answer, dict)]
+    return bodies, [answer for answer in answers if isinstance(answer, OSError)]
 
 
 def _unreachable(address: str, error: OSError) -> str:
@@ -259,75 +266,10 @@ def _one_line(error: OSError) -> str:
     return " ".join(str(error).split())
 
 
-# --- What several syncers of one run say of it, put together as one answer ------------------------
-
-
-# of the run, and of each learner; the rest is the first syncer's
-RUN_SUMS = ("open_rounds", "max_in_flight", "merges", "merges_per_min", "malformed", "refusals",
-            "refused_queries", "fenced", "merges_of_start")  # fmt: skip
-LEARNER_SUMS = ("version_gap", "bytes_up", "bytes_down", "bytes_up_per_s", "bytes_down_per_s")
-LEARNER_MEANS = ("rounds_share", "tokens_merged", "tokens_lost", "tokens_pending")
-LISTS = ("rounds", "versions", "averaged", "warnings", "problems", "notes")
-
-
 def _one_cut(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """The first syncer's manifest, with the files of all; and each one's own."""
     files = dict.fromkeys(file for part in parts for file in part["files"])
     return {**parts[0], "files": list(files), "syncers": parts}
-
-
-def _one_status(parts: Sequence[Mapping[str, Any]], away: Sequence[OSError]) -> dict[str, Any]:
-    """Their parts of the model are of about the same size, so tokens are averaged.
-
-    Args:
-        parts: the statuses of those that have answered, at least one.
-        away: why the others have not.
-    """
-    whole = {
-        **parts[0],
-        **{name: sum(part[name] for part in parts) for name in RUN_SUMS},
-        **{name: sum(part.get(name, 0) for part in parts) for name in ("bytes_up", "bytes_down")},
-        **{name: [one for part in parts for one in part[name]] for name in LISTS},
-        "tokens_merged": fmean(part["tokens_merged"] for part in parts),
-        "checkpoint": max((part["checkpoint"] for part in parts), key=_age_s),
-        "learners": {
-            name: _one_learner(
-                [part["learners"][name] for part in parts if name in part["learners"]]
-            )
-            for name in sorted({name for part in parts for name in part["learners"]})
-        },
-    }
-    whole["averaged"] = sorted(set(whole["averaged"]))
-    missing = [f"a syncer is away, and its part is stalled: {_one_line(one)}" for one in away]
-    if len({part["rollbacks"] for part in parts}) > 1:
-        missing.append("only some syncers were rolled back: repeat `dd-lightning rollback`")
-    whole["warnings"] += missing
-    whole["problems"] = list(dict.fromkeys(whole["problems"] + missing))
-    whole["merge_age_s"] = max(part["merge_age_s"] for part in parts)
-    whole["mirror"] = max(
-        filter(None, (part["mirror"] for part in parts)), key=_age_s, default=None
-    )
-    return whole
-
-
-def _age_s(checkpoint: Mapping[str, Any]) -> float:
-    """Of one that was never written: as old as can be."""
-    return float("inf") if checkpoint["age_s"] is None else checkpoint["age_s"]
-
-
-def _one_learner(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    means = {}
-    for name in LEARNER_MEANS:
-        known = [row[name] for row in rows if row[name] is not None]
-        means[name] = fmean(known) if known else None
-    return {
-        **rows[0],
-        **{name: sum(row[name] for row in rows) for name in LEARNER_SUMS},
-        **means,
-        **{name: max(row[name] for row in rows) for name in ("faults", "kept_out")},
-        "stalled": next((row["stalled"] for row in rows if row["stalled"]), ""),
-        "last_error": next((row["last_error"] for row in rows if row["last_error"]), ""),
-    }
 
 
 # --- The command ----------------------------------------------------------------------------------

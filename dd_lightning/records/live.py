@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import re
 import string
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from itertools import pairwise
 from typing import Any
 
@@ -15,11 +17,15 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
+from dd_lightning.protocol.fates import some_names
+from dd_lightning.records.site_reports import kind_of
 from dd_lightning.records.summary import format_bytes
 from dd_lightning.records.tape import finite
 
 DASH = "–"
-IN_A_LINE = 8  # learners that `plain_line` shows
+LINE_WIDTH = 100  # columns
+MOST_WARNINGS = 3  # below a table, beside the problems; the event log has all
+NAMED = re.compile(r"\b(learner|site) ([\w.-]*\w)")
 MOST_TEXT = 60  # characters of a text in a table; the log has the rest
 MOST_ROUNDS = 6  # open rounds, a line each
 MOST_FRAGMENTS = 24  # whose merges are listed
@@ -34,6 +40,7 @@ STATE_STYLES = {
     "finished": "dim",
     "has left": "dim",
     "lost": "bold red",
+    "away": "bold red",
 }
 
 
@@ -105,6 +112,14 @@ LINK = {
     "lost": "{tokens_lost:,.0f}",
     "pending": "{tokens_pending:,.0f}",
 }
+SYNCERS = {
+    "state": "{state}",
+    "step": "{progress:,.0f}",
+    "learners": "{connected:.0f}",
+    "merges": "{merges:,.0f}",
+    "checkpoint": "{checkpoint.age_s:.0f| s ago}",
+    "mirror": "{mirror.age_s:.0f| s ago}",
+}
 TITLE = "{t_s:.0f| s} {state}"
 RUN = ", run {run_id}, syncer start {epoch:.0f}, up {uptime_s:.0f| s}"
 ROUND = (
@@ -117,13 +132,13 @@ merges {merges:,.0f} (versions {span})
 {merges_per_min:.1f} merges/min, effective H {effective_h:.1f} of {sync_every:,.0f}, \
 the run's step {progress:,.0f}, rounds in flight at most {max_in_flight:.0f}, \
 merges per fragment {per_fragment}
-tokens merged {tokens_merged:,.0f}, {sent}, validation loss {validation_loss:.4f}
+tokens merged {tokens_merged:,.0f}, {sent}
 checkpoint {checkpoint.file}{ago:whole}, refused {refusals:,.0f}, \
 malformed {malformed:,.0f}, queries refused {refused_queries:,.0f}"""
 
 
 def render(status: Mapping[str, Any]) -> RenderableType:
-    """Two tables of learners, then open rounds, figures of the run, and the newest warning."""
+    """Two tables of learners, then open rounds, figures of the run, and what is wrong."""
     title = _fill(TITLE + RUN if status.get("run_id") else TITLE, status)
     rounds = (status.get("rounds") or ())[:MOST_ROUNDS]
     versions = status.get("versions") or ()
@@ -144,30 +159,31 @@ def render(status: Mapping[str, Any]) -> RenderableType:
         *(Text(_open_round(one)) for one in rounds),
         Text(_fill(BELOW, status, **values)),
     ]
-    if warnings := status.get("problems") or status.get("warnings"):
-        lines.append(Text(f"warning: {warnings[-1]}", style="yellow"))
-    return Group(*lines)
+    lines += map(Text, filter(None, (validation(status), status.get("task_metric"))))
+    return Group(*lines, *causes(status))
 
 
 class LearnerTable:
     """A row for each learner. Columns that do not fit the terminal go on in a table below, so that
     no number is ever cut; only errors and very long names are wrapped."""
 
-    def __init__(self, columns: Mapping[str, str], status: Mapping[str, Any]) -> None:
+    def __init__(
+        self, columns: Mapping[str, str], status: Mapping[str, Any], name: str = NAME
+    ) -> None:
         learners = status.get("learners") or {}
-        self._forms = {NAME: "", **columns}
-        self._cells = {NAME: list(learners)} | {
+        self._name, self._forms = name, {name: "", **columns}
+        self._cells = {name: list(learners)} | {
             head: [_fill(form, _shown(one)) for one in learners.values()]
             for head, form in columns.items()
         }
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        heads = [NAME]
+        heads = [self._name]
         for head in list(self._cells)[1:]:
             needed = sum(self._width(one) + GAP for one in heads) + self._width(head)
             if needed > options.max_width and len(heads) > 1:
                 yield from (self._part(heads), Text())
-                heads = [NAME]
+                heads = [self._name]
             heads.append(head)
         yield from (self._part(heads), Text())
 
@@ -202,24 +218,76 @@ def _open_round(one: Mapping[str, Any]) -> str:
 
 
 def plain_line(status: Mapping[str, Any]) -> str:
-    """One line for a log: how far each learner is, and what was merged of their work."""
-    each = [
-        _fill("learner {name} {state}, step {step:,.0f}", _shown(learner), name=name)
-        for name, learner in (status.get("learners") or {}).items()
-    ]
-    learners = ", ".join(each[:IN_A_LINE] + ["…"] * (len(each) > IN_A_LINE))
-    form = "{t_s:.0f| s}"
+    """One line for a log. What does not fit in `LINE_WIDTH` is left out, the least useful first."""
+    head = _fill("{t_s:.0f| s}", status)
     if "progress" in status:
-        form += " | the run's step {progress:,.0f}"
-        form += " of {max_steps:,.0f}" if status.get("max_steps") else ""
-        form += f", {duration(status['left_s'])} left" if status.get("left_s") else ""
+        form = " | step {progress:,.0f}" + " of {max_steps:,.0f}" * bool(status.get("max_steps"))
+        head += _fill(form, status)
+    states = Counter(
+        _shown(one).get("state") or DASH for one in (status.get("learners") or {}).values()
+    )
     if "loss" in status:  # data-parallel training has one model, and no merges
-        form += " | training loss {loss:.3f}"
+        parts, last = [_fill("training loss {loss:.3f}", status)], []
     else:
-        form += " | {learners:whole} | {merges:,.0f} merges of {tokens_merged:,.0f} tokens | {sent}"
-    if status.get("validation_loss") is not None:
-        form += " | validation loss {validation_loss:.4f}"
-    return _fill(form, status, learners=learners or "no learner yet", sent=_sent(status))
+        parts = [", ".join(f"{n} {state}" for state, n in states.most_common()) or "no learner yet"]
+        last = [_fill("{tokens_merged:,.0f} tokens merged", status), _sent(status)]
+    syncers = [one["state"] for one in status.get("syncers") or ()]
+    parts += [f"{syncers.count('away')} of {len(syncers)} syncers away"] * ("away" in syncers)
+    parts.append(validation(status, name="val loss"))
+    parts += [f"{duration(status['left_s'])} left"] if status.get("left_s") else []
+    return fitted([head, *parts, *last], " | ")
+
+
+def validation(status: Mapping[str, Any], name: str = "validation loss") -> str:
+    """Return the newest validation loss with the step of its weights; "" if there is none."""
+    if (loss := finite(status.get("validation_loss"))) is None:
+        return ""
+    step = status.get("validation_step")
+    return f"{name} {loss:.4f}" + ("" if step is None else f" at step {step:,}")
+
+
+def fitted(parts: Iterable[str], between: str) -> str:
+    """Join the parts, and pass over each one that would take the line beyond `LINE_WIDTH`."""
+    line = ""
+    for part in parts:
+        longer = between.join(filter(None, (line, part)))
+        line = longer if cell_len(longer) <= LINE_WIDTH else line
+    return line
+
+
+def causes(status: Mapping[str, Any]) -> list[RenderableType]:
+    """Return the table of several syncers, all problems, the refusals, and the newest warnings."""
+    syncers = {str(index): one for index, one in enumerate(status.get("syncers") or ())}
+    table = [LearnerTable(SYNCERS, {"learners": syncers}, name="syncer")] if syncers else []
+    problems = status.get("problems") or []
+    refused = [
+        f"{one['who']} was refused {duration(one['age_s'])} ago: {one['reason']}"
+        for one in status.get("refused") or ()
+    ]
+    warnings = [one for one in status.get("warnings") or () if one not in problems]
+    texts = [*said_once(problems), *said_once(refused)[-MOST_WARNINGS:]]
+    texts += said_once(warnings)[-MOST_WARNINGS:]
+    return [*table, *(Text(f"warning: {text}", style="yellow") for text in texts)]
+
+
+def split_learner(text: str) -> tuple[str, str]:
+    """Return the first learner or site that a message names, and its kind: the message without
+    that name and without numbers. A message that names none is a kind of its own."""
+    if (found := NAMED.search(text)) is None:
+        return "", text
+    return found[2], kind_of(text.replace(found[0], found[1]))
+
+
+def said_once(texts: Iterable[str]) -> list[str]:
+    """Return the first message of each kind, with the other learners for which it holds."""
+    kinds: dict[str, dict[str, str]] = {}
+    for text in texts:
+        name, kind = split_learner(text)
+        kinds.setdefault(kind, {}).setdefault(name, text)
+    return [
+        next(iter(each.values())) + f" (likewise {some_names([*each][1:], 4)})" * (len(each) > 1)
+        for each in kinds.values()
+    ]
 
 
 def duration(seconds: float) -> str:

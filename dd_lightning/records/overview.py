@@ -15,7 +15,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from dd_lightning.records.live import LearnerTable, duration
+from dd_lightning.records.live import LearnerTable, causes, duration, fitted, said_once, validation
 from dd_lightning.records.tape import finite
 
 Status = Mapping[str, Any]
@@ -73,7 +73,9 @@ def overview(status: Status) -> RenderableType:
         absent.sort(key=lambda name: learners[name].get("silent_s") or 0.0)
         older = set(absent[MOST_ABSENT:])
         names.sort(key=lambda name: (name in older, learners[name].get("state") == "training"))
-    lines: list[RenderableType] = [_bar(status), Text(", ".join(_losses(status)))]
+    lines: list[RenderableType] = [_bar(status), Text(fitted(_losses(status), ", "))]
+    if metric := status.get("task_metric"):
+        lines.append(Text(metric))
     if learners:
         site = {"site": "{site}"} if any(one.get("site") for one in learners.values()) else {}
         link = {"link": "{link}"} if any(one["link"] for one in learners.values()) else {}
@@ -86,10 +88,8 @@ def overview(status: Status) -> RenderableType:
         for name, one in learners.items()
         if one.get("last_error") and one.get("state") == "lost"
     ]
-    lines += [Text(text, style="red") for text in errors[:MOST_ERRORS]]
-    if warnings := status.get("problems") or status.get("warnings"):
-        lines.append(Text(f"warning: {warnings[-1]}", style="yellow"))
-    return Group(*lines)
+    lines += [Text(text, style="red") for text in said_once(errors)[:MOST_ERRORS]]
+    return Group(*lines, *causes(status))
 
 
 def site_line(status: Status, site: str) -> str:
@@ -167,8 +167,8 @@ def _training(status: Status) -> list[Status]:
 def _losses(status: Status) -> list[str]:
     own = [loss for one in _training(status) if (loss := finite(one.get("loss"))) is not None]
     found = {
-        "validation loss {:.4f}": status.get("validation_loss"),
         "training loss {:.3f}": fmean(own) if own else status.get("loss"),
         "{:,.0f} tokens merged": status.get("tokens_merged"),
     }
-    return [form.format(value) for form, value in found.items() if finite(value) is not None]
+    known = [form.format(value) for form, value in found.items() if finite(value) is not None]
+    return [validation(status), *known]

@@ -37,6 +37,7 @@ RATE_S = 1.0  # bytes a second are measured over at least so long
 STATUS_S = 1.0  # between two writes of status.json
 RETRY_S = 0.1  # at the end of a run, while its last rows wait for space
 ODD_PEER_EVERY_S = 60.0
+MOST_REFUSED, REFUSED_S = 16, 3600.0  # the status shows so many refusals, for so long
 MOST_ODD_PEERS = 1024  # that are remembered
 PACKAGES = ("torch", "lightning", "msgspec", "pyzmq", "numpy")
 Listener = Callable[[Mapping[str, Any]], None]
@@ -97,8 +98,8 @@ class Operators:
         elif query.what == REPORT and self._sites is not None:
             kind, _, name = self._channel.key_name(session).partition(" ")
             try:
-                self._sites.take(name if kind == "learner" else "", query.body)
-                self._answer(session, query.number)
+                answer = self._sites.take(name if kind == "learner" else "", query.body)
+                self._answer(session, query.number, answer)
             except (ValueError, OSError) as error:
                 self._answer(session, query.number, error=f"the report is not stored: {error}")
         elif query.what == "last_cut":
@@ -213,9 +214,16 @@ class StatusReport:
         self._began_s = began_s
         self._traffic: dict[str, _Traffic] = {}  # by learner
         self._up = self._down = 0  # bytes over all learners' connections of this start
+        self._refused: dict[str, tuple[str, float]] = {}  # by who it was: the reason and its time
+
+    def refused(self, who: str, reason: str, now: float) -> None:
+        """Show that a learner or a host was refused, until that learner is welcomed."""
+        self._refused.pop(who, None)
+        self._refused = dict([*self._refused.items(), (who, (reason, now))][-MOST_REFUSED:])
 
     def attached(self, learner: str, generation: int, session: str) -> None:
         """A learner was welcomed."""
+        self._refused.pop(f"learner {learner}", None)
         before = self._traffic.get(learner)
         counted = before.total if before and before.session == session else (0, 0)
         self._traffic[learner] = _Traffic(generation, session, counted)
@@ -252,6 +260,11 @@ class StatusReport:
             "bytes_down": self._down,
             "malformed": malformed,
             "refused_queries": refused,
+            "refused": [
+                {"who": who, "reason": reason, "age_s": now - at_s}
+                for who, (reason, at_s) in self._refused.items()
+                if now < at_s + REFUSED_S
+            ],
             "merges_of_start": self.merges,
             "merge_age_s": now - self.merged_s,
             "checkpoint": _aged(self.checkpoint, now),
@@ -293,9 +306,9 @@ class TapeFeed:
         if error is not None and not self._is_refused:
             self._is_refused = True
             self.warn(
-                f"the tape cannot be written ({error.strerror}): its rows wait in memory, up to "
-                f"{MOST_WAITING_BYTES >> 20} MiB, and are lost if the syncer dies before they are "
-                "written. Free space in the run's folder.",
+                f"the event log cannot be written ({error.strerror}): its rows wait in memory, up "
+                f"to {MOST_WAITING_BYTES >> 20} MiB, and are lost if the syncer dies before they "
+                "are written. Free space in the run's folder.",
                 t_s,
             )
         self._is_refused = error is not None
@@ -314,7 +327,7 @@ class TapeFeed:
         while not self.flush():
             if time.monotonic() >= until:
                 raise TapeError(
-                    f"the last {self._tape.num_waiting} rows of the tape are lost: "
+                    f"the last {self._tape.num_waiting} rows of the event log are lost: "
                     f"{self._tape.error}. What is there is whole; the run's end is not on it."
                 )
             time.sleep(RETRY_S)

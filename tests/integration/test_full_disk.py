@@ -86,7 +86,7 @@ def test_a_run_outlives_a_full_disk(tmp_path, disk) -> None:
     said = [event["text"] for event in events if event["event"] == "warning"]
     for start in (
         "no checkpoint: step-1-",
-        "the tape cannot be written",
+        "the event log cannot be written",
         "checkpoints are written",
     ):
         assert any(text.startswith(start) for text in said), said

@@ -302,7 +302,7 @@ def test_a_syncer_is_killed_and_the_other_goes_on(tmp_path, capsys, point, is_ba
         before = len(merges(tmp_path, 0))
         until(lambda: len(merges(tmp_path, 0)) >= before + 4)
         assert status.main([str(run)]) == 3  # unwell
-        assert "a syncer is away, and its part is stalled" in capsys.readouterr().out
+        assert "is away, and its part is stalled" in capsys.readouterr().out
         if is_back != "soon":
             end_well(first)
         end_well(*learners, first, roles.syncer(1, 2))

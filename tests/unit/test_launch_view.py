@@ -5,46 +5,94 @@ from __future__ import annotations
 import io
 import json
 import logging
+import os
 import sys
 
 import pytest
 from rich.console import Console
 
 from dd_lightning.lab.launch import TableView, View, open_view
+from dd_lightning.syncer.status import StatusReport
+from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit
+STATUS = {
+    "t_s": 12.0,
+    "state": "running",
+    "learners": {"0": {"state": "training", "step": 7}},
+    "notes": ["chosen"],
+    "checkpoints": [{"file": "a", "step": 5}],
+}
+
+
+def write(folder, status=STATUS):
+    (folder / "syncer").mkdir(parents=True, exist_ok=True)
+    (folder / "syncer" / "status.json").write_text(json.dumps(status))
 
 
 @pytest.fixture
 def folder(tmp_path):
-    (tmp_path / "syncer").mkdir()
-    status = {
-        "t_s": 12.0,
-        "state": "running",
-        "learners": {"0": {"state": "training", "step": 7}},
-        "notes": ["chosen"],
-    }
-    (tmp_path / "syncer" / "status.json").write_text(json.dumps(status))
-    (tmp_path / "evaluations.jsonl").write_text('{"file": "a", "loss": 3.25}\n')
+    row = {"file": "a", "loss": 3.25, "metrics": {"accuracy": 0.5}}
+    (tmp_path / "evaluations.jsonl").write_text(json.dumps(row) + "\n")
     return tmp_path
 
 
 def test_plain_lines(folder, capsys):
     with View(folder) as view:
+        write(folder)
         view.say("a message")
         view.refresh()
         view.refresh()  # too early for another line
-    message, note, line = capsys.readouterr().out.splitlines()
+    message, note, line, metric = capsys.readouterr().out.splitlines()
     assert (message, note) == ("a message", "chosen")
-    assert "learner 0 training, step 7" in line and "3.25" in line
+    assert "1 training | val loss 3.2500 at step 5" in line and metric == "accuracy 50.0%"
 
 
 def test_the_table(folder):
     out = io.StringIO()
-    with TableView(folder, Console(file=out, force_terminal=True, width=140)) as view:
+    with TableView(folder, Console(file=out, force_terminal=True, width=100)) as view:
+        write(folder)
         view.say("[not markup]")
         view.refresh()
     assert "training" in out.getvalue() and "[not markup]" in out.getvalue()
+    assert "validation loss 3.2500 at step 5" in out.getvalue() and "50.0%" in out.getvalue()
+
+
+def test_a_resume_shows_nothing_of_the_launch_before(folder, capsys):
+    for own in (folder, folder / "shard-1-of-2"):
+        write(own, STATUS | {"warnings": ["old"]})
+    with View(folder) as view:
+        view.refresh()
+    assert capsys.readouterr().out == ""
+
+
+def test_the_table_has_the_state_of_every_syncer(folder, monkeypatch):
+    core = ScriptedCore(1).started("0")
+    status = StatusReport(core.core.status, lambda _: (0, 0), lambda: (0, 0), 0.0).status(core.now)
+    parts = [folder, folder / "shard-1-of-3", folder / "shard-2-of-3"]
+    for own in parts:
+        (own / "syncer").mkdir(parents=True)
+    out = io.StringIO()
+    with TableView(folder, Console(file=out, width=100)) as view:
+        write(parts[0], status)
+        write(parts[2], status | {"warnings": ["no checkpoint"], "problems": ["no checkpoint"]})
+        view.refresh()
+    rows = [line.split()[:2] for line in out.getvalue().splitlines()]
+    assert all(row in rows for row in (["0", "running"], ["1", "away"], ["2", "running"]))
+    assert "syncer 2: no checkpoint" in out.getvalue()
+
+
+def test_what_holds_for_sixteen_learners_is_said_once(tmp_path, capsys):
+    texts = [f"learner {n} takes {n + 1}.5 s, " + "which is long, " * 4 for n in range(16)]
+    with View(tmp_path) as view:
+        view.every_s = 0.0
+        for count in range(1, 17):
+            write(tmp_path, STATUS | {"warnings": texts[:count]})
+            os.utime(tmp_path / "syncer" / "status.json", ns=(count, count))
+            view.refresh()
+    first, others = (line for line in capsys.readouterr().out.splitlines() if "takes" in line)
+    assert first == f"warning: {texts[0]}"
+    assert others.startswith("likewise 1, ") and "and 11 more" in others and len(others) <= 100
 
 
 def test_nothing_is_shown_before_there_is_a_status(tmp_path, capsys):

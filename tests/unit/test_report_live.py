@@ -54,7 +54,7 @@ def test_table_has_a_row_per_learner_and_the_run_below() -> None:
     assert "lost" in row and "connection closed" in row
     for part in ("round 14 (2 open)", "quorum 3", "versions 5–6", "up 1 MiB", "loss 3.2100"):
         assert part in text
-    assert "[bold]newest" in text and "older" not in text
+    assert "[bold]newest" in text and "older" in text
 
 
 @pytest.mark.parametrize("key", [*STATUS, None])
@@ -69,13 +69,13 @@ def test_any_key_may_be_missing_or_null(key: str | None) -> None:
 def test_learners_may_say_nothing() -> None:
     status = {"learners": {"0": {}, "1": None}}
     assert "–" in shown(status, width=60)
-    assert "learner 0 –, step –, learner 1 –, step –" in plain_line(status)
+    assert "2 –" in plain_line(status)
 
 
-def test_plain_line_is_one_line_with_all_learners() -> None:
+def test_a_plain_line_counts_the_learners() -> None:
     assert plain_line(STATUS) == (
-        "12 s | learner 0 training, step 120, learner [red]1 lost, step – | "
-        "120 merges of 1,234,567 tokens | up 1 MiB, down 512 B | validation loss 3.2100"
+        "12 s | 1 training, 1 lost | val loss 3.2100 | 1,234,567 tokens merged | "
+        "up 1 MiB, down 512 B"
     )
 
 
@@ -90,7 +90,22 @@ def test_no_number_or_name_is_cut_beside_a_long_error(width: int) -> None:
     assert whole | {"virginia-us-east-1", "127.0.0.1:54321", "again"} <= set(text.split())
 
 
-def test_a_line_has_the_runs_step_and_all_of_a_few_learners():
-    learners = {name: {"state": "training", "step": 1150} for name in ("oslo", "perth", "quito")}
-    line = plain_line({"progress": 975, "learners": learners})
-    assert "the run's step 975" in line and "learner quito training, step 1,150" in line
+def test_a_line_of_sixteen_learners_fits_and_has_the_age_of_the_loss():
+    learners = {f"virginia-us-east-{n}": {"state": "training", "step": 1150} for n in range(16)}
+    status = STATUS | {"t_s": 86400, "progress": 9750, "max_steps": 20000, "learners": learners}
+    status |= {"validation_step": 9600, "left_s": 9e4}
+    line = plain_line(status)
+    assert len(line) <= 100
+    assert "of 20,000 | 16 training | val loss 3.2100 at step 9,600 | 1 d 01 h left" in line
+
+
+def test_every_cause_is_shown_and_once_for_all_learners():
+    full = [f"site {name}: its disk is full" for name in ("oslo", "perth", "quito")]
+    refused = [{"who": "learner lima", "reason": "its model is not the run's", "age_s": 65}]
+    status = {"problems": [*full, "no checkpoint"], "warnings": [*full, "slow"], "refused": refused}
+    assert [line for line in shown(status).splitlines() if line.startswith("warning")] == [
+        "warning: site oslo: its disk is full (likewise perth, quito)",
+        "warning: no checkpoint",
+        "warning: learner lima was refused 1 min 05 s ago: its model is not the run's",
+        "warning: slow",
+    ]

@@ -16,7 +16,7 @@ from dd_lightning.syncer import RATE_S, StatusReport
 from tests.scripted_core import ScriptedCore
 
 pytestmark = pytest.mark.unit
-SHOWN_BESIDE = {"left_s", "validation_loss"}  # added by the launcher
+SHOWN_BESIDE = {"left_s", "validation_loss", "task_metric", "syncers"}  # added by the viewer
 
 
 class Noted(dict):
@@ -143,3 +143,13 @@ def test_the_traffic_of_a_learner_stays_in_the_total_when_it_joins_again(core):
     assert report.status(core.now)["bytes_up"] == 30
     report.attached("1", 1, "again")
     assert "up 35 B" in plain_line(report.status(core.now))
+
+
+def test_a_refused_learner_is_in_the_status_until_it_is_welcomed(core):
+    report = board(core, {"0": 10, "1": 20, "2": 0})
+    for learner in "23":
+        report.refused(f"learner {learner}", "its model is not the run's", core.now)
+    report.attached("2", 1, "2")
+    assert report.status(core.now + 5)["refused"] == [
+        {"who": "learner 3", "reason": "its model is not the run's", "age_s": 5}
+    ]

@@ -85,7 +85,7 @@ def test_the_feed_says_it_once_and_puts_it_on_the_tape(tape, disk, caplog) -> No
         feed.write("warning", 1.0, {"text": "first"})
         feed.write("warning", 2.0, {"text": "second"})
     assert len(caplog.messages) == 1 and "Free space in the run's folder" in caplog.messages[0]
-    with pytest.raises(TapeError, match="the last 3 rows of the tape are lost"):
+    with pytest.raises(TapeError, match="the last 3 rows of the event log are lost"):
         feed.finish(0.2)
     disk(None)
     assert feed.flush()

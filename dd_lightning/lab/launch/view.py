@@ -13,7 +13,8 @@ from contextvars import ContextVar
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Self
+from textwrap import shorten
+from typing import Any, NamedTuple, Self
 
 import msgspec
 from hydra.core.override_parser.types import Quote, QuotedString
@@ -22,6 +23,7 @@ from rich.live import Live
 
 from dd_lightning.lab.chaos import NewRows
 from dd_lightning.lab.launch.starter import CONFIG
+from dd_lightning.protocol.fates import some_names
 from dd_lightning.records import (
     EVALUATIONS,
     PAGE,
@@ -29,17 +31,24 @@ from dd_lightning.records import (
     SUMMARY,
     TAPE,
     plain_line,
+    read_evaluations,
     render,
 )
+from dd_lightning.records.live import LINE_WIDTH, split_learner
 from dd_lightning.records.overview import TimeLeft, overview
 from dd_lightning.records.points import site_of
+from dd_lightning.records.quality import example_lines, metric_line
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape_parts import uncompressed
-from dd_lightning.records.whole_run import other_syncers
+from dd_lightning.records.whole_status import whole_status
+from dd_lightning.transport import each_syncer
 from dd_lightning.yaml_files import read_stored
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
 ALL_REDUCE = (b'{"event":"all_reduce"',)
+SILENT_S = 10.0  # a syncer writes its status every second, so after this it counts as away
+WAVE_S = 30.0  # for so long a message is not repeated for other learners
+WARNING = "warning: "
 SHOWS_DETAILS = ContextVar("shows_details", default=False)  # --details, which Hydra must not see
 EXPORT_FORMATS = {  # by the task's name; all others are Lightning checkpoints
     "causal_lm": "hf",
@@ -69,6 +78,8 @@ def result_lines(folder: Path) -> list[str]:
         which = "final" if summary["status"] == "finished" else "last"
         began = "" if loss.get("initial") is None else f" (at the start {loss['initial']:.4f})"
         lines += [f"{which} validation loss: {loss['validation']:.4f}{began}"]
+        rows = list(read_evaluations(folder))
+        lines += filter(None, [metric_line(rows), *example_lines(rows[-1] if rows else {})])
     if any((folder / "syncer").glob("*.ckpt")):
         kind = EXPORT_FORMATS.get(summary.get("task", ""))
         if kind == "safetensors" and not find_spec(kind):  # `run` needs no extra
@@ -123,6 +134,43 @@ def last_line(folder: Path, status: str, planned: Sequence[str] = ()) -> str:
     return line
 
 
+class StatusFile:
+    """Follows one syncer's `status.json`, but not the one that an earlier launch has left."""
+
+    def __init__(self, folder: Path) -> None:
+        self._file = folder / "syncer" / "status.json"
+        self._status: dict[str, Any] | None = None
+        self._written_ns, self._seen_s = self._modified_ns(), time.monotonic()
+
+    def _modified_ns(self) -> int:
+        return self._file.stat().st_mtime_ns if self._file.exists() else 0
+
+    def has_changed(self) -> bool:
+        """Read the file if it was written since the last call, and return whether it was."""
+        if (written_ns := self._modified_ns()) in (0, self._written_ns):
+            return False
+        self._written_ns, self._seen_s = written_ns, time.monotonic()
+        self._status = msgspec.json.decode(self._file.read_bytes(), type=dict[str, Any])
+        return True
+
+    def answer(self) -> dict[str, Any] | str:
+        """Return the newest status, or else why there is none."""
+        if self._status is None:
+            return "it has not started yet"
+        has_ended = self._status.get("state") in ("finished", "interrupted")
+        if not has_ended and time.monotonic() > self._seen_s + SILENT_S:
+            return f"it has written no status for more than {SILENT_S:g} s"
+        return self._status
+
+
+class _Wave(NamedTuple):
+    """A message that was said, and the learners for which it has come since."""
+
+    first: str
+    names: list[str]
+    until_s: float
+
+
 class View:
     """Plain lines, one every few seconds. Used as a context manager around a run."""
 
@@ -131,17 +179,20 @@ class View:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._due_s = 0.0
-        self._written_ns = 0  # when the syncer wrote what was shown last
+        self._syncers: list[StatusFile] = []
+        self._waves: dict[str, _Wave] = {}  # by the kind of their message
         self.told: set[str] = set()  # the syncer's notes and warnings: each is shown once
         tape = folder / TAPE
         self._tape = NewRows(tape, uncompressed(tape).stop, TOLD)
         self._all_reduces = NewRows(tape, self._tape.offset, ALL_REDUCE)
         self._evaluations = NewRows(folder / EVALUATIONS)
+        self._metrics: list[dict[str, Any]] = []  # of all evaluations
         self._validated: dict[str, Any] = {}
         self._time_left = TimeLeft()
         self._consoles: list[logging.Handler] = []
 
     def __enter__(self) -> Self:
+        self._syncers = [StatusFile(Path(one)) for one in each_syncer(str(self._folder))]
         handlers = logging.getLogger().handlers
         self._consoles = [one for one in handlers if type(one) is logging.StreamHandler]
         for handler in self._consoles:
@@ -151,7 +202,9 @@ class View:
     def __exit__(self, *_: object) -> None:
         for handler in self._consoles:
             handler.removeFilter(self._divert)
-        self._tell_news({})
+        self._tell_news(self._new_status() or {})
+        for kind in list(self._waves):
+            self._end_wave(kind)
 
     def _divert(self, record: logging.LogRecord) -> bool:
         """Keep the log of a simulated run off the screen, but say each of its warnings once.
@@ -160,27 +213,37 @@ class View:
         """
         if record.levelno > logging.WARNING or not record.name.startswith("dd_lightning."):
             return True
-        if record.levelno == logging.WARNING and (text := record.getMessage()) not in self.told:
-            self.told.add(text)
-            self.say(f"warning: {text}")
+        if record.levelno == logging.WARNING:
+            self._tell(WARNING, record.getMessage())
         return False
 
     def say(self, text: str) -> None:
-        """Show a message that stays."""
-        print(text, flush=True)
+        """Show a message that stays. A terminal that is gone does not end the run."""
+        with contextlib.suppress(OSError):
+            print(text, flush=True)
 
     def refresh(self) -> None:
         """Show the run as it is now, if that is due; called ten times a second."""
         if time.monotonic() < self._due_s or (status := self._new_status()) is None:
             return
         self._due_s = time.monotonic() + self.every_s
-        for evaluation in self._evaluations.read():
-            self._validated = {"validation_loss": evaluation["loss"]}
+        self._read_evaluations(status)
         status |= self._validated
         for name, learner in (status.get("learners") or {}).items():
             learner["site"] = site_of(self._config, name)
         self._tell_news(status)
         self._show(self._time_left.add_to(status, time.monotonic()))
+
+    def _read_evaluations(self, status: dict[str, Any]) -> None:
+        if not (rows := self._evaluations.read()):
+            return
+        self._metrics += [{"metrics": row.get("metrics")} for row in rows]
+        steps = {one["file"]: one["step"] for one in status.get("checkpoints", ())}
+        self._validated = {
+            "validation_loss": rows[-1]["loss"],
+            "validation_step": rows[-1].get("run_step", steps.get(rows[-1]["file"])),
+            "task_metric": metric_line(self._metrics),
+        }
 
     @cached_property
     def _config(self) -> dict[str, Any]:
@@ -188,36 +251,52 @@ class View:
         return read_stored(file) if file.is_file() else {}
 
     def _new_status(self) -> dict[str, Any] | None:
-        """Return the syncer's status if it has changed, or the last step of a data-parallel run."""
-        file = self._folder / "syncer" / "status.json"
-        if not file.exists():
-            if not (steps := self._all_reduces.read()):
-                return None
+        """Return the run's status if it has changed, or the last step of a data-parallel run."""
+        if steps := self._all_reduces.read():
             end = self._config["trainer"]["max_steps"]
             return {**steps[-1], "progress": steps[-1]["step"], "max_steps": end}
-        if (written_ns := file.stat().st_mtime_ns) == self._written_ns:
+        if not sum(one.has_changed() for one in self._syncers):
             return None
-        self._written_ns = written_ns
-        return msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
+        answers = [one.answer() for one in self._syncers]
+        only = answers[0] if len(answers) == 1 else None
+        return dict(only) if isinstance(only, dict) else whole_status(answers)
 
     def _tell_news(self, status: dict[str, Any]) -> None:
-        """The tape has all of them; the status also those from before this view began."""
-        news = [("note", text) for text in status.get("notes", ())]
-        news += [("warning", text) for text in status.get("warnings", ())]
-        for folder in other_syncers(self._folder):
-            with contextlib.suppress(OSError, msgspec.DecodeError):  # it has written none yet
-                other = msgspec.json.decode((folder / "syncer" / "status.json").read_bytes())
-                own = (text for text in other["warnings"] if ("warning", text) not in news)
-                news += [
-                    ("warning", f"{folder.name}: {text}") for text in own if text not in self.told
-                ]
-        for kind, text in [*news, *((row["event"], row["text"]) for row in self._tape.read())]:
-            if text not in self.told:
-                self.told.add(text)
-                self.say(text if kind == "note" else f"warning: {text}")
+        """The tape has all of the first syncer's; the status also those from before this view."""
+        news = [("", text) for text in status.get("notes", ())]
+        news += [(WARNING, text) for text in status.get("warnings", ())]
+        news += [(WARNING * (row["event"] != "note"), row["text"]) for row in self._tape.read()]
+        for one in status.get("refused", ()):
+            news.append((WARNING, f"{one['who']} is refused: {one['reason']}"))
+        for prefix, text in news:
+            self._tell(prefix, text)
+        for kind, wave in list(self._waves.items()):
+            if time.monotonic() > wave.until_s:
+                self._end_wave(kind)
+
+    def _tell(self, prefix: str, text: str) -> None:
+        """Say a message if it is new, unless it was just said of another learner."""
+        if text in self.told:
+            return
+        self.told.add(text)
+        name, kind = split_learner(text)
+        if kind in self._waves and name not in self._waves[kind].names:
+            self._waves[kind].names.append(name)
+            return
+        self._end_wave(kind)
+        self._waves[kind] = _Wave(prefix + text, [name], time.monotonic() + WAVE_S)
+        self.say(prefix + text)
+
+    def _end_wave(self, kind: str) -> None:
+        if (wave := self._waves.pop(kind, None)) and wave.names[1:]:
+            others = some_names(wave.names[1:], 4)
+            self.say(shorten(f"likewise {others}: {wave.first}", LINE_WIDTH, placeholder=" …"))
 
     def _show(self, status: dict[str, Any]) -> None:
         self.say(plain_line(status))
+        if (metric := status.get("task_metric")) and metric not in self.told:
+            self.told.add(metric)
+            self.say(metric)
 
 
 class TableView(View):
@@ -240,9 +319,11 @@ class TableView(View):
         self._live.__exit__(None, None, None)
 
     def say(self, text: str) -> None:
-        self._live.console.print(text, markup=False, highlight=False)
+        with contextlib.suppress(OSError):
+            self._live.console.print(text, markup=False, highlight=False)
 
     def _show(self, status: dict[str, Any]) -> None:
         is_short = not SHOWS_DETAILS.get()  # its warnings stand above it already
         shown = overview(status | {"warnings": []}) if is_short else render(status)
-        self._live.update(shown, refresh=True)
+        with contextlib.suppress(OSError):
+            self._live.update(shown, refresh=True)
