@@ -9,4 +9,5 @@ max_restarts: auto  # of each process that crashes; auto: 0 on one machine (20 w
 restart_after_s: 1.0  # seconds from a process's death to its next start
 resume: null  # last, or a cut's id: continue the run in hydra.run.dir
 mirror: null  # an fsspec URL or a folder, to which the syncer copies its checkpoints
+recovery_key: null  # a copy of the run's keys/recovery.key, with which a new machine takes over from the mirror
 metrics: null  # HOST:PORT at which the syncer serves Prometheus' /metrics and /healthz

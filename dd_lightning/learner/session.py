@@ -8,8 +8,10 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import os
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -17,6 +19,7 @@ from torch.optim import Optimizer
 
 from dd_lightning.algorithm import join_rows
 from dd_lightning.crash_points import reach
+from dd_lightning.errors import OutageError
 from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checkpoints import STATE_VERSION, rng_states
 from dd_lightning.learner.comm import Delivery
@@ -25,6 +28,7 @@ from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.state.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
+from dd_lightning.learner.unsent import save_unsent
 from dd_lightning.protocol import (
     NOTHING_HELD,
     Checkpointed,
@@ -36,6 +40,7 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.protocol.messages import Remark, SnapshotTaken, TakeSnapshot
 from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step
+from dd_lightning.scheduler import UNSENT
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +87,7 @@ class LearnerSession:
         self.bound = first.join.bound  # what ends its loop
         self.rate: float | None = None  # the learning rate of its last step
         self._first = first
+        self._welcomes: dict[Attachment, Welcome] = {}  # the last of each syncer
         self._rollbacks: set[int | None] = set()  # their number, when all syncers last agreed
         self._others: Callable[[Attachment], list[Attachment]] | None = others
         self._inner: InnerExchange | None = None
@@ -400,7 +406,8 @@ class LearnerSession:
 
     def finish(self, reason: str, withholds: bool = False) -> None:
         """Hand in what no merge has yet; until `timeouts.flush` after the last that left, or after
-        the syncer has last said that it has no room for the rest yet.
+        the syncer has last said that it has no room for the rest yet. A site then saves its work,
+        and waits `timeouts.queue` more.
 
         Args:
             withholds: the module no longer has the trained weights, so that work is lost.
@@ -418,25 +425,15 @@ class LearnerSession:
         self._boundary()
         said = self._say_finished(reason, [])
         reach("learner.finish_said")
-        sent, sent_s = -1, 0.0
-        while not self._may_go:
-            if (count := self.traffic["contributions"]) > sent:
-                sent, sent_s = count, self.now()
-            since_s = max(sent_s, *(one.stay_s for one in self.syncers))
-            deadline = since_s + self.config.timeouts.flush
-            if self.now() >= deadline:
-                warnings.warn(
-                    f"the syncer did not confirm the last contributions within timeouts.flush = "
-                    f"{self.config.timeouts.flush:g} s; what was not merged is lost.",
-                    stacklevel=2,
-                )
-                break
-            for one in self.syncers:
-                if one.is_released and not one.lacking:  # its run may end meanwhile
-                    one.comm.stop(self.config.timeouts.shutdown)
-            waits_for = next(one for one in self.syncers if not one.is_released)
-            self._wait_and_answer(waits_for, deadline)
-            said = self._say_finished(reason, said)
+        self._wait_for_release(reason, said, self.config.timeouts.flush)
+        if (unsent := os.environ.get(UNSENT)) and not withholds:
+            self._keep_until_released(Path(unsent), reason)
+        elif not self._may_go:
+            warnings.warn(
+                f"the syncer did not confirm the last contributions within timeouts.flush = "
+                f"{self.config.timeouts.flush:g} s; what was not merged is lost.",
+                stacklevel=2,
+            )
 
         if not withholds and all(one.has_final_weights for one in self.syncers):
             for one in self.syncers:
@@ -448,6 +445,55 @@ class LearnerSession:
             self.theta |= one.theta()
         if not any(one.lacking for one in self.syncers):
             self.theta = self._as_module_has(self.theta)
+
+    def _wait_for_release(
+        self,
+        reason: str,
+        said: list[JoinState],
+        patience_s: float,
+        on_upload: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Answer the syncers until they let this learner go, or nothing has left for so long."""
+        sent, sent_s = self.traffic["contributions"], self.now()
+        while not self._may_go:
+            if (count := self.traffic["contributions"]) > sent:
+                sent, sent_s = count, self.now()
+                on_upload()
+            deadline = max(sent_s, *(one.stay_s for one in self.syncers)) + patience_s
+            if self.now() >= deadline:
+                return
+            for one in self.syncers:
+                if one.is_released and not one.lacking:  # its run may end meanwhile
+                    one.comm.stop(self.config.timeouts.shutdown)
+            waits_for = next(one for one in self.syncers if not one.is_released)
+            self._wait_and_answer(waits_for, deadline)
+            said = self._say_finished(reason, said)
+
+    def _keep_until_released(self, file: Path, reason: str) -> None:
+        """Save the work that is not confirmed, and wait on. The file stays only if that is in vain.
+
+        Raises:
+            OutageError: the work can be neither handed in nor saved.
+        """
+
+        def unconfirmed() -> dict[Attachment, Welcome]:
+            return {one: its for one, its in self._welcomes.items() if not one.is_released}
+
+        def discard() -> None:
+            file.unlink(missing_ok=True)
+
+        if not unconfirmed():
+            return
+        if not self._may_go:
+            queue_s = self.config.timeouts.queue_s
+            log.warning("its last work waits up to %g s for the syncer to return", queue_s)
+            with contextlib.suppress(OutageError):  # the syncer may yet come
+                save_unsent(file, unconfirmed(), reason)
+            self._wait_for_release(reason, [], queue_s, on_upload=discard)
+        if not unconfirmed():
+            discard()
+        elif not file.exists():
+            save_unsent(file, unconfirmed(), reason)
 
     def wait_for_theta(self) -> dict[str, Tensor]:
         """Return the global weights, of which the release has said that some are lacking.
@@ -572,6 +618,7 @@ class LearnerSession:
 
     def _welcomed(self, syncer: Attachment, welcome: Welcome, config: SyncerConfig) -> None:
         syncer.welcomed(welcome, config)
+        self._welcomes[syncer] = welcome
         if syncer is self._first and self._inner is not None:
             self._inner.welcomed(welcome)
         if welcome.send_initial:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -13,10 +15,15 @@ from msgspec import Meta
 
 from dd_lightning.files import write_atomically
 from dd_lightning.records.data_account import ACCOUNT, Account
+from dd_lightning.yaml_files import read_stored
 
 REPORT = "report"  # `Query.what`
 STATES = "site-*.json"  # a rank's newest report, without accounts and warnings
 MOST_CHARACTERS, MOST_WARNINGS, MOST_FILES = 1000, 32, 8192  # the last two: of one site
+STALE = (
+    "its file is stale, because the run was resumed with another trainer.max_steps or other "
+    "arguments of its script. Copy the file from sites/ in the run's folder to the site again"
+)
 Line = Annotated[str, Meta(max_length=MOST_CHARACTERS)]
 AccountFile = Annotated[str, Meta(pattern=rf"^{ACCOUNT}[\w-]{{0,64}}\.json\Z")]
 
@@ -31,6 +38,15 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     reason: Line = ""  # of a failure
     accounts: dict[AccountFile, dict[str, Any]] = {}
     warnings: tuple[Line, ...] = ()
+    problem: Line = ""  # that lasts, such as a full disk; "" ends the one before
+    length: Line = ""  # as `length_of` was when its file was written
+
+
+def length_of(values: Mapping[str, Any]) -> str:
+    """Return a digest of the setting that tells a run's sites how long to train."""
+    task = values["task"]
+    length = task.get("arguments") if "script" in task else values["trainer"]["max_steps"]
+    return hashlib.sha256(msgspec.json.encode(length)).hexdigest()[:8]
 
 
 def kind_of(warning: str) -> str:
@@ -44,18 +60,28 @@ class SiteReports:
     Args:
         known: returns the run's warnings so far, so that a warning which a learner has already sent
             itself is not repeated.
+        set_problem: makes a text the run's problem under a key; "" ends that problem.
     """
 
     def __init__(
-        self, run: Path, warn: Callable[[str], None], known: Callable[[], Iterable[str]] = tuple
+        self,
+        run: Path,
+        warn: Callable[[str], None],
+        known: Callable[[], Iterable[str]] = tuple,
+        set_problem: Callable[[str, str], None] = lambda key, text: None,
     ) -> None:
-        self._run, self._warn, self._known = run, warn, known
+        self._run, self._warn, self._known, self._set_problem = run, warn, known, set_problem
         self._warned: dict[str, set[str]] = defaultdict(set)
         self._files: dict[str, set[str]] = defaultdict(set)
         self._listings: dict[str, tuple[str, list[tuple[int, int]]]] = {}
 
-    def take(self, site: str, body: Mapping[str, Any]) -> None:
-        """Store a site's report. Raises ValueError if it is malformed, and OSError."""
+    @cached_property
+    def _settings(self) -> dict[str, Any]:
+        config = self._run / "config.yaml"
+        return read_stored(config) if config.exists() else {}
+
+    def take(self, site: str, body: Mapping[str, Any]) -> dict[str, bool]:
+        """Store a site's report and return the answer. Raises ValueError and OSError."""
         if site in ("", "..") or Path(site).name != site:
             raise ValueError("a report needs the key of a site")
         report = msgspec.convert(body, SiteReport)
@@ -67,6 +93,10 @@ class SiteReports:
         for text in report.warnings:
             if text not in remarks:
                 self._warn_once(site, text)
+        if is_stale := self._is_stale(site, report):  # so the run waits for it to join again
+            report = msgspec.structs.replace(report, exit_code=None)
+        for key, text in (("file", STALE * is_stale), (report.rank, report.problem)):
+            self._set_problem(f"site {site} {key}", text and f"site {site}: {_printable(text)}")
         folder = self._run / "learners" / site
         folder.mkdir(parents=True, exist_ok=True)
         for name, account in accounts.items():
@@ -75,6 +105,12 @@ class SiteReports:
         reason = _printable(report.reason)
         state = msgspec.structs.replace(report, accounts={}, warnings=(), reason=reason)
         write_atomically(folder / STATES.replace("*", str(report.rank)), msgspec.json.encode(state))
+        return {"is_stale": is_stale}
+
+    def _is_stale(self, site: str, report: SiteReport) -> bool:
+        if not (report.length and self._settings) or report.length == length_of(self._settings):
+            return False
+        return not self._settings["launcher"]["sites"].get(site, {}).get("ssh")  # it gets its file
 
     def _warn_once(self, site: str, text: str) -> None:
         said = self._warned[site]

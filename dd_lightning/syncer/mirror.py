@@ -1,7 +1,8 @@
 """A copy of the syncer's folder in any fsspec store, from which a run resumes on an empty machine.
 
     files/DIGEST-NAME    checkpoints, cuts, the tape in parts and its summary; never changed
-    copies/START-N.json  lists the files of one whole copy, and is written after them
+    copies/START-N.json  lists the files of one whole copy, and is written after them; of a launched
+                         run it also holds the settings and keys, encrypted (`mirror_seal.py`)
     starts/START.json    a start of the syncer, with the run's settings; it claims the mirror
 
 Only what a copy lists is ever read, and each file is checked against its digest. So an upload that
@@ -27,11 +28,12 @@ import xxhash
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.files import replacing
-from dd_lightning.records import TAPE, tape_parts
+from dd_lightning.records import EVALUATIONS, TAPE, tape_parts
 from dd_lightning.records.running_summary import STATE
 from dd_lightning.syncer.checkpoints import LAST_CUT, complete_cuts, cut_file, read_config
 from dd_lightning.syncer.folder import Started
 from dd_lightning.syncer.history import UNDONE, CheckpointInfo, read_history, thinned
+from dd_lightning.syncer.mirror_seal import seal
 from dd_lightning.syncer.mirror_store import Store, blocks_of
 
 log = logging.getLogger(__name__)
@@ -43,7 +45,7 @@ LEAST_COPIES = 2
 # a store is not trusted with where its files go
 _PATH = re.compile(
     rf"tape\.jsonl|{re.escape(COMPRESSED)}{tape_parts.PART_NAME}|{re.escape(STATE)}"
-    r"|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))"
+    rf"|{re.escape(EVALUATIONS)}|syncer/(step-\d+-\d+\.ckpt|last_cut|cuts/c\d+\.(ckpt|json))"
 )
 _NAMES = {
     FILES: r"[0-9a-f]{32}-[\w.-]+",
@@ -72,6 +74,7 @@ class Copy(msgspec.Struct, frozen=True):
     config: dict[str, Any]  # the checkpoint's
     files: dict[str, list[str]]  # by path in the run's folder: its parts in `files/`
     history: tuple[CheckpointInfo, ...] = ()  # the checkpoints among them
+    sealed: str = ""  # a launcher's settings and keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +147,12 @@ class Mirror:
             own = (start for start in starts if not copies or start.run_id == copies[0].run_id)
             return Contents(next(own, None), copies)
 
+    def count_syncers(self) -> int:
+        """Return how many syncers have subfolders in the mirror, or 1. Raises MirrorError."""
+        with self._errors():
+            found = (re.fullmatch(r"shard-\d+-of-(\d{1,4})", one) for one in self._store.names(""))
+            return max((int(one[1]) for one in found if one), default=1)
+
     def has_ended(self, copy: Copy) -> bool:
         """Return whether the copy's run has finished or was stopped. Raises MirrorError."""
         with self._errors(), contextlib.suppress(_Damaged, IndexError, msgspec.DecodeError):
@@ -182,7 +191,8 @@ class Mirror:
             history = tuple(thinned(whole, keep, older))
             kept = {f"syncer/{one.file}" for one in (local[0], *history)}
             files = {path: files[path] for path in files if path in kept or "/step-" not in path}
-            copy = Copy(started.run_id, f"syncer/{local[0].file}", config, files, history)
+            sealed = seal(run_dir) or "".join(one.sealed for one in before[:1])
+            copy = Copy(started.run_id, f"syncer/{local[0].file}", config, files, history, sealed)
             self._claim(started)
             self._number += 1
             name = f"{started.began_ms:015d}-{self._number:09d}.json"
@@ -253,7 +263,8 @@ class Mirror:
                     if parts[-1] not in there:
                         self._store.upload(FILES, parts[-1], file, begin, end)
 
-        for path in [*map(folder.joinpath, new), *filter(Path.exists, [*others, run_dir / STATE])]:
+        others += [run_dir / STATE, run_dir / EVALUATIONS]
+        for path in [*map(folder.joinpath, new), *filter(Path.exists, others)]:
             upload(path)
         # the tape comes last, so that it is behind neither the checkpoint nor its summary
         with open(run_dir / TAPE, "rb") as tape:
@@ -295,7 +306,8 @@ class Mirror:
                 return
             newest = contents.copies[0]
             self._fetch_tape(newest, run_dir)
-            for path in (STATE, f"syncer/{LAST_CUT}", *[*_compressed(newest.files).values()][-1:]):
+            last_part = [*_compressed(newest.files).values()][-1:]
+            for path in (STATE, EVALUATIONS, f"syncer/{LAST_CUT}", *last_part):
                 with contextlib.suppress(KeyError, _Damaged):  # a run resumes without these
                     self._fetch_file(newest, path, run_dir)
             candidates = {copy.checkpoint: copy for copy in contents.copies}

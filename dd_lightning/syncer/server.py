@@ -54,6 +54,7 @@ from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.syncer.checkpoints import Saved, cut_file, cut_of, note_last_cut, write_manifest
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError
+from dd_lightning.syncer.mirror_seal import sealed_at
 from dd_lightning.syncer.module import Merged, RoundStream
 from dd_lightning.syncer.rollback import LiveRollback, Order, plan
 from dd_lightning.syncer.runtime import SyncerRuntime
@@ -169,6 +170,7 @@ class SyncerServer:
         self._outgoing = SendQueue(channel)
         self._clock, self._folder = clock, folder
         self._status = StatusFile(folder / "status.json", feed.warn, runtime.disk)
+        self._sealed_at = sealed_at(folder.parent) if core.run.start.has_mirror else []
         self._odd = UnknownPeers(feed)
         self._board = StatusReport(
             core.status,
@@ -187,6 +189,9 @@ class SyncerServer:
                 folder.parent,
                 lambda text: core.run.warn_once(text, text),
                 lambda: core.run.warned.values(),
+                lambda key, text: (
+                    core.run.report_problem(key, text) if text else core.run.end_problem(key)
+                ),
             ),
             self._roll_back,
         )
@@ -311,6 +316,9 @@ class SyncerServer:
             self._session_ended(event.session, now, event.begun, event.revoked)
         else:
             self._odd.saw(event.peer, event.reason, now)
+            if "allow-list" in event.reason:  # a learner with a wrong key, and no port scan
+                host = event.peer.rpartition(":")[0] or event.peer
+                self._board.refused(f"a connection from {host}", event.reason, now)
         self._carry_out(now)
 
     def _session_ended(
@@ -566,6 +574,7 @@ class SyncerServer:
             log.info("%s", fields["text"])
         elif event == "refused":
             log.warning("learner %(learner)r is refused (%(count)d times): %(reason)s", fields)
+            self._board.refused(f"learner {fields['learner']}", fields["reason"], now)
         self._feed.write(event, now, fields)
 
     def _write_status(self, now: float) -> None:
@@ -573,6 +582,9 @@ class SyncerServer:
         status = self._board.status(now) | ended
         self.watch(status)
         self._status.write(status, now)
+        if self._sealed_at and (at := sealed_at(self._folder.parent)) not in ([], self._sealed_at):
+            self._sealed_at = at  # a site was added or a key revoked: a takeover must know
+            self._core.checkpoints.request_copy()
 
 
 def _is_last(job: WriteCheckpoint) -> bool:

@@ -13,6 +13,12 @@ from dd_lightning.syncer import Started, parse, read_started
 from dd_lightning.syncer import mirror as module
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirror, MirrorError, Replaced, within
+from dd_lightning.syncer.mirror_seal import (
+    RECOVERY_KEY,
+    make_recovery_key,
+    read_recovery_key,
+    unseal,
+)
 from dd_lightning.syncer.mirror_store import Store
 from dd_lightning.theta import STATE_KEY
 
@@ -245,3 +251,19 @@ def test_a_run_has_ended_until_it_is_continued(site, status) -> None:
     assert site.mirror.has_ended(site.mirror.contents().copies[0]) == (status != "failed")
     site.write(2)
     assert not site.mirror.has_ended(site.mirror.contents().copies[0])
+
+
+def test_settings_and_keys_are_there_only_encrypted(site) -> None:
+    make_recovery_key(site.run)
+    files = {"config.yaml": b"token: hunter2-hunter2", "keys/syncer.key": b"secret: sesame-sesame"}
+    for name, data in files.items():
+        (site.run / name).write_bytes(data)
+    key = read_recovery_key(site.run / RECOVERY_KEY)
+    site.write(1)
+    (site.run / RECOVERY_KEY).unlink()  # it was moved to a safe place
+    site.write(2)
+    stored = b"".join(file.read_bytes() for file in site.store.rglob("*") if file.is_file())
+    assert not any(secret in stored for secret in (b"hunter2", b"sesame", key))
+    sealed = Mirror(site.url).contents().copies[0].sealed
+    assert unseal(sealed, key) == files
+    assert unseal(sealed[:60] + sealed[60:][::-1], key) is None

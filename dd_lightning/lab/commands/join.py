@@ -1,7 +1,8 @@
 """Run one site's learner, and restart it when it crashes.
 
 FILE is the site's own, which `dd-lightning launch launcher=sites` or `run --sites` has written. It
-names the code to run, so take it only from somebody you trust.
+names the code to run, so take it only from somebody you trust. A site that runs follows its file:
+if the run has moved, copy the new file over the old one, or give it to another `join`.
 
 Example:
   dd-lightning join tokyo.site
@@ -12,24 +13,23 @@ Example:
 from __future__ import annotations
 
 import argparse
+import functools
 import os
 from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.commands import OneLineParser
-from dd_lightning.errors import report_error
+from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.files import local_path
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.launch.site_settings import parse_entry
-from dd_lightning.lab.launch.syncers import make_folders
 from dd_lightning.lab.sites import background
 from dd_lightning.lab.sites.runner import SiteRunner, rank_in_job
-from dd_lightning.lab.sites.site_file import SiteFile
+from dd_lightning.lab.sites.site_file import SiteFile, write_addresses
 from dd_lightning.masking import mask_output
-from dd_lightning.syncer.parts import syncer_folders
-from dd_lightning.transport import Ports
 from dd_lightning.transport.keys import make_private_folder
 
 
@@ -38,28 +38,34 @@ def main(argv: list[str]) -> int:
     given = _parser().parse_intermixed_args(argv)
     if given.wait is not None and not given.wait >= 0:
         raise refuse("--wait", given.wait, "seconds >= 0")
-    file = SiteFile.read(local_path("FILE", given.file))
-    if os.environ.get("DD_PROXY") and file.proxy != "":  # jobs of Slurm and Ray get it by the file
-        file = msgspec.structs.replace(file, proxy=os.environ["DD_PROXY"])
-    file = file.overridden(parse_entry(given.settings))
-    mask_output(msgspec.to_builtins(file))
     parent = local_path("--folder", given.folder).expanduser().absolute()
+    read = functools.partial(_read, given, parent, os.environ.get("DD_PROXY"))
+    file = read()
     folder = parent / file.stem
     try:
         make_private_folder(folder)
     except OSError as error:
         fix = f"{error.strerror}."
         raise refuse(f"site {file.name}: --folder", str(parent), "a writable one", fix) from error
-    if given.tunnel is not None:  # a learner that is given a folder reads the port at every dial
-        (folder / "syncer").mkdir(exist_ok=True)
-        make_folders(folder, file.settings.get("syncers", 1))
-        for index, own in enumerate(syncer_folders(folder)):
-            Ports(f"tcp://127.0.0.1:{given.tunnel + index}").write(own)
-        file = msgspec.structs.replace(file, address=str(folder), proxy="")
+    if given.tunnel is not None:
+        ports = range(given.tunnel, given.tunnel + file.settings.get("syncers", 1))
+        write_addresses(folder, [f"tcp://127.0.0.1:{port}" for port in ports])
     wait_s = file.settings["timeouts"]["connect"] if given.wait is None else given.wait
     with Interrupt() as interrupt:
-        runner = SiteRunner(file, parent, wait_s, interrupt)
+        runner = SiteRunner(file, parent, wait_s, interrupt, read)
         return _exit_code(runner, lambda: _carry_out(given, runner, interrupt))
+
+
+def _read(given: argparse.Namespace, parent: Path, proxy: str | None) -> SiteFile:
+    """Return the site's file with the settings of the command line and the environment."""
+    file = SiteFile.read(local_path("FILE", given.file))
+    if proxy and file.proxy != "":  # jobs of Slurm and Ray get it by the file
+        file = msgspec.structs.replace(file, proxy=proxy)
+    file = file.overridden(parse_entry(given.settings))
+    mask_output(msgspec.to_builtins(file))
+    if given.tunnel is None:
+        return file
+    return msgspec.structs.replace(file, address=str(parent / file.stem), proxy="")
 
 
 def _carry_out(given: argparse.Namespace, runner: SiteRunner, interrupt: Interrupt) -> int:
@@ -70,6 +76,10 @@ def _carry_out(given: argparse.Namespace, runner: SiteRunner, interrupt: Interru
     if given.once or rank_in_job() is not None:
         runner.unpack()
         return runner.check() if given.check else runner.run(once=True)
+    if background.is_running(runner.folder) and not (given.check or runner.is_unpacked):
+        runner.unpack()
+        runner.say(f"the `join` that runs in {runner.folder} takes this file")
+        return ExitCode.FINISHED
     with background.only_join(runner.folder):
         runner.unpack()
         code = _exit_code(runner, runner.check if given.check else lambda: runner.run(once=False))

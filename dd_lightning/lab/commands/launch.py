@@ -59,6 +59,7 @@ from dd_lightning.lab.launch.refusals import check_flags, check_headers, one_lin
 from dd_lightning.lab.launch.settings import with_order
 from dd_lightning.lab.launch.site_settings import SITES, with_sites
 from dd_lightning.lab.launch.syncers import make_folders
+from dd_lightning.lab.launch.takeover import provide_key, take_over
 from dd_lightning.lab.launch.view import (
     SHOWS_DETAILS,
     View,
@@ -301,7 +302,10 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
     """Checked; those of the run in `folder` where that is continued."""
     overrides = HydraConfig.get().overrides.task
     given, changes = values, changes_in(overrides, values)
+    mirror, key = (values["launcher"].get(name) for name in ("mirror", "recovery_key"))
     if (resume := values["launcher"].get("resume")) is not None:
+        if mirror is not None and not sweep.holds_run(folder):
+            take_over(folder, str(mirror), key, print)
         values = read_run(folder, resume, changes)
         mask_output(values)
         for sentence in without_effect(overrides, given, values):
@@ -321,6 +325,9 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
         if settings.cut is None and (sentence := resume_from_one_step(folder)):
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
         store_changes(settings, folder, changes)
+    if settings.launcher.mirror is not None and settings.experiment.mode != "simulate":
+        for line in provide_key(folder, settings.launcher.mirror, key):
+            print(line, flush=True)
     if not is_data_parallel(values):
         for sentence in settings.syncer.cautions():
             print(f"warning: {sentence}", file=sys.stderr, flush=True)

@@ -23,6 +23,7 @@ OPEN_KEYS = (
     *(f"launcher.{key}" for key in ("syncer", "learner", "sites.", "parameters")),
     *(f"{GROUP}.", f"{GROUP}="),
 )
+OF_SITES = ("launcher.address=", "launcher.ssh_command=")  # a resume need not say launcher=sites
 
 
 def with_open_keys(words: Iterable[str]) -> list[str]:
@@ -30,13 +31,14 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
 
     A setting of the syncer may also have its bare name, as the syncer's warnings print it.
     """
-    found = []
+    words, found = list(words), []
+    open_keys = OPEN_KEYS + OF_SITES * any(word.startswith("launcher.resume=") for word in words)
     for word in words:
         key, equals, value = word.partition("=")
         if equals and key in SyncerConfig.__struct_fields__ and key not in SHARED:
             key = f"{GROUP}.{key}"
         word = f"{stored_key(key)}{equals}{value}"
-        found.append(f"++{word}" if word.startswith(OPEN_KEYS) else word)
+        found.append(f"++{word}" if word.startswith(open_keys) else word)
     return found
 
 

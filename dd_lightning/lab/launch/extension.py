@@ -8,6 +8,7 @@ own `config.yaml`, whatever today's defaults are.
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,8 @@ CHANGEABLE = (  # beside the syncer's settings; each with the keys below it
     "task.arguments",  # a script decides itself how long it trains
     "evaluate",
     *(f"launcher.{key}" for key in ("mirror", "metrics", "max_restarts", "restart_after_s")),
-    *(f"launcher.{key}" for key in ("syncer", "parameters", "wait")),
+    *(f"launcher.{key}" for key in ("syncer", "parameters", "wait", "recovery_key")),
+    *(f"launcher.{key}" for key in ("listen", "address", "ssh_command")),  # on another machine
 )
 KEPT = (  # the syncer's settings on which the learners, their data or the checkpoints depend
     *("learners", "seed", "syncer.run_id", "algorithm.outer._target_"),
@@ -57,6 +59,8 @@ def is_changeable(key: str) -> bool:
     """Return whether a resumed run takes a new value of this setting."""
     if key in WHOLE_GROUPS or _is_among(key, KEPT):
         return False
+    if re.fullmatch(r"launcher\.sites\..+\.address", key):
+        return True
     return syncer_key(key) is not None or _is_among(key, CHANGEABLE)
 
 

@@ -294,7 +294,8 @@ class Checkpoints(ModelCheckpoint):
     """Lightning's own, which also writes when the process is told to end, and spends at most a
     tenth of the time on writing: checkpoints of large models follow later than asked for.
 
-    It does not write at other exceptions: a half-done step is no state to continue from.
+    It does not write at other exceptions: a half-done step is no state to continue from. A full
+    disk costs the checkpoint, and not the training.
 
     Args:
         interval_s: gives the seconds between checkpoints for the model's number of parameters.
@@ -305,6 +306,7 @@ class Checkpoints(ModelCheckpoint):
     def __init__(self, interval_s: Callable[[int], float] | None = None, **options: Any) -> None:
         super().__init__(**options, save_on_exception=True)
         self._interval_s = interval_s
+        self._is_refused = False  # the last checkpoint, by the disk
         self._state_key = super().state_key
 
     @property
@@ -331,6 +333,31 @@ class Checkpoints(ModelCheckpoint):
     ) -> None:
         if isinstance(exception, SIGTERMException):
             super().on_exception(trainer, pl_module, exception)
+
+    def _save_checkpoint(self, trainer: pl.Trainer, filepath: str) -> None:
+        strategy, refusal = trainer.strategy, ""
+        try:
+            super()._save_checkpoint(trainer, filepath)
+        except (OSError, RuntimeError) as error:  # torch hides the first behind the second
+            cause = error if isinstance(error, OSError) else error.__context__
+            if not (isinstance(cause, OSError) and trainer.is_global_zero):
+                raise
+            refusal = cause.strerror or str(cause)
+            strategy._joined._warn(  # type: ignore[attr-defined] (ours)
+                f"its disk takes no checkpoint ({refusal}), so it trains on without new ones"
+            )
+            strategy.barrier("Trainer.save_checkpoint")  # where the other ranks wait
+        self._is_refused = bool(strategy.broadcast(refusal))
+
+    def _save_last_checkpoint(self, *arguments: Any) -> None:
+        if not self._is_refused:
+            super()._save_last_checkpoint(*arguments)
+
+    def _remove_checkpoint(self, trainer: pl.Trainer, filepath: str) -> None:
+        if self._is_refused:
+            self.best_model_path = filepath  # it stays until a newer one is written
+        else:
+            super()._remove_checkpoint(trainer, filepath)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ RANK = re.compile(r"^\[rank\d+\]: ?")  # torch.distributed puts it before each l
 # what torchrun, srun and our batch scripts write after the process that they started has failed
 AFTERWORD = re.compile(r"srun: |slurmstepd|\d\d:\d\d:\d\d ended with |\S+\.ChildFailedError")
 PROGRESS = re.compile(r" (?:INFO|WARNING) (data: .*)")  # logged by the tasks' data modules
+DISK_FULL = re.compile("No space left on device|Disk quota exceeded")
 SILENCE_S = 30.0
 
 
@@ -41,7 +42,10 @@ def failure_reason(log: Path, start: int = 0) -> str:
             last = line
             if in_traceback:
                 exception, in_traceback = line, False
-    return mask_text(exception or last)[:MOST_REASON]
+    reason = exception or last
+    if (full := DISK_FULL.search(text)) and exception and full[0] not in reason:
+        reason = f"{full[0]}, then {reason}"  # torch reports a failed write in words of its own
+    return mask_text(reason)[:MOST_REASON]
 
 
 class DataProgress:

@@ -73,6 +73,11 @@ SETTING = "launcher.resume"
 CHECKPOINTS = "checkpoints"
 
 
+def holds_run(folder: Path) -> bool:
+    """Return whether a launch has begun a run in the folder."""
+    return (folder / CONFIG).is_file() and (folder / TAPE).is_file()
+
+
 def read_run(folder: Path, resume: str, changes: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """The resolved configuration of the run in `folder`, to continue it.
 
@@ -84,10 +89,11 @@ def read_run(folder: Path, resume: str, changes: Mapping[str, Any] | None = None
         ValueError: no run there, one that has finished, or one without that cut.
     """
     where = f"{SETTING} is {resume!r} and hydra.run.dir {str(folder)!r}"
-    if not (folder / CONFIG).is_file() or not (folder / TAPE).is_file():
+    if not holds_run(folder):
         raise SettingError(
             f"{where}, which holds no run; allowed: the folder of a run (the one with {TAPE} in "
-            f"it). Leave {SETTING} out to start a new one."
+            f"it). Leave {SETTING} out to start a new one. If the folder is lost, add the run's "
+            "launcher.mirror=URL and launcher.recovery_key=FILE."
         )
     stored: dict[str, Any] = read_stored(folder / CONFIG)
     values = with_changes(stored, changes or {}, may_shorten=(folder / "syncer" / UNDONE).is_dir())
@@ -295,8 +301,9 @@ def as_job(values: Mapping[str, Any], overrides: Iterable[str]) -> dict[str, Any
     name = " ".join(map(labelled, titles(given), map(typed_value, mask(given).values())))
     found = dict(values)
     for logger, own in (values["logger"] or {}).items():
-        if name and logger in ("aim", "wandb") and not (own or {}).get("name"):
-            found = merged(found, {"logger": {logger: {"name": name}}})
+        key = "run_name" if "run_name" in (own or {}) else "name"
+        if name and (logger in ("aim", "wandb") or key == "run_name") and not (own or {}).get(key):
+            found = merged(found, {"logger": {logger: {key: name}}})
     if values["mode"] == "simulate" and values["evaluate"].get("points", 0) is None:
         found = merged(found, {"evaluate": {"points": CURVE_POINTS}})
     return found

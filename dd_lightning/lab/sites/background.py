@@ -65,8 +65,8 @@ def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
     first. The caller should then attach again.
     """
     folder, started = runner.folder, None
+    runner.unpack()  # a `join` that runs already takes the new file
     if not is_running(folder):
-        runner.unpack()
         (folder / LOCK).write_text("")
         with open(folder / LOG, "ab") as log:
             started = subprocess.Popen(

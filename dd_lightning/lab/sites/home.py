@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import shutil
+import signal
 import time
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -22,7 +23,10 @@ from dd_lightning.lab.launch.starter import CONFIG, KEYS
 from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
+from dd_lightning.records import TAPE
 from dd_lightning.records.site_reports import STATES, final_report
+from dd_lightning.records.tape import read_recent
+from dd_lightning.scheduler import is_started_again
 from dd_lightning.transport import add_keys
 from dd_lightning.yaml_files import read_stored
 
@@ -91,8 +95,14 @@ class HomeHost(HeadHost):
         return False
 
     def end(self) -> list[str]:
-        """End the syncer, then the SSH sites. Return a sentence for each site that has failed."""
+        """End the syncers. Return a sentence for each site that has failed.
+
+        The sites end too only if the run is over, or is stopped on purpose. Else they train on.
+        """
         started = [site for site in self._remote.values() if site.action == ATTACH]
+        is_over = self._is_over()
+        for syncer in () if is_over else self.processes.syncers():
+            syncer.ends_by = signal.SIGTERM
         try:
             problems = super().end()
             for site in started:
@@ -101,7 +111,9 @@ class HomeHost(HeadHost):
                 is_said = name in self._remote and not started  # by `start`
                 if code not in IN_ORDER and not is_said:
                     problems.append(f"site {name} has failed: {reason}")
-            running = [site for site in started if site.exit_code is None]
+            if not is_over and len(self._ends()) < len(self._names):
+                self._say("the sites train on, and return when the run is resumed")
+            running = [site for site in started if site.exit_code is None and is_over]
             for site in running:
                 site.begin(STOP)
             _wait(running, STOP_S)
@@ -112,6 +124,16 @@ class HomeHost(HeadHost):
             for site in self._remote.values():
                 site.close()
         return problems
+
+    def _is_over(self) -> bool:
+        """Return whether the operator has stopped the run, or the syncer has ended it in order."""
+        if self.interrupt.signal == signal.SIGINT:
+            return True
+        if self.interrupt.signal == signal.SIGTERM and not is_started_again(default=True):
+            return True
+        rows = read_recent(self._folder / TAPE) if (self._folder / TAPE).exists() else ()
+        marks = [row.get("status") for row in rows if row["event"] in ("syncer_start", "run_end")]
+        return bool(self._names) and marks[-1:] in (["finished"], ["interrupted"])
 
     def _attend(self, seconds: float) -> None:
         """Poll the SSH connections, invite sites that were added, and then sleep."""

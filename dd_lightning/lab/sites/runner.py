@@ -1,7 +1,7 @@
 """Runs a site's learner: as a child that is restarted, or as a job of the site's Slurm or Ray.
 
 The site's folder is laid out as a run's: `config.yaml`, and `learners/NAME` with checkpoints, data
-accounts and log.
+accounts and log. The learner finds the syncer's address there too, so that it can change.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ import contextlib
 import json
 import os
 import re
+import shlex
+import shutil
 import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 
@@ -29,23 +31,25 @@ from dd_lightning.lab.launch.learner_command import learner_command, learner_ide
 from dd_lightning.lab.launch.logs import NewLines, failure_reason
 from dd_lightning.lab.launch.processes import Child, Interrupt, wait_while_busy
 from dd_lightning.lab.launch.restarts import CRASH_LOOP, FINAL, QUICK_CRASH_S, RESTART, Restarts
-from dd_lightning.lab.launch.settings import NO_NETWORK, Settings, run_shape
+from dd_lightning.lab.launch.settings import NO_NETWORK, Experiment, Settings, run_shape
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.supervision import learner_role
 from dd_lightning.lab.network import WanProfile
-from dd_lightning.lab.sites.site_file import SUFFIX, SiteFile, write_private
+from dd_lightning.lab.sites.site_file import SUFFIX, SiteFile, write_addresses, write_private
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.protocol.messages import RUN_STOPPED
-from dd_lightning.records.overview import TimeLeft, site_line
-from dd_lightning.records.site_reports import SiteReport
-from dd_lightning.scheduler import is_started_again
+from dd_lightning.records.overview import TimeLeft, share_done, site_line
+from dd_lightning.records.site_reports import STALE, SiteReport
+from dd_lightning.scheduler import UNSENT, is_started_again
 from dd_lightning.transport import load_dial_keys
 
 COMMAND = (sys.executable, "-m", "dd_lightning.cli")
+HAND_IN = (sys.executable, "-m", "dd_lightning.learner.unsent")
+FULL_BYTES = 1 << 20  # a disk with less room counts as full
 STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave
 WARNING = re.compile(r"^[\d :,-]+ WARNING (.*)", re.MULTILINE)
-POLL_S = 0.1
+POLL_S, FOLLOW_S = 0.1, 1.0
 REPORT_EVERY_S, OTHER_RANKS_EVERY_S = 15.0, 300.0
 LAST_REPORT_S = 20.0
 LEAVE_S = 600.0  # that a learner's last checkpoint may go without progress
@@ -61,27 +65,51 @@ def rank_in_job() -> tuple[int, int] | None:
     return None
 
 
+def _print(text: str) -> None:
+    with contextlib.suppress(OSError):  # a full disk or a closed pipe does not end the training
+        print(text, end="", flush=True)
+
+
 class SiteRunner:
     """One site on this machine. Its methods raise SettingError and OutageError.
 
     Args:
         parent: the folder in which the site's folder is made.
         wait_s: how long to keep trying to reach the syncer before the first start.
+        read_again: reads the file that `join` was given, as it is now.
     """
 
-    def __init__(self, file: SiteFile, parent: Path, wait_s: float, interrupt: Interrupt) -> None:
+    def __init__(
+        self,
+        file: SiteFile,
+        parent: Path,
+        wait_s: float,
+        interrupt: Interrupt,
+        read_again: Callable[[], SiteFile],
+    ) -> None:
         self.file, self.folder = file, parent.absolute() / file.stem
-        self._wait_s, self._interrupt = wait_s, interrupt
-        self._experiment = file.experiment
+        self._wait_s, self._interrupt, self._read_again = wait_s, interrupt, read_again
         self._copy = self.folder / f"{file.name}{SUFFIX}"
         self._own = self.folder / "learners" / file.name
+        self._unsent = self._own / "unsent.pt"
         self._rank, self._ranks = rank_in_job() or (0, 1)
         self._is_run_stopped = False  # at home, as the learner has logged
+
+    @property
+    def _experiment(self) -> Experiment:
+        return self.file.experiment
+
+    @property
+    def is_unpacked(self) -> bool:
+        """Whether the site's folder has this very file."""
+        return self._copy.exists() and SiteFile.read(self._copy) == self.file
 
     def unpack(self) -> None:
         """Write the files that the site's processes read, and apply the site's proxy setting."""
         self.file.write(self._copy)
         write_private(self.folder / CONFIG, self.file.settings)
+        if self._rank == 0 and "://" in self.file.address:  # a tunnel's are there already
+            write_addresses(self.folder, self.file.address.split(","))
         if self.file.proxy is not None:
             os.environ["DD_PROXY"] = self.file.proxy
 
@@ -92,11 +120,12 @@ class SiteRunner:
 
     def say(self, text: str) -> None:
         """Print a line with the site's name."""
-        print(f"site {self.file.name}: {text}", flush=True)
+        _print(f"site {self.file.name}: {text}\n")
 
     def check(self) -> int:
         """Check the connection to the syncer, the device and the data, and print the result."""
         self._uplink.report(self._wait_s, gives_up=self.is_told_to_end)
+        self._refuse_stale_file()
         self._uplink.check_other_syncers()
         command = [sys.executable, "-m", "dd_lightning.lab.sites.check", str(self.folder / CONFIG)]
         child = Child("the check", command, self.folder / "check.log", self._environment())
@@ -115,8 +144,24 @@ class SiteRunner:
     def run(self, once: bool) -> int:
         """Train to the end and return the exit code.
 
-        With `once`, restarts are left to a scheduler.
+        With `once`, restarts are left to a scheduler. Saved work is handed in first.
         """
+        join = shlex.join(
+            ["dd-lightning", "join", str(self._copy), f"--folder={self.folder.parent}"]
+        )
+        advice = f"Its last work is saved. Once the run is resumed, hand it in with: {join}"
+        try:
+            with self._following():
+                code = self._run(once)
+        except OutageError as error:
+            if not self._unsent.exists():
+                raise
+            raise OutageError(f"{str(error).rstrip('.')}. {advice}") from error
+        if self._rank == 0 and self._unsent.exists():
+            self.say(f"is told to end. {advice}")
+        return code
+
+    def _run(self, once: bool) -> int:
         if self._rank == 0:
             reads = "" if self._experiment.is_script else f"; it reads {self.file.share}"
             self.say(f"joins {self.file.address} from {self.folder}{reads}")
@@ -144,13 +189,58 @@ class SiteRunner:
         if reason:
             raise (SettingError if code == ExitCode.WRONG_SETTING else OutageError)(reason)
         if code == ExitCode.FINISHED and self._rank == 0:
+            self._refuse_stale_file()
             self.say("has done its part. The model and the report are where the run was launched")
         return code
 
     @cached_property
     def _uplink(self) -> Uplink:
-        about = SiteReport(rank=self._rank, ranks=self._ranks, dataset=self.file.share.dataset)
-        return Uplink(self.file.address, load_dial_keys(self._copy), self._own, about)
+        return Uplink(lambda: self.file.address, load_dial_keys(self._copy), self._own, self._about)
+
+    def _about(self) -> SiteReport:
+        return SiteReport(
+            rank=self._rank,
+            ranks=self._ranks,
+            dataset=self.file.share.dataset,
+            problem=self._disk_problem(),
+            length=self.file.length,
+        )
+
+    def _disk_problem(self) -> str:
+        is_full = shutil.disk_usage(self.folder).free < FULL_BYTES
+        return f"its disk is full. Free space in {self.folder}" * is_full
+
+    def _refuse_stale_file(self) -> None:
+        if self._uplink.is_stale:
+            raise SettingError(f"{STALE}, and join with it.")
+
+    @contextlib.contextmanager
+    def _following(self) -> Iterator[None]:
+        """Take a new file that is copied over the given one, or that another `join` unpacks.
+
+        Its address holds at once, and its other settings from the learner's next start on.
+        """
+        done, given = threading.Event(), self.file
+
+        def follow() -> None:
+            nonlocal given
+            while not done.wait(FOLLOW_S):
+                with contextlib.suppress(SettingError, OSError):  # it is half copied, or gone
+                    self._take(SiteFile.read(self._copy))
+                    if (new := self._read_again()) != given and new.stem == given.stem:
+                        self._take(given := new)
+
+        threading.Thread(target=follow, name="site-file", daemon=True).start()
+        try:
+            yield
+        finally:
+            done.set()
+
+    def _take(self, file: SiteFile) -> None:
+        if file != self.file:
+            self.file = file
+            self.unpack()
+            self.say(f"has a new file, and dials {file.address}")
 
     def is_told_to_end(self) -> bool:
         """Return whether a signal or `join --stop` has come."""
@@ -173,15 +263,40 @@ class SiteRunner:
             decision = restarts.after_seconds(code, time.monotonic() - began_s)
             if decision.what != RESTART:
                 return ExitCode.FAILED, f"given up ({decision.why}): {reason}"
-            said = f"{reason or 'its learner was evicted'}; it is started again"
+            said = f"{reason or 'its learner has ended before the run'}; it is started again"
             self.say(said)
             self._uplink.warn(said)
             time.sleep(decision.pause_s)
             self._uplink.report(launcher.queue_s, gives_up=self.is_told_to_end)
 
     def _start(self) -> tuple[int, str]:
-        """Run the learner once. Return its exit code and, if it failed, the reason."""
-        command, environment = learner_command(self._experiment, self.folder / CONFIG)
+        """Run the learner once, or hand in its saved work. Return the exit code and any reason.
+
+        The code is `MOVED` if it has ended in order, and yet the run has more for it to train.
+        """
+        length, hands_in = self.file.length, self._unsent.exists()
+        if not hands_in:
+            self._refuse_stale_file()
+            code, reason = self._watch(*learner_command(self._experiment, self.folder / CONFIG))
+        elif self._rank == 0:
+            self.say("hands in its saved work")
+            code, reason = self._watch(HAND_IN, {})
+        else:
+            return ExitCode.FINISHED, ""
+        if code != ExitCode.FINISHED:
+            return code, reason
+        if self._rank == 0 and self._unsent.exists():
+            raise OutageError(
+                "no syncer has confirmed its last steps, so they are not in the model"
+            )
+        goes_on = self.file.length != length
+        if hands_in:
+            with contextlib.suppress(OutageError):  # the run has ended with that work
+                self._uplink.report()
+                goes_on |= (share_done(self._uplink.status) or 1) < 1
+        return (ExitCode.MOVED if goes_on else code), ""
+
+    def _watch(self, command: Sequence[str], environment: dict[str, str]) -> tuple[int, str]:
         log = self._own / (f"learner-{self._rank}.log" if self._rank else "learner.log")
         lines = NewLines(log)
         child = Child("its learner", command, log, self._environment() | environment)
@@ -201,7 +316,9 @@ class SiteRunner:
             return self.code_of_leaving(), ""
         if code is not None and code in (ExitCode.FINISHED, ExitCode.MOVED, ExitCode.INTERRUPTED):
             return code, ""
-        reason = ": ".join(filter(None, (child.description(), child.reason())))
+        reason = ": ".join(
+            filter(None, (child.description(), self._disk_problem(), child.reason()))
+        )
         return ExitCode.WRONG_SETTING if code == ExitCode.WRONG_SETTING else ExitCode.FAILED, reason
 
     @property
@@ -209,7 +326,7 @@ class SiteRunner:
         return rank_in_job() is not None and "TORCHELASTIC_RUN_ID" not in os.environ
 
     def _show(self, output: str) -> None:
-        print(output, end="", flush=True)
+        _print(output)
         self._is_run_stopped |= RUN_STOPPED in output
         for warning in WARNING.findall(output):
             self._uplink.warn(warning)
@@ -243,7 +360,8 @@ class SiteRunner:
             **os.environ,
             **({"DD_RANKS": "srun"} if self._is_under_srun else {}),
             "PYTHONUNBUFFERED": "1",
-            **learner_identity(self.file.address, self.file.name, self._copy),
+            **learner_identity(str(self.folder), self.file.name, self._copy),
+            UNSENT: str(self._unsent),
             "DD_CODEC": json.dumps(experiment.algorithm.get("codec")),
         }
 

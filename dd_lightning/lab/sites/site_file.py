@@ -6,7 +6,7 @@ import os
 import re
 import socket
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,9 @@ from dd_lightning.lab.launch.site_settings import (
     sites_of,
 )
 from dd_lightning.lab.launch.starter import KEYS
+from dd_lightning.lab.launch.syncers import make_folders
 from dd_lightning.protocol import read_struct
+from dd_lightning.records.site_reports import length_of
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address
 from dd_lightning.transport.addresses import EVERYWHERE, all_addresses
@@ -33,7 +35,7 @@ from dd_lightning.transport.keys import fingerprint, make_private_folder
 from dd_lightning.version import __version__
 from dd_lightning.yaml_files import read_yaml
 
-FORMAT = 1
+FORMAT = 2  # 1 had no `length`
 FOLDER, SUFFIX = "sites", ".site"
 HEAD = """\
 # SECRET: the key and settings of one site of a dd_lightning run. Copy it to that site alone, by a
@@ -53,6 +55,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
     syncer: str
     address: str  # of several syncers, with commas between them
     proxy: str | None = None  # DD_PROXY comes first, unless this is ""
+    length: str = ""  # `length_of` the run, by which the syncer knows a stale file
     settings: dict[str, Any]
 
     @classmethod
@@ -70,15 +73,15 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
             )
         read_site(values["name"], {})
         try:
-            if values["format"] != FORMAT or _release(values.get("version")) > _release(
-                __version__
-            ):
+            is_newer = _release(values.get("version")) > _release(__version__)
+            if is_newer or values["format"] not in (1, FORMAT):
                 raise SettingError(
                     f"the run has dd-lightning {values.get('version')}, this site {__version__}; "
                     "install the same version at both."
                 )
             load_dial_keys(path)
-            return read_struct(cls, values)
+            file = read_struct(cls, values)
+            return msgspec.structs.replace(file, length=file.length or length_of(file.settings))
         except ValueError as error:
             raise SettingError(f"site {values['name']}: {error}") from error
 
@@ -151,7 +154,7 @@ def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile
     mirror, and all loggers except CSV.
     """
     launcher, loggers = values["launcher"], values["logger"] or {}
-    at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics")
+    at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics", "recovery_key")
     own = {key: value for key, value in launcher.items() if key not in at_home}
     settings = {
         **values,
@@ -161,10 +164,19 @@ def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile
     }
     key = read_yaml(key_file(run / KEYS, LEARNER, name))
     address = launcher.get("address") or ",".join(map(_own_address, syncer_folders(run)))
-    file = SiteFile(**key, address=address, settings=settings).changed(sites_of(values)[name])
+    file = SiteFile(**key, address=address, length=length_of(values), settings=settings)
+    file = file.changed(sites_of(values)[name])
     make_private_folder(run / FOLDER)
     file.write(site_path(run, name))
     return file
+
+
+def write_addresses(folder: Path, addresses: Sequence[str]) -> None:
+    """Put the syncers' addresses into a site's folder, where its learner looks at every dial."""
+    (folder / "syncer").mkdir(exist_ok=True)
+    make_folders(folder, len(addresses))
+    for own, address in zip(syncer_folders(folder), addresses, strict=True):
+        Ports(address).write(own)
 
 
 def _own_address(folder: Path) -> str:

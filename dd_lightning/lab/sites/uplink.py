@@ -35,14 +35,21 @@ class Uplink:
     """Sends one rank's data accounts, warnings and exit code to the syncer.
 
     Args:
-        syncer: the syncer's address, in the form of `DD_SYNCER`.
+        syncer: returns the syncer's present address, in the form of `DD_SYNCER`.
         accounts: the folder into which the learner writes its data accounts.
-        about: a report with the fields that are the same in every report.
+        about: returns a report with the fields that describe the site.
     """
 
-    def __init__(self, syncer: str, keys: DialKeys, accounts: Path, about: SiteReport) -> None:
+    def __init__(
+        self,
+        syncer: Callable[[], str],
+        keys: DialKeys,
+        accounts: Path,
+        about: Callable[[], SiteReport],
+    ) -> None:
         self._syncer, self._keys, self._accounts, self._about = syncer, keys, accounts, about
         self.status: dict[str, Any] = {}  # of the run, at rank 0's last report
+        self.is_stale = False  # whether the syncer has said so of the site's file
         self._unsent: dict[str, str] = {}  # warnings, by kind
 
     def warn(self, text: str) -> None:
@@ -65,7 +72,7 @@ class Uplink:
         """
         warnings = dict(self._unsent)
         report = msgspec.structs.replace(
-            self._about,
+            self._about(),
             exit_code=exit_code,
             reason=mask_text(reason)[:MOST_CHARACTERS],
             accounts=self._own_accounts(),
@@ -87,14 +94,14 @@ class Uplink:
 
     def check_other_syncers(self) -> None:
         """Raise OutageError unless the syncers after the first, which get no reports, answer."""
-        for index, where in enumerate(each_syncer(self._syncer)[1:], 1):
+        for index, where in enumerate(each_syncer(self._syncer())[1:], 1):
             try:
                 lookup(str(locate(where)), ATTEMPT_S)
             except OSError as error:
                 raise OutageError(f"syncer {index} cannot be reached: {error}") from error
 
     def _send(self, report: SiteReport) -> None:
-        address = str(locate(each_syncer(self._syncer)[0]))
+        address = str(locate(each_syncer(self._syncer())[0]))
         found = lookup(address, ATTEMPT_S)
         if about_keys(self._keys, found.key_fingerprint, ""):
             raise SettingError(
@@ -104,7 +111,8 @@ class Uplink:
             )
         channel = OperatorChannel(found, connect_timeout_s=ATTEMPT_S, keys=self._keys)
         with contextlib.closing(channel):
-            channel.ask(REPORT, ATTEMPT_S, body=msgspec.to_builtins(report))
+            answer = channel.ask(REPORT, ATTEMPT_S, body=msgspec.to_builtins(report))
+            self.is_stale = answer.get("is_stale", False)
             if report.rank == 0 and report.exit_code is None:
                 with contextlib.suppress(OSError):  # the report has arrived, which is what counts
                     self.status = channel.ask("status", ATTEMPT_S)
@@ -114,7 +122,7 @@ class Uplink:
 
         If all ranks report, each sends only its own files, since the nodes may share no disk.
         """
-        accounts, about = {}, self._about
+        accounts, about = {}, self._about()
         for file in sorted(self._accounts.glob(f"{ACCOUNT}*.json")):
             rank = re.search(r"-rank(\d+)", file.name)
             if (int(rank[1]) if rank else 0) % about.ranks == about.rank:

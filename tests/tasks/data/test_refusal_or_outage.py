@@ -53,7 +53,7 @@ def test_a_password_that_the_proxy_refuses_is_sent_once(monkeypatch, tmp_path, s
         with pytest.raises(PermissionError):
             proxies.Tunnels(proxies.configured_proxy(), Address("127.0.0.1", 9), 4, 30)
         with pytest.raises(SettingError, match="USER:PASSWORD"):
-            Uplink(f"tcp://{address}", None, tmp_path, SiteReport()).report(30)
+            Uplink(lambda: f"tcp://{address}", None, tmp_path, SiteReport).report(30)
     assert len(seen) == 1
 
 
@@ -62,7 +62,7 @@ def test_a_busy_proxy_is_an_outage(monkeypatch, tmp_path):
         monkeypatch.setenv("DD_PROXY", f"http://me:right@{address}")
         for _ in range(2):
             with pytest.raises(OutageError):
-                Uplink(f"tcp://{address}", None, tmp_path, SiteReport()).report()
+                Uplink(lambda: f"tcp://{address}", None, tmp_path, SiteReport).report()
     assert len(seen) == 2
 
 
