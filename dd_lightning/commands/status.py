@@ -281,7 +281,8 @@ def _history(status: Mapping[str, Any]) -> list[Table]:
     table = Table("checkpoint", *numbers, "", box=None, pad_edge=False)
     for one in status.get("checkpoints", ()):
         loss = "" if one["loss"] is None else f"{one['loss']:.4f}"
-        kind = "snapshot" if one["is_snapshot"] else ""
+        marks = {"is_snapshot": "snapshot", "is_mixed": "fragments of different steps"}
+        kind = ", ".join(text for name, text in marks.items() if one.get(name))
         table.add_row(Text(one["file"]), str(one["step"]), f"{one['tokens']:,}", loss, kind)
     return [table] if table.rows else []
 

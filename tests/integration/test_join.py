@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import math
 import signal
 import socket
+from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from dd_lightning.cli import main
 from dd_lightning.lab.sites.home import add_site
-from dd_lightning.lab.sites.site_file import site_path
+from dd_lightning.lab.sites.runner import SiteRunner
+from dd_lightning.lab.sites.site_file import SiteFile, site_path
 from dd_lightning.records.site_reports import final_report
 from dd_lightning.transport import locate, revoke_keys
 from tests.forked import Forked
@@ -27,6 +31,12 @@ import os, sys, time
 with open("starts", "a") as file:
     print(os.environ["DD_LEARNER"], file=file)
 starts = len(open("starts").readlines())
+"""
+GETS_A_NEW_FILE = """\
+if starts == 1:
+    os.replace("new.site", "own.site")
+    while "length: earlier" in open(os.environ["DD_KEY"]).read():
+        time.sleep(0.05)
 """
 NUMBERS = itertools.count()
 
@@ -143,3 +153,32 @@ def test_through_the_ray_of_the_site(run, site, tmp_path):
         start(tmp_path, *words, RAY_ADDRESS="local", **patient).ends_with(0)
     assert (tmp_path / "starts").read_text().split() == [name] * 2
     assert final_report(run, name).exit_code == 0
+
+
+def test_a_stale_file_is_refused_and_is_a_problem_until_the_new_one_joins(run, site, tmp_path):
+    name, file = site()
+    stale = replace(SiteFile.read(Path(file)), length="earlier")
+    stale.write(tmp_path / "old.site")
+    assert main(["join", "old.site"]) == 2 and not (tmp_path / "starts").exists()
+    assert final_report(run, name) is None  # the run waits for it
+    until(lambda: f"site {name}: its file is stale" in str(status_of(run)["problems"]))
+    assert main(["join", file]) == 0
+    until(lambda: name not in str(status_of(run)["problems"]))
+
+
+def test_a_learner_that_began_with_an_old_file_is_started_again_with_the_new(site, tmp_path):
+    _, file = site(GETS_A_NEW_FILE)
+    current = SiteFile.read(Path(file))
+    replace(current, length="earlier").write(tmp_path / "own.site")
+    current.write(tmp_path / "new.site")
+    with pytest.MonkeyPatch.context() as patch:  # it was started before the run was extended
+        patch.setattr(SiteRunner, "_refuse_stale_file", lambda self: None)
+        assert main(["join", "own.site"]) == 0
+    assert (tmp_path / "starts").read_text().count("\n") == 2
+
+
+def test_a_full_disk_is_named_at_home(run, site, monkeypatch):
+    name, file = site("sys.exit(2)")
+    monkeypatch.setattr("dd_lightning.lab.sites.runner.FULL_BYTES", math.inf)
+    assert main(["join", file]) == 2
+    until(lambda: f"site {name}: its disk is full" in str(status_of(run)["problems"]))

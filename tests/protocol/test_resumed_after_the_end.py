@@ -10,7 +10,11 @@ pytestmark = pytest.mark.unit
 
 @pytest.mark.parametrize(
     ("config", "wait_s"),
-    [({"max_steps": 50}, 10), ({"max_steps": 100}, 120), ({"timeouts": {"stay": 300}}, 300)],
+    [
+        ({"max_steps": 50}, 10),
+        ({"max_steps": 100, "timeouts": {"queue": 200}}, 200),
+        ({"timeouts": {"stay": 300}}, 300),
+    ],
 )
 def test_how_long_it_waits(config, wait_s):
     first = ScriptedCore(1, config).started("0").core

@@ -17,6 +17,7 @@ from dd_lightning.lab.launch import (
     without_effect,
     write_configs,
 )
+from dd_lightning.lab.launch.command_line import with_open_keys
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit
@@ -110,3 +111,11 @@ def test_a_finished_run_is_extended_and_keeps_all_else(folder):
     assert (again.experiment.max_steps, again.experiment.seed) == (90000, 1)
     assert again.syncer.algorithm == settings.syncer.algorithm
     assert again.launcher.mirror == "/copy"
+
+
+def test_a_resume_takes_new_addresses():
+    words = ["launcher.resume=last", "launcher.listen=tcp://127.0.0.2:7000"]
+    words += ["launcher.address=tcp://new:7000", "launcher.sites.lima.address=tcp://gate:443"]
+    changes = changes_in(words, resolved(*with_open_keys(words)))
+    assert [f"{key}={value}" for key, value in changes.items()] == words[1:]
+    assert without_effect(words) == []

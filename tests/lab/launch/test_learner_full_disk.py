@@ -1,0 +1,51 @@
+"""A launched learner whose disk refuses checkpoints trains on, and keeps the last one it has."""
+
+from __future__ import annotations
+
+import errno
+from types import SimpleNamespace
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from lightning.pytorch.demos.boring_classes import BoringModel
+from lightning.pytorch.plugins.io import TorchCheckpointIO
+
+from dd_lightning.lab.launch.learner import Checkpoints
+from dd_lightning.lab.launch.logs import TRACEBACK, failure_reason
+
+pytestmark = pytest.mark.unit
+FULL = OSError(errno.ENOSPC, "No space left on device")
+
+
+class Disk(TorchCheckpointIO):
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        if checkpoint["global_step"] in (2, 3):
+            error = RuntimeError("unexpected pos 64 vs 0")  # as torch.save ends
+            error.__context__ = FULL
+            raise error
+        super().save_checkpoint(checkpoint, path)
+
+
+@pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning")
+@pytest.mark.parametrize(("steps", "kept"), [(3, 1), (4, 4)])
+def test_it_keeps_the_newest_that_was_written(tmp_path, steps, kept):
+    said = []
+    trainer = pl.Trainer(
+        accelerator="cpu",
+        max_steps=steps,
+        limit_val_batches=0,
+        logger=False,
+        plugins=[Disk()],
+        callbacks=[Checkpoints(dirpath=tmp_path, save_last="link", every_n_train_steps=1)],
+    )
+    trainer.strategy._joined = SimpleNamespace(_warn=said.append)
+    trainer.fit(BoringModel())
+    assert [torch.load(file)["global_step"] for file in tmp_path.iterdir()] == [kept] * 2
+    assert "No space left on device" in said[0]
+
+
+def test_the_reason_of_a_crash_names_the_disk_behind_torchs_error(tmp_path):
+    log = tmp_path / "log"
+    log.write_text(f"{TRACEBACK}\nOSError: {FULL}\n\n{TRACEBACK}\nRuntimeError: unexpected pos\n")
+    assert failure_reason(log) == "No space left on device, then RuntimeError: unexpected pos"
