@@ -449,5 +449,5 @@ class SaysHowToGoOn(Callback):
             study = report_study(folder, runs_in(folder))
             print("", study.table, *study.json["notes"], sep="\n")
         report = shlex.join(["dd-lightning", "report", str(config.hydra.sweep.dir)])
-        lines = [f"the table and figures: {report}", *dashboard_lines(config.logger or {})]
-        print(*lines, sep="\n", flush=True)
+        curves = dashboard_lines(config.logger or {}, Path(config.hydra.sweep.dir))
+        print(f"the table and figures: {report}", *curves, sep="\n", flush=True)

@@ -97,7 +97,7 @@ def next_lines(folder: Path, status: str, values: Mapping[str, Any]) -> list[str
     draw = shlex.join(["dd-lightning", "report", str(folder)])
     lines = [f"the report: {folder / PAGE if is_drawn else draw}"]
     if (folder / STATES / "aim.json").is_file():
-        lines += dashboard_lines(values.get("logger") or {})
+        lines += dashboard_lines(values.get("logger") or {}, folder)
     can_resume = values.get("mode") != "simulate" and any((folder / "syncer").glob("*.ckpt"))
     if status != "finished" and can_resume:
         where = setting_as_typed("hydra.run.dir", str(folder))
@@ -105,11 +105,11 @@ def next_lines(folder: Path, status: str, values: Mapping[str, Any]) -> list[str
     return lines
 
 
-def dashboard_lines(loggers: Mapping[str, Any]) -> list[str]:
+def dashboard_lines(loggers: Mapping[str, Any], folder: Path) -> list[str]:
     """Return the command that opens Aim, if these loggers write to a repository on this disk."""
     if "aim" not in loggers or "://" in (repo := str((loggers["aim"] or {}).get("repo", "."))):
         return []
-    words = ["dd-lightning", "dashboard", *(["--repo", repo] if repo != "." else [])]
+    words = ["dd-lightning", "dashboard", str(folder), *(["--repo", repo] if repo != "." else [])]
     return [f"the curves: {shlex.join(words)}"]
 
 
@@ -126,8 +126,8 @@ def last_line(folder: Path, status: str, planned: Sequence[str] = ()) -> str:
     file = folder / SUMMARY
     summary = msgspec.json.decode(file.read_bytes()) if file.is_file() else {}
     line = f"{status}: {folder}"
-    if ruined := summary.get("ruined"):
-        line += f", but {ruined}"
+    if problem := summary.get("ruined") or summary.get("worsened"):
+        line += f", but {problem}"
     absent = [name for name in planned if name not in summary.get("per_learner", planned)]
     if absent and "forgotten" not in summary:  # the names of those are not kept
         line += f"; never came: {', '.join(absent)}"
