@@ -32,6 +32,7 @@ from dd_lightning.protocol.rollback import rolled_back
 from tests.fleet_checks import check_core, check_learner
 from tests.fleet_cuts import FleetCuts
 from tests.fleet_learner import TICK, Life, Rounded, Spec
+from tests.fleet_lineage import Ancestry
 
 MOST_EVENTS = 200_000
 
@@ -106,7 +107,7 @@ class Fleet:
         self.hooks: list[Callable[[Fleet], None]] = []
         self.merge_log: list[tuple[float, act.Merge]] = []
         self.down_busy: dict[str, float] = {}
-        self.cuts = FleetCuts(self)
+        self.cuts, self.ancestry = FleetCuts(self), Ancestry()
         self.make_core()
         for name, spec in self.specs.items():
             self.at(spec.start, lambda t, name=name: self.start(name, t))
@@ -215,12 +216,12 @@ class Fleet:
         ]
         self.rolled_back_in = self.epoch
 
-    def restart_syncer(self, older: int = 0) -> None:
+    def restart_syncer(self, older: int = 0, **options) -> None:
         self.epoch += 1
         self.disturbed_s = self.now
         del self.saves[max(1, len(self.saves) - older) :]
         saved = self.saved
-        self.make_core(restored=saved["state"] if saved else None, resumed=True)
+        self.make_core(restored=saved["state"] if saved else None, resumed=True, **options)
         if saved:
             self.load(saved)
             assert self.core.run.tokens_merged == saved["state"]["tokens_merged"]
@@ -235,6 +236,7 @@ class Fleet:
         self.theta = [t.clone() for t in saved["theta"]]
         self.buffer = [t.clone() for t in saved["buffer"]]
         versions = self.core.run.versions
+        self.ancestry.restarted(self.epoch, saved["state"])
         self.history = [{v: t} for v, t in zip(versions, self.theta, strict=True)]
         self.intervals = {k: list(v) for k, v in saved["intervals"].items()}
         self.left_out = dict(saved["left_out"])
@@ -418,6 +420,7 @@ class Fleet:
 
     def move(self, action: act.Merge, used: list[Contribution]) -> None:
         p, total = action.fragment, sum(held.weight for held in used)
+        self.ancestry.merged(action, self.core.run.versions[p], used)
         self.outer_step(action, sum(held.weight * self.decoded(held) for held in used) / total)
         self.history[p][action.version] = self.theta[p]
         while len(self.history[p]) > KEPT_VERSIONS:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import random
+import re
 from collections import defaultdict
 from dataclasses import replace
 
@@ -20,6 +21,7 @@ from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import forgetting
 from dd_lightning.protocol import messages as msg
 from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.protocol.run_state import Start
 from dd_lightning.protocol.saved_steps import SavedStep, common_checkpoint
 from tests.fleet_learner import BOUNDARY, Spec, Toy
 from tests.fleet_links import DecodingLife, LinkFleet
@@ -39,11 +41,8 @@ class Steps(Toy):
         before = min(before, life.machine.parts[0].position)  # a rebase stacks parallel work
         super().write(fragment, tensors)
         if life.training and not life.machine.is_reloading:
-            life.fleet.churn.fell(
-                f"{life.fleet.config.shard} fragment {fragment} of {life.name}",
-                before,
-                self.theta[fragment],
-            )
+            fall = before - self.theta[fragment].sum().item()
+            life.machine.fall = max(life.machine.fall, fall)
 
 
 class Attachment(DecodingLife):
@@ -76,6 +75,8 @@ class Machine:
         self.churn, self.name, self.spec, self.parts = churn, name, spec, []
         self.slot, self.batch, self.rollbacks = None, 0, None
         self.is_training = self.is_reloading = False
+        self.wakes_s = 0.0
+        self.fall = 0.0  # the most steps that an apply has taken from its weights
 
     @property
     def is_alive(self):
@@ -90,6 +91,8 @@ class Machine:
         if not self.is_alive:
             return
         first = self.parts[0]
+        if now < self.wakes_s:
+            return first.fleet.at(self.wakes_s, self.step, BOUNDARY)
         self.churn.drawn[self.slot, self.batch].append(self.name)
         self.batch += 1
         for part in self.parts:
@@ -128,7 +131,7 @@ class Machine:
             first.fleet.at(now + seconds, self.step, BOUNDARY)
 
     def awaits_rollback(self, parts):
-        counts = {one.rollbacks for one in parts}
+        counts = {one.rollbacks for one in parts} - {None}
         if counts == self.rollbacks or not all(one.core.loaded for one in parts):
             return False
         if len(counts) > 1 or any(p.core.reloading and not p.core.reload_is_due for p in parts):
@@ -139,13 +142,14 @@ class Machine:
 
 class Syncer(LinkFleet):
     life = Attachment
-    first_size, has_news = 1.0, True
+    first_size, has_news, resumes_after_s, is_rebuilt = 1.0, True, None, False
 
     def __init__(self, churn, index, count, **config):
         shard = {"shard": f"{index}/{count}"} if count > 1 else {}
         super().__init__([], algorithm={"preset": "auto"}, **shard, **config)
         self.churn, self.heap, self.serial = churn, churn.heap, churn.serial
         self.codec = "bf16"  # the toy's differences are not rounded
+        self.gains = {}  # of each fragment's last merge, in steps
 
     def at_syncer(self, *arguments):
         self.has_news = True
@@ -166,19 +170,31 @@ class Syncer(LinkFleet):
     def one(self, action):
         super().one(action)
         if isinstance(action, act.Done):
-            self.kill_syncer(1e9)
+            self.kill_syncer(self.resumes_after_s or 1e9)
+            if self.resumes_after_s:
+                self.done = self.resumes_after_s = None
+
+    def restart_syncer(self, older=0):
+        if self.syncer_up or self.done:
+            return
+        start = Start(rebuilt_ms=1, weights_from=("self",)) if self.is_rebuilt else None
+        super().restart_syncer(older, start=start)
 
     def write(self, saved):
         history = self.saves
         super().write(saved)
         self.saves = [*history, saved]
+        self.churn.check_checkpoint(saved)
 
     def outer_step(self, action, average):
-        self.churn.fell(
-            f"{self.config.shard} fragment {action.fragment}",
-            self.theta[action.fragment].sum().item(),
-            average,
+        """Weights that lack one merge may take back what that merge has brought."""
+        before, after = self.theta[action.fragment].sum().item(), average.sum().item()
+        last = self.gains.get(action.fragment, 0.0)
+        most = max(last, self.config.algorithm.sync_every * action.stretch)
+        assert after >= before - most - 1, (
+            f"fragment {action.fragment}: {before:.0f} to {after:.0f}"
         )
+        self.gains[action.fragment] = 0.0 if action.reanchor else after - before
         self.theta[action.fragment] = average
 
     def decoded(self, held):
@@ -203,8 +219,8 @@ class Churn:
         config |= {"learners": len(links), "max_steps": steps, "stands_for": parameters}
         self.syncers = [Syncer(self, index, syncers, **config) for index in range(syncers)]
         self.at, self.sync_every = self.syncers[0].at, self.syncers[0].config.algorithm.sync_every
-        self.machines, self.sites, self.drawn, self.falls = {}, {}, defaultdict(list), []
-        self.rollbacks = 0
+        self.machines, self.sites, self.drawn = {}, {}, defaultdict(list)
+        self.rollbacks, self.plan = 0, [links, syncers]
         for site, seconds in enumerate(links):
             self.start(site, Spec(steps=steps, latency=0.03, transfer=seconds * syncers))
 
@@ -232,7 +248,18 @@ class Churn:
     def is_over(self):
         return all(one.done for one in self.syncers)
 
+    @property
+    def is_running(self):
+        return all(
+            one.syncer_up and not (one.core.progress.end or one.core.ending.decided)
+            for one in self.syncers
+        )
+
     # ------------------------------------------------------------------ what happens
+
+    def plan_event(self, at_s, name, *arguments):
+        self.plan.append((round(at_s), name, *arguments))
+        self.at(at_s, lambda _: getattr(self, name)(*arguments))
 
     def replace_machine(self, site, after_s):
         if (machine := self.sites[site]).is_alive:
@@ -247,6 +274,43 @@ class Churn:
         for part in self.sites[site].parts:
             part.fleet.cut_life(part, seconds)
 
+    def sleep(self, site, seconds):
+        self.sites[site].wakes_s = self.now + seconds
+        self.cut_link(site, seconds)
+
+    def stop_and_resume(self, after_s, sites_after_s=0):
+        """The operator stops the run. Sites that hear it end, and are started again."""
+        if not self.is_running:
+            return
+        for syncer in self.syncers:
+            syncer.resumes_after_s, syncer.has_news = after_s, True
+            syncer.core.stop("stopped", self.now)
+        for site, machine in self.sites.items():
+            if machine.is_alive and any(part.session for part in machine.parts):
+                self.at(self.now + 0.1, lambda _, m=machine: [p.kill(self.now) for p in m.parts])
+                back_s = self.now + after_s + sites_after_s
+                self.at(back_s, lambda _, s=site, m=machine: self.start(s, m.spec))
+
+    def extend(self, steps):
+        """The finished run is resumed with more steps."""
+        self.steps += steps
+        for syncer in self.syncers:
+            syncer.config, syncer.done = structs.replace(syncer.config, max_steps=self.steps), None
+            syncer.restart_syncer()
+        self.heap[:] = []
+        for life in (part for machine in self.machines.values() for part in machine.parts):
+            life.alive = False
+        for site, machine in self.sites.items():
+            self.start(site, replace(machine.spec, steps=self.steps))
+        return self
+
+    def lose_folder(self, index, after_s, mirror_lacks=None):
+        """The mirror lacks so many checkpoints; without one, the learners rebuild the part."""
+        if (syncer := self.syncers[index]).syncer_up and not self.rollbacks:
+            syncer.kill_syncer(after_s, mirror_lacks or 0)
+            if mirror_lacks is None:
+                syncer.saves, syncer.is_rebuilt = [], True
+
     def slow_down_disk(self, index, seconds):
         self.syncers[index].checkpoint_s = seconds
 
@@ -256,7 +320,7 @@ class Churn:
 
     def roll_back(self, steps):
         """As `dd-lightning rollback`: all go to their newest common checkpoint, or none does."""
-        if not all(one.syncer_up and not one.core.progress.end for one in self.syncers):
+        if not self.is_running:
             return
         histories = [
             {n: SavedStep.of(one.saves[n]["state"]) for n in reversed(range(len(one.saves)))}
@@ -282,29 +346,38 @@ class Churn:
         rows = [row for one in self.syncers for row in one.events("warning") + one.events("note")]
         return [row["text"] for row in rows if any(one in row["text"] for one in words)]
 
-    def fell(self, whose, before, weights):
-        """Weights were replaced. A few rounds' work may be overwritten, as in any run."""
-        if weights.sum() < before - 5 * self.sync_every:
-            self.falls.append(f"{whose} at {self.now:.0f} s: {before:.0f} to {weights.sum():.0f}")
+    def named(self, pattern):
+        """Return the numbers in each warning that fits."""
+        found = (re.search(pattern, text) for text in self.said([""]))
+        return [tuple(map(int, one.groups())) for one in found if one]
+
+    @property
+    def named_loss(self):
+        """The steps that warnings say the model lacks. They excuse that much, and no more."""
+        spans = self.named(r"lacks the steps from (?:about )?(\d+) to (\d+)")
+        return len({step for first, last in spans for step in range(first, last)})
 
     def check_one_step(self, worth):
-        is_near = max(worth) - min(worth) <= 4 * self.sync_every + 0.2 * max(worth)
-        assert is_near or self.said(SAYS_LOSS), f"fragments of different steps: {worth}"
+        most = 4 * self.sync_every + 0.2 * max(worth) + self.named_loss
+        assert max(worth) - min(worth) <= most, f"fragments of different steps: {worth}"
+
+    def check_checkpoint(self, saved):
+        """It holds the training of the step under which it is listed."""
+        worth, step = min(one.sum().item() for one in saved["theta"]), saved["state"]["progress"]
+        least = 0.6 * (step - self.named_loss) - 4 * self.sync_every
+        assert worth >= least, f"the checkpoint of step {step} has a fragment of {worth:.0f} steps"
 
     def check(self):
         """Check the model and the data of a run that has ended."""
         assert [one.done and one.done.status for one in self.syncers] == ["finished"] * len(
             self.syncers
         )
-        for name, machine in self.machines.items():
-            has_stayed = machine.parts[0].alive and not machine.parts[0].cut_until
-            assert not (has_stayed and self.said([f"Learner {name} held them"]))
-            if self.said([f"steps of learner {name} are not in the model"]):
-                self.falls = [one for one in self.falls if f" of {name} " not in one]
-        assert not self.falls or self.said(SAYS_LOSS), self.falls[:3]
+        for name, machine in self.machines.items():  # a few rounds' work may be overwritten
+            own = sum(map(sum, self.named(rf"(\d+) steps of learner {name} are not in the model")))
+            assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
         worth = [one for syncer in self.syncers for one in syncer.worth]
         self.check_one_step(worth)
-        assert min(worth) > 0.6 * self.steps or self.said(SAYS_LOSS), worth
+        assert min(worth) > 0.6 * (self.steps - self.named_loss), worth
         assert len({one.core.run.progress for one in self.syncers}) == 1
         for syncer in self.syncers:
             syncer.finish()
@@ -333,19 +406,22 @@ def drawn_churn(seed, steps=400, blows=3):
     links = [r.choice([0.05, 0.05, 0.3, 1.5, 3.0]) for _ in range(r.randint(2, 4))]
     syncers = r.choice([1, 1, 2, 3])
     churn = Churn(links, syncers, steps, seed, parameters=r.choice([10**7, 10**9]))
-    churn.plan = [links, syncers]
     for at_s in sorted(r.uniform(0.2, 0.95) * steps for _ in range(blows)):
         events = [(0.2, "roll_back", r.randint(10, 100))]
+        events.append((0.3, "stop_and_resume", r.choice([5, 60]), r.choice([0, 60])))
         for site in range(len(links)):
             events.append((0.35, "replace_machine", site, r.choice([1, 15, 60])))
             events.append((0.15, "change_link", site, r.choice([0.05, 1.5, 3.0])))
             events.append((0.1, "cut_link", site, r.choice([5, 50])))
+            if r.random() < 0.25:  # from long before the blow until about then
+                since_s = at_s * r.uniform(0.3, 0.8)
+                churn.plan_event(since_s, "sleep", site, at_s - since_s + r.choice([0, 10, 70]))
         for index in range(syncers):
+            events.append((0.15, "lose_folder", index, r.choice([5, 60]), r.randint(1, 2)))
             events.append((0.5, "restart_syncer", index, r.choice([2, 10, 60])))
             events.append((0.2, "slow_down_disk", index, r.choice([5, 40])))
         for chance, name, *arguments in events:
             if r.random() < chance:
-                when_s = at_s + r.choice([0, 0, r.uniform(0, 20)])
-                churn.plan.append((round(when_s), name, *arguments))
-                churn.at(when_s, lambda _, n=name, a=arguments: getattr(churn, n)(*a))
+                churn.plan_event(at_s + r.choice([0, 0, r.uniform(0, 20)]), name, *arguments)
+    churn.more_steps = r.choice([0, 0, steps // 4])
     return churn

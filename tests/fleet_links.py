@@ -12,6 +12,7 @@ import torch
 from dd_lightning.protocol import KEPT_CHANGES
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.protocol.link_plan import cost
 from dd_lightning.transport import PayloadCodec, Published, ReceivedVersions, encode_values
 from tests.fleet_clock import ClockFleet, FollowingLife
@@ -48,7 +49,9 @@ class LinkFleet(ClockFleet):
         if (self.epoch, fragment) not in self.walks:
             whole = encode_values({"walk": torch.randn(ELEMENTS, generator=self.generator)})
             version = self.core.run.versions[fragment]
-            self.walks[self.epoch, fragment] = Published(self.walk_codec, fragment, version, whole)
+            floor = max(0, version[1] - MOST_LAG)  # as in `Merger`
+            made = Published(self.walk_codec, fragment, version, whole, floor=floor)
+            self.walks[self.epoch, fragment] = made
         return self.walks[self.epoch, fragment]
 
     def move(self, action, used):

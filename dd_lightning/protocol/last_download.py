@@ -26,7 +26,8 @@ class LastDownloads(SyncerPlugin):
 
     def _send(self, member: Member, message: FragmentWanted, _: Any, now: float) -> None:
         run, fragment = self.run, message.fragment
-        if member.released and fragment < len(run.versions):
+        if member.released and member.sent_whole < fragment < len(run.versions):
+            member.sent_whole = fragment  # the learner asks in order, and repeats its question
             version, upto = run.versions[fragment], member.account.merged_upto[fragment]
             to = member.session, member.generation
             run.actions.append(SendFragment(*to, fragment, version, run.made_by[fragment], upto))
@@ -48,6 +49,8 @@ class DownloadingLink(LearnerLink):
                 self._uploads.clear()
                 self._actions.append(Deliver(message))
                 self._ask(self._lacking, now)
+            else:
+                self.send(FragmentWanted(generation=0, fragment=min(self._lacking)))
             return
         if is_current and isinstance(message, Released) and self._lacking == {}:
             self.goodbye("finished")  # not sooner, since the last fragment had to be decoded

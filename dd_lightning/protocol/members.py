@@ -192,6 +192,7 @@ class Member:
     # its own first weights (`first_download.py`)
     owes_digests: bool = False
     own_digests: dict[int, str] = field(default_factory=dict)
+    sent_whole: int = -1  # the last fragment that it got after its release (`last_download.py`)
 
     @property
     def live(self) -> bool:

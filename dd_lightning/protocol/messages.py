@@ -459,10 +459,10 @@ class Welcome(Message):
     resumed_from: tuple[int, int, bool, str] | None = None
     is_new_id: bool = False  # the run knows of no earlier join under this id
     reached: int = 0  # of one of several syncers that sends no `resumed_from`: the run's step
-    has_merged: bool = False  # of one of several syncers: its part of the model is trained
     # Only in replays of releases before 0.5.0. Across a restart of the syncer, their learners kept
     # the rounding error of a merge that they first heard of in this message.
     keeps_owed: bool = False
+    has_merged: bool = False  # of one of several syncers: its part of the model is trained
 
 
 class Refused(Message):

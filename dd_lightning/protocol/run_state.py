@@ -78,7 +78,6 @@ class Round:
     opened_s: float
     quorum: int  # contributions after which the grace window begins
     reanchor: bool = False  # see `Merge`
-    source: Version | None = None  # of a closed one, as in `lineage.Next`
     last: bool = False  # merges what finished learners handed in
     degrade: bool = True  # `on_lost_quorum: degrade`
     roster: tuple[str, ...] = ()  # the learners asked when it opened
@@ -97,6 +96,7 @@ class Round:
     bits: dict[str, int] = field(default_factory=dict)  # each `Pull.bits` above 0
     clock: int = 0  # the run's, when it opened
     struck: dict[str, SentPull] = field(default_factory=dict)  # sent, but no longer waited for
+    source: Version | None = None  # of a closed one, as in `lineage.Next`
 
     @property
     def key(self) -> RoundKey:

@@ -2,7 +2,8 @@
 
 One run has it all: a learner that is killed and comes back, one cut off, one that leaves, a twin
 that is refused, one taken over, a contribution that does not hold, a straggler that is told to
-finish, version 0 from the second learner after the first died.
+finish, version 0 from the second learner after the first died. The messages that this run does not
+need have stories of their own, in `tests/lost_message_stories.py`.
 """
 
 from __future__ import annotations
@@ -17,20 +18,11 @@ from dd_lightning.protocol import messages as msg
 from tests.fleet import MessageFault
 from tests.fleet_clock import ClockFleet
 from tests.fleet_learner import Spec
+from tests.lost_message_stories import STORIES
 
 pytestmark = pytest.mark.property
-# inner state, cuts, clocks and waits for room are no part of this story; they have own tests
-ELSEWHERE = ("Inner", "State", "DonateState", "Cut", "TakeCut", "RoomUpTo", "Stay", "Clock")
-ELSEWHERE += (
-    "Files",
-    "DataSummary",
-    "FragmentWanted",
-    "SlotGiven",
-    "SnapshotTaken",
-    "TakeSnapshot",
-)
 ALL = {kind.__name__ for kind in (*get_args(msg.TO_SYNCER), *get_args(msg.TO_LEARNER))}
-KINDS = sorted(kind for kind in ALL if not kind.startswith(ELSEWHERE))
+KINDS = sorted(ALL - STORIES.keys())
 TIMEOUTS = {"heartbeat": 2.0, "lease": 6.0, "round": 8.0, "reanchor": 8.0, "pull_least": 2.0,
             "finish": 20.0, "rejoin": 20.0, "connect": 20.0}  # fmt: skip
 
@@ -77,6 +69,7 @@ class Eventful(ClockFleet):
             self.to_syncer(life, msg.FirstBatches(message.generation, life.name), None, now)
             self.to_syncer(life, msg.Remark(message.generation, "a remark"), None, now)
             self.to_syncer(life, msg.UnsavedBuffers(message.generation, ()), None, now)
+            self.to_syncer(life, msg.DataSummary(message.generation), None, now)
         super().to_syncer(life, message, payload, now)
 
 
@@ -100,6 +93,19 @@ def test_every_kth_message_of_a_kind_is_lost(kind, every) -> None:
     lost = {(event["learner"], event["cause"]) for event in fleet.events("lost")}
     assert lost <= {("0", "dead"), ("1", "dead"), ("4", "dead"), ("3", "unsent"), ("3", "dead")}
     assert ledgers["2"][0]["merged"] > 0 < ledgers["5"][0]["merged"]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        kind if story.is_quick else pytest.param(kind, marks=pytest.mark.slow)
+        for kind, story in STORIES.items()
+    ],
+)
+def test_every_second_message_of_the_other_kinds_is_lost(kind, monkeypatch) -> None:
+    fault = MessageFault(kind, "lose", left=10**9, every=2, seen=1)  # the first, too
+    STORIES[kind](fault, monkeypatch)
+    assert fault.left < 10**9, f"no {kind} was lost"
 
 
 def test_the_story_has_every_kind() -> None:

@@ -3,6 +3,7 @@
 import pytest
 
 from dd_lightning.protocol import forgetting, pacing
+from dd_lightning.protocol.saved_steps import flaws
 from tests.fleet_churn import SAYS_LOSS, SAYS_REPEAT, Churn, drawn_churn
 
 pytestmark = pytest.mark.property
@@ -95,7 +96,37 @@ def test_a_part_that_nobody_holds_any_more_is_named(index):
     churn = Churn([GOOD], syncers=2, steps=150).run(100)
     churn.restart_syncer(index, 5)
     churn.replace_machine(0, 5)
-    assert churn.run().said(["lacks the steps"])
+    assert 80 < churn.run().named_loss < 110
+    assert index == 0 or "lack the steps from 0" in str(flaws(churn.syncers[1].saved["state"]))
+
+
+def reanchors(churn):
+    return [row for one in churn.syncers for row in one.events("merge") if row["reanchor"]]
+
+
+@pytest.mark.parametrize("blow", ["stop_and_resume", "replace_machine"])
+def test_a_machine_that_has_slept_and_wakes_alone_does_not_pull_the_model_back(blow):
+    churn = Churn([GOOD, GOOD], steps=150).run(20)
+    churn.sleep(1, 95)
+    getattr(churn.run(100), blow)(*((5, 60) if blow == "stop_and_resume" else (0, 60)))
+    assert min(churn.run().check().syncers[0].worth) > 0.7 * 150
+    assert not churn.said(SAYS_LOSS) and not reanchors(churn)
+
+
+def test_a_checkpoint_during_a_recovery_is_not_due_or_says_that_it_is_mixed():
+    churn = Churn([THIN], steps=300, checkpoint_every_s=30).run(40)
+    churn.restart_syncer(0, 100)
+    syncer, saved = churn.syncers[0], len(churn.syncers[0].saves)
+    assert 0 < len(reanchors(churn.run(220))) < 12 and len(syncer.saves) == saved
+    syncer.core.request_checkpoint(churn.now)
+    state = churn.run(240).syncers[0].saved["state"]
+    assert state["progress"] < 40 and "saved during a recovery" in str(flaws(state))
+
+
+def test_living_learners_rebuild_a_part_whose_folder_is_lost():
+    churn = Churn([GOOD], syncers=2, steps=140).run(100)
+    churn.lose_folder(1, 5)
+    assert min(churn.run().check().syncers[1].worth) > 0.75 * 140 and not churn.said(SAYS_LOSS)
 
 
 def play(seed, monkeypatch, **size):
@@ -104,6 +135,8 @@ def play(seed, monkeypatch, **size):
     churn = drawn_churn(seed, **size)
     print(churn.plan)
     churn.run().check()
+    if churn.more_steps:
+        churn.extend(churn.more_steps).run().check()
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -123,7 +123,7 @@ def test_a_part_whose_steps_nobody_brings_back_is_named(survives):
     assert said is None if survives else SavedStep(*said) == SavedStep(64)
 
 
-def snapshots(lost=0, away=range(0), write_s=0):
+def snapshots(lost=0, away=range(0), write_s=0, passes=lambda: True):
     """Two syncers side by side. Their learner passes on the first one's word, but for `lost`."""
     first, second = Part(0, keep_every_tokens=100 * TOKENS), Part(1, write_s)
     second.member("0").account.merged[0] += 40 * TOKENS
@@ -135,7 +135,7 @@ def snapshots(lost=0, away=range(0), write_s=0):
             second.restart(step)
         if step not in away:
             second.train([step])
-            for word in words[heard:]:
+            for word in [one for one in words[heard:] if passes()]:
                 second.receive("0", msg.TakeSnapshot(second.member("0").generation, word.step))
         heard = max(heard, len(words))
     kept = [
