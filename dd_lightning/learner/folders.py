@@ -2,7 +2,7 @@
 
 A file or folder belongs to the first learner of the run that writes to it. Any other learner writes
 to `learner-ID` inside that folder, or beside that file, and reads from there what it has written.
-A mark in `.learners/` names the run and these learners, so each finds its place after a restart.
+A mark in `.learners/` names these learners for each run, so each finds its place after a restart.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ log = logging.getLogger(__name__)
 
 MARKS = ".learners"  # NAME.txt for a file, and .txt for the folder itself
 OLD_MARK = "learner.txt"  # of a folder, up to 0.5.0
+MOST_RUNS = 16  # in a mark; an earlier run may be resumed after a new one was started by mistake
 ASK_S, LOCK_S = 3.0, 10.0  # the longest waits for a syncer that may be gone, and for a mark
+Runs = dict[str, list[str]]  # each run's learners, the owner first; "" is a run not known yet
 _thread = threading.local()  # learners can be threads
 
 
@@ -60,6 +62,7 @@ class Places:
         self._own = f"learner-{folder_name(options.identity.learner)}"
         self._run = ""  # its id, once it is known
         self._claimed: set[tuple[Path, str]] = set()  # since the last join
+        self._earlier: dict[Path, int] = {}  # what earlier runs left in its folders, with its time
         _thread.places = self
 
     @staticmethod
@@ -83,9 +86,11 @@ class Places:
         """Write the run's id into the marks that this learner has made before it joined."""
         self._run, claimed, self._claimed = run, self._claimed, set()
         for folder, name in claimed:
-            with contextlib.suppress(OSError), _locked(_mark(folder, name)) as file:
-                if self._own in (writers := _read(folder, name)[1]):
-                    _write(file, run, writers)
+            with contextlib.suppress(OSError), _changing(folder, name) as runs:
+                used = runs.get("") or next(reversed(runs.values()), [])
+                if self._own in used:
+                    runs.pop("", None)
+                    runs.setdefault(run, used)
 
     def folder(self, path: Any) -> Any:
         """Return the folder to write into, and mark it."""
@@ -139,16 +144,21 @@ class Places:
         that the path exists when it returns."""
         own = self.to_save(path)
         with contextlib.ExitStack() as stack:
-            if own is path and self._applies(path):
+            mark = self._applies(path) and _mark(_whole(path).parent, _whole(path).name)
+            if mark and own is path and os.access(mark, os.W_OK):
                 with contextlib.suppress(OSError):
-                    if (mark := _mark(_whole(path).parent, _whole(path).name)).exists():
-                        stack.enter_context(_locked(mark))
+                    stack.enter_context(_locked(mark))
             yield own
 
     def to_load(self, path: Any) -> Any:
         """Return what this learner has saved under the path in this run, or else the path."""
         own = self._find(_whole(path), saves=False) if self._applies(path) else None
-        return str(own) if own and own != _whole(path) and own.exists() else path
+        is_saved = own and own != _whole(path) and own.exists() and not self.is_earlier(own)
+        return str(own) if is_saved else path
+
+    def is_earlier(self, path: Path) -> bool:
+        """Return whether an earlier run has left this file in the folder `learner-ID`."""
+        return self._earlier.get(_whole(path)) == path.lstat().st_mtime_ns
 
     def _applies(self, path: Any) -> bool:
         is_local = isinstance(path, str | os.PathLike) and not is_url(path)
@@ -157,9 +167,13 @@ class Places:
     def _find(self, path: Path, saves: bool) -> Path | None:
         """Return the place by the nearest mark that names this learner; None if there is none."""
         for folder, name in ((path.parent, path.name), *((one, "") for one in path.parents)):
-            run, writers = _read(folder, name)
-            is_first = writers[:1] == [self._own]
-            if (is_first and not saves) or (self._own in writers and self._is_this(run)):
+            runs = _read(folder, name)
+            if not any(self._own in writers for writers in runs.values()):
+                continue
+            if not saves and all(writers[0] == self._own for writers in runs.values()):
+                return path
+            if self._own in (writers := runs.get(run := self._which(runs), [])):
+                is_first = writers[0] == self._own
                 if saves and not (run and self._run):
                     is_first = self._claim(folder, name)  # so that the mark gets the run's id
                 return path if is_first else folder / self._own / path.relative_to(folder)
@@ -167,16 +181,12 @@ class Places:
 
     def _claim(self, folder: Path, name: str) -> bool:
         """Add this learner to those that write to a path, and return whether it is the first."""
-        run, writers = _read(folder, name)
-        if writers != [self._own]:
-            self._is_this(run)  # it may ask the syncer, which nobody is to wait for
+        self._which(_read(folder, name))  # it may ask the syncer, which nobody is to wait for
         try:
-            with _locked(_mark(folder, name)) as file:
-                run, writers = _read(folder, name)
-                if writers == [self._own] or not self._is_this(run):
-                    run, writers = "", []
-                writers = list(dict.fromkeys([*writers, self._own]))
-                _write(file, self._run or run, writers)
+            with _changing(folder, name) as runs:
+                writers = runs.pop(run := self._which(runs), [])
+                is_new = self._own not in writers
+                writers = runs[self._run or run] = writers + [self._own] * is_new
         except OSError as error:
             log.warning("other learners may write to %s too: %s", folder / name, error)
             return True
@@ -184,15 +194,20 @@ class Places:
         if writers[0] != self._own:
             own = folder / self._own / name
             log.warning("%s writes %s, so this learner uses %s", writers[0], folder / name, own)
+            if is_new:
+                self._earlier |= {one: one.lstat().st_mtime_ns for one in own.glob("*")}
         return writers[0] == self._own
 
-    def _is_this(self, run: str) -> bool:
-        """Return whether a mark is of this learner's run. In doubt it is, and so protects files."""
-        if run and self.ask_s and not self._run:
+    def _which(self, runs: Runs) -> str:
+        """Return the key of this learner's run in a mark. In doubt it is the newest one's."""
+        is_shared = any(writers != [self._own] for run, writers in runs.items() if run)
+        if is_shared and self.ask_s and not self._run:
             options, self.ask_s = dataclasses.replace(self.options, connect_timeout_s=self.ask_s), 0
             with contextlib.suppress(ConnectionError):  # a join reports it
                 self._run = ask_run(options)
-        return not run or self._run in ("", run)
+        if self._run:
+            return self._run if self._run in runs else ""
+        return list(runs)[-1] if is_shared else ""
 
 
 def _whole(path: Any) -> Path:
@@ -203,22 +218,25 @@ def _mark(folder: Path, name: str) -> Path:
     return folder / MARKS / f"{name}.txt"
 
 
-def _read(folder: Path, name: str) -> tuple[str, list[str]]:
-    """Return a mark's run, which is "" if it was unknown, and its learners with the owner first."""
+def _read(folder: Path, name: str) -> Runs:
     text = ""
     for mark in (_mark(folder, name), *([] if name else [folder / OLD_MARK])):
         with contextlib.suppress(OSError, UnicodeError):
             text = text or mark.read_text()
     if "\n" in text or not text:
-        run, *writers = text.splitlines() or [""]
-        return run, [one for one in writers if one.startswith("learner-")]
+        lines = (line.split("\t") for line in text.splitlines())
+        return {run: writers for run, *writers in lines if writers}
     others = [one.name for one in folder.glob("learner-*") if (one / name).exists()]
-    return "", [f"learner-{folder_name(text)}", *others]  # 0.5.0 wrote the owner's id alone
+    return {"": list(dict.fromkeys([f"learner-{folder_name(text)}", *others]))}  # as 0.5.0 wrote it
 
 
-def _write(file: IO[str], run: str, writers: list[str]) -> None:
-    file.write("".join(f"{line}\n" for line in (run, *writers)))
-    file.truncate()
+@contextlib.contextmanager
+def _changing(folder: Path, name: str) -> Iterator[Runs]:
+    with _locked(_mark(folder, name)) as file:
+        yield (runs := _read(folder, name))
+        lines = ["\t".join([run, *writers]) + "\n" for run, writers in runs.items()]
+        file.writelines(lines[-MOST_RUNS:])
+        file.truncate()
 
 
 @contextlib.contextmanager

@@ -614,7 +614,8 @@ class LearnerHooks(Strategy):
             return checkpoints.read_with(super().load_checkpoint, checkpoint_path, weights_only)
         if self.ckpt_weights_only is not None:
             weights_only = self.ckpt_weights_only
-        checkpoint_path = Places.of(self.options).to_load(checkpoint_path)
+        if checkpoint_path != self._trainer.ckpt_path:  # for that one, rank 0 has decided
+            checkpoint_path = Places.of(self.options).to_load(checkpoint_path)
         read = super().load_checkpoint
         if checkpoints.is_distributed(checkpoint_path) and not self.restore_checkpoint_after_setup:
             read = checkpoints.load_in_one

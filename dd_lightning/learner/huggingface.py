@@ -29,6 +29,8 @@ from dd_lightning.learner.options import Options
 from dd_lightning.learner.stopping import at_end_of_script
 from dd_lightning.learner.wrappers import UncopiedHook, locals_of_caller
 
+RESUME = "resume_from_checkpoint"
+
 
 class DecoupledDiLoCoCallback(TrainerCallback):
     """Makes a `transformers.Trainer` one learner of a Decoupled DiLoCo run::
@@ -50,7 +52,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
     ) -> None:
         self.options = Options.of(syncer, learner, **options)
         self._learner: Learner | None = None
-        self._has_folder = False
+        self._folder = ""  # the `output_dir` that it has chosen
         self._is_divided = False  # the training data
         self._hook: RemovableHandle | None = None
 
@@ -90,8 +92,10 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
     def _choose_folder(self, args: Any) -> None:
         self.options = as_on_rank_zero(self.options)
-        places, self._has_folder = Places.begin(self.options), True
-        args.output_dir = of_rank_zero(lambda: str(places.folder(args.output_dir)), str)
+        places = Places.begin(self.options)
+        self._folder = args.output_dir = of_rank_zero(
+            lambda: str(places.folder(args.output_dir)), str
+        )
 
     def _divided_loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
         """Build the training loader from this learner's part of the data set.
@@ -133,7 +137,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
                 "DeepSpeed cannot be a learner: it steps on copies of the parameters that it keeps "
                 "to itself, which would overwrite every merge. Use DDP, or FSDP under Fabric."
             )
-        if not self._has_folder:  # the callback was added later
+        if args.output_dir != self._folder:  # the callback was added later
             self._choose_folder(args)
         model = parts["model"]
         learner = self._learner = Learner(
@@ -239,26 +243,32 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         self._hook = None
 
 
-def _train(
-    trainer: Any, shared: Path, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
-) -> Any:
+def _train(trainer: Any, shared: Path, *args: Any, **kwargs: Any) -> Any:
     """Call `train`, with this learner's own checkpoint for one that was found in another's folder.
 
     A script looks for it before the Trainer exists, and so before `output_dir` has changed.
     """
-    given, own = resume_from_checkpoint, Path(trainer.args.output_dir)
-    if given is True and (newest := get_last_checkpoint(shared)):
-        given = newest
-    if given and given is not True and Path(given).resolve().parent == shared.resolve():
-        same, newest = own / Path(given).name, get_last_checkpoint(shared) or ""
-        if same.is_dir() and same.name != Path(newest).name:  # the script has chosen a step
-            given = str(same)
-        elif (last := get_last_checkpoint(own)) or guarded(given, True, _is_a_learners, given):
-            given = last
-    return type(trainer).train(trainer, given, *args, **kwargs)
+    own = functools.partial(_own_checkpoint, shared, Path(trainer.args.output_dir))
+    if RESUME in kwargs:
+        kwargs[RESUME] = own(kwargs[RESUME])
+    return type(trainer).train(trainer, *map(own, args[:1]), *args[1:], **kwargs)
 
 
-def _is_a_learners(checkpoint: str) -> bool:
+def _own_checkpoint(shared: Path, own: Path, given: Any) -> Any:
+    newest = get_last_checkpoint(shared) or ""
+    path = newest if given is True else given
+    if (
+        not (path and isinstance(path, str | Path))
+        or Path(path).resolve().parent != shared.resolve()
+    ):
+        return given
+    if (same := own / Path(path).name).is_dir() and same.name != Path(newest).name:
+        return str(same)  # the script has chosen a step
+    last = get_last_checkpoint(own)
+    return last if last or guarded(str(path), True, _is_a_learners, path) else path
+
+
+def _is_a_learners(checkpoint: str | Path) -> bool:
     state = json.loads(Path(checkpoint, "trainer_state.json").read_text())
     return CHECKPOINT_KEY in state["stateful_callbacks"]
 

@@ -8,7 +8,6 @@ wrappers change nothing in a process without a learner.
 from __future__ import annotations
 
 import functools
-import os
 from pathlib import Path
 from typing import Any
 
@@ -65,13 +64,27 @@ def _search_later(
 
 
 def _restore_found(connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
-    if isinstance(checkpoint_path, functools.partial):
-        found, trainer = checkpoint_path(), connector.trainer
-        is_distributed = found and trainer.is_global_zero and os.path.isdir(found)
-        if is_distributed and not checkpoints.whole(Path(found)):  # a node's shards were lost
-            found = checkpoints.newest_whole(Path(found).parent)
-        checkpoint_path = trainer.strategy.broadcast(found and str(found))
+    if _is_learner(trainer := connector.trainer):
+        is_search = isinstance(checkpoint_path, functools.partial)
+        found = given = checkpoint_path() if is_search else checkpoint_path
+        if given and trainer.is_global_zero:
+            places = Places.of(trainer.strategy.options)
+            found = places.to_load(_usable(given, places) if is_search else given)
+        is_decided, found = trainer.strategy.broadcast((is_search or found != given, found))
+        checkpoint_path = found if is_decided else given
     _restore(connector, checkpoint_path, *args, **kwargs)
+
+
+def _usable(found: str, places: Places) -> str | None:
+    """Return the checkpoint that a search has found, or the one to take in its place."""
+    path: Path | None = Path(found)
+    if not (path and path.exists()):  # a URL
+        return found
+    if places.is_earlier(path):  # so this learner finds what the script would find alone
+        path = path.parent.with_name(path.name)
+    elif path.is_dir() and not checkpoints.whole(path):  # a node was lost with its shards
+        path = checkpoints.newest_whole(path.parent)
+    return str(path) if path and path.exists() else None
 
 
 def _load_own(path: Any, *arguments: Any, **options: Any) -> Any:

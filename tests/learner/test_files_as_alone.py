@@ -114,6 +114,40 @@ def test_a_restarted_learner_finds_its_file_and_one_of_a_new_run_finds_the_path(
     assert places("1").to_load("last.pt") == "last.pt"
 
 
+def test_a_run_keeps_its_places_although_another_was_started_by_mistake(start):
+    for run, names in (("first", "01"), ("mistake", "10")):
+        for name in names:
+            places(name, run).folder("saved")
+    start("first")
+    assert [places(name).folder("saved") for name in "10"] == ["saved/learner-1", "saved"]
+
+
+@pytest.mark.filterwarnings(EARLIER_FILES, "ignore:.*there is no last checkpoint")
+def test_a_new_run_begins_anew_once_the_checkpoints_at_the_named_path_are_deleted(start):
+    for run in ("first", "second"):
+        start(run)
+        for name in "01":
+            saver = pl.callbacks.ModelCheckpoint("saved", save_last=True)
+            settings = QUIET | {"max_epochs": 1, "enable_checkpointing": True, "callbacks": [saver]}
+            trainer = pl.Trainer(**settings, strategy=DecoupledDiLoCoStrategy(ADDRESS, name))
+            trainer.fit(Regression(), loader(rows=8), ckpt_path="last")
+            assert trainer.ckpt_path is None
+            for file in Path("saved").glob("*.ckpt"):
+                file.unlink()
+
+
+@pytest.mark.filterwarnings(EARLIER_FILES)
+def test_a_last_checkpoint_that_lacks_shards_is_passed_over(start):
+    start("run")
+    saver = pl.callbacks.ModelCheckpoint("saved")
+    settings = QUIET | {"max_epochs": 1, "enable_checkpointing": True, "callbacks": [saver]}
+    trainer = pl.Trainer(**settings, strategy=DecoupledDiLoCoStrategy(ADDRESS, "0"))
+    trainer.fit(module := Regression(), loader(rows=8))
+    Path("saved/last.ckpt").mkdir()
+    trainer.validate(module, loader(rows=8), ckpt_path="last", verbose=False)
+    assert trainer.ckpt_path == saver.best_model_path
+
+
 def test_the_marks_of_0_5_0_hold_for_the_run_that_resumes_and_no_later_one(start):
     for folder in ("out/learner-1", "saved/learner-0", "out/.learners"):
         Path(folder).mkdir(parents=True)
