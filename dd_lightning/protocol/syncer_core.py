@@ -417,7 +417,7 @@ class SyncerCore:
         self.rounds.send_deferred(member)
         self.ending.finish(member, now)
         self._move(member, FINISHING, now)
-        if message.reason != STOPPED_EARLY:
+        if message.reason != STOPPED_EARLY and not self.ending.is_short(member):
             self.run.is_plan_done = True
             self.progress.finished(member, now)
 
