@@ -187,7 +187,7 @@ def small_tape() -> list[dict[str, Any]]:
     tape.stats(6.0, "1", 20, 2000, seconds_stepping=3.0, bytes_up=1000, bytes_down=800, loss=3.0)
     tape.add("dead", 6.0, learner="1", generation=1, cause="connection closed")
     tape.merge(6.1, 2, 1, 1, ["0"])
-    tape.join(7.0, "1", 2, state_from="checkpoint", state_step=10, cause="restart")
+    tape.join(7.0, "1", 2, state_from="checkpoint", state_step=10, step=10, cause="restart")
     tape.lost(7.0, "1", 0, 1300, "dead")
     tape.lost(7.0, "1", 1, 2000, "dead")
     tape.state(8.1, "1", "training", 2, step=11, odometer=100, first_step_started_s=8.0)

@@ -6,6 +6,7 @@ run's folder; `read_account` adds them up.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import os
@@ -22,6 +23,7 @@ log = logging.getLogger(__name__)
 ACCOUNT = "data_account"  # how the names of the files begin
 KINDS = ("left_out", "skipped", "cut", "repaired")
 MAX_EXAMPLES = 5
+MAX_KNOWN = 100_000  # bad samples of one reason that count once, however often they are met
 
 
 @dataclass(slots=True)
@@ -35,6 +37,7 @@ class Account:
         held_out: what validation is done on, in words.
         notes: by kind and reason, a `count` and some `examples`. "left_out" are files that are
             never opened, "skipped" are bad samples and damaged files.
+        known: by reason, hashes of what was skipped. A restarted reader meets it again.
     """
 
     sources: list[dict[str, Any]] = field(default_factory=list)
@@ -42,6 +45,7 @@ class Account:
     epochs: float | None = None
     held_out: str = ""
     notes: dict[str, dict[str, dict[str, Any]]] = field(default_factory=dict)
+    known: dict[str, set[int]] = field(default_factory=dict, compare=False)
 
     def note(self, kind: str, reason: str, name: str, count: int = 1) -> None:
         """Count the file or sample `name` under one of `KINDS`."""
@@ -49,6 +53,16 @@ class Account:
         entry["count"] += count
         if len(entry["examples"]) < MAX_EXAMPLES:
             _add_examples(entry, [mask(name)])
+
+    def skip(self, reason: str, name: str, source: str) -> None:
+        """Count a bad sample of a source, so that a sum of accounts has it once."""
+        self.note("skipped", reason, name)
+        digest = hashlib.blake2b(ascii((source, name)).encode(), digest_size=6).digest()
+        self._remember(reason, {int.from_bytes(digest)})
+
+    def _remember(self, reason: str, hashes: set[int]) -> None:
+        if len(known := self.known.setdefault(reason, set())) < MAX_KNOWN:
+            known |= hashes
 
     def count(self, kind: str) -> int:
         """Return how many files or samples are noted under `kind`, for whatever reason."""
@@ -58,7 +72,7 @@ class Account:
         """Add another reader's counts to this account.
 
         Every reader lists the same files, so the counts of left-out files are not summed: the
-        larger count is kept.
+        larger count is kept. A bad sample that both have skipped counts once.
         """
         if other.sources:  # those that were read from a file are masked
             known = mask(self.sources)
@@ -73,6 +87,9 @@ class Account:
                 counts = (ours["count"], theirs["count"])
                 ours["count"] = max(counts) if kind == "left_out" else sum(counts)
                 _add_examples(ours, theirs["examples"])
+        for reason, hashes in other.known.items():
+            self._entry("skipped", reason)["count"] -= len(hashes & self.known.get(reason, set()))
+            self._remember(reason, hashes)
 
     def label(self, dataset: str) -> None:
         """Name whose files these are, so that `add` does not take them for another site's."""
@@ -117,12 +134,15 @@ class Account:
         """Build an account from the result of `to_dict`."""
         notes = {kind: values[kind] for kind in KINDS}
         read = Counter(values["read"])
-        return cls(list(values["sources"]), read, values["epochs"], values["held_out"], notes)
+        known = {reason: set(hashes) for reason, hashes in dict(values.get("known", ())).items()}
+        sources = list(values["sources"])
+        return cls(sources, read, values["epochs"], values["held_out"], notes, known)
 
     def write(self, path: Path) -> None:
         """Replace the file at `path`; a reader sees the old one or the new one."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, json.dumps(self.to_dict(), indent=1) + "\n")
+        known = {reason: list(hashes) for reason, hashes in self.known.items()}
+        write_atomically(path, json.dumps(self.to_dict() | {"known": known}, indent=1) + "\n")
 
     @classmethod
     def load(cls, path: Path) -> Account:

@@ -33,7 +33,8 @@ class Incarnation:
     """One process of a learner, from its start to its end."""
 
     first_step_s: float | None = None  # when its first step began; None: it finished none
-    last_step: int = 0  # the learner's own count, which goes on after a restart
+    last_step: int = 0  # the learner's own count, which goes on from its checkpoint, if any
+    uncounted: int = 0  # steps of earlier processes that this count lacks
     last_step_s: float | None = None  # the earliest time at which the tape knows of `last_step`
     last_sign_s: float = 0.0  # when the process was last heard of
     seconds_stepping: float = 0.0
@@ -75,8 +76,13 @@ class Life:
 
     @property
     def steps(self) -> int:
-        """Inner steps done. Steps that were repeated after a restart count once."""
-        return self.stepped[-1].last_step if self.stepped else self.earlier.last_step
+        """Inner steps made, also those after the last checkpoint of a process that was killed."""
+        return self.newest.last_step + self.newest.uncounted
+
+    @property
+    def newest(self) -> Incarnation:
+        """The last process that finished a step."""
+        return self.stepped[-1] if self.stepped else self.earlier
 
     @property
     def odometer(self) -> int:
@@ -136,7 +142,12 @@ class Lives(Observer):
         life.planned = bool(event.get("planned", life.planned))
         life.strategy = event.get("strategy", life.strategy)
         life.ranks = event.get("ranks", life.ranks)
-        self._process(event)
+        one = self._process(event)
+        if one.first_step_s is None:
+            # A cut (`former`) and a data-parallel run (no `step`) go back as a whole.
+            one.uncounted = life.newest.uncounted
+            if "step" in event and not event.get("former"):
+                one.uncounted += max(0, life.newest.last_step - event["step"])
         if event.get("former") in life.incarnations:
             # restored from a cut: the new process carries the count of the former one on
             life.incarnations[event["former"]].odometer = 0
@@ -165,7 +176,7 @@ class Lives(Observer):
             life.earlier.odometer += one.odometer
             life.earlier.seconds_stepping += one.seconds_stepping
             if one.first_step_s is not None:
-                life.earlier.last_step = one.last_step
+                life.earlier.last_step, life.earlier.uncounted = one.last_step, one.uncounted
                 life.earlier_alive_s += max(0.0, one.last_sign_s - one.first_step_s)
                 self._trained = _union([*self._trained, one.interval])
 

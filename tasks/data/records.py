@@ -242,8 +242,8 @@ class Inspector:
             return
         if len(self._known) < MAX_REMEMBERED:
             self._known.add(key)
-        for account in (self.account, self._skipped):
-            account.note("skipped", error.reason, name)
+        self.account.skip(error.reason, name, self.source)
+        self._skipped.note("skipped", error.reason, name)
         if isinstance(error, Unused):
             return
         if sum(self._bad.values()) < MAX_WARNINGS:

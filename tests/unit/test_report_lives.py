@@ -16,7 +16,7 @@ def stepped(tape, at_s, learner, step, stepping_s, generation=1, **fields):
 
 def begun(tape, join_s, first_s, learner, incarnation, step, **fields):
     """A new process joins, and its first step begins at `first_s`."""
-    tape.join(join_s, learner, incarnation=incarnation, **fields)
+    tape.join(join_s, learner, incarnation=incarnation, step=step - 1, **fields)
     tape.state(first_s + 0.1, learner, "training", step=step, first_step_started_s=first_s)
 
 
@@ -90,4 +90,25 @@ def test_a_learner_killed_while_the_syncer_is_away_is_alive_until_its_last_repor
     stepped(tape, 22.0, "0", 110, 4.9, incarnation="0-b")
     (learner,) = summarize(tape.events)["per_learner"].values()
     assert learner["seconds_alive"] == pytest.approx((9.0 - 2.0) + (22.0 - 17.0))
-    assert learner["steps"] == 110
+    assert learner["steps"] == 70 + 50
+
+
+@pytest.mark.parametrize(
+    ("begins_at", "fields", "kills", "steps"),
+    [
+        (0, {}, 1, 80 + 35),  # without a checkpoint
+        (0, {}, 40, 80 + 40 * 35),  # more processes than are kept one by one
+        (60, {}, 1, 80 + 35),
+        (82, {}, 1, 82 + 35),  # its checkpoint was newer than its last report
+        (60, {"former": "first"}, 1, 60 + 35),  # the whole run went back to a cut
+    ],
+)
+def test_the_steps_of_a_killed_process_stay_counted(begins_at, fields, kills, steps):
+    tape = Tape()
+    tape.start(1, [100])
+    begun(tape, 1.0, 2.0, "0", "first", 1)
+    stepped(tape, 9.0, "0", 80, 6.9, incarnation="first")
+    for kill in range(1, kills + 1):
+        begun(tape, 10.0 * kill, 10.0 * kill + 1, "0", f"next-{kill}", begins_at + 1, **fields)
+        stepped(tape, 10.0 * kill + 5, "0", begins_at + 35, 3.0, incarnation=f"next-{kill}")
+    assert summarize(tape.events)["per_learner"]["0"]["steps"] == steps

@@ -30,7 +30,7 @@ def test_run_as_a_whole(summary: dict) -> None:
 def test_rounds_and_contributors(summary: dict) -> None:
     assert summary["merges_per_fragment"] == {"min": 1, "mean": 1.5, "max": 2}
     assert summary["contributors"] == {"min": 1, "mean": 4 / 3, "max": 2}
-    assert summary["effective_h"] == ((80 + 50) / 2) / 1.5
+    assert summary["effective_h"] == ((80 + 60) / 2) / 1.5
 
 
 def test_rounds_share_leaves_out_the_round_in_which_the_learner_died(summary: dict) -> None:
@@ -53,7 +53,7 @@ def test_times(summary: dict) -> None:
 
 def test_learners_steps_joins_and_measurements(summary: dict) -> None:
     zero, one = summary["per_learner"]["0"], summary["per_learner"]["1"]
-    assert (zero["steps"], one["steps"]) == (80, 50)
+    assert (zero["steps"], one["steps"]) == (80, 20 + 40)
     assert (zero["joins"], one["joins"]) == (1, 2)
     assert (one["strategy"], one["ranks"]) == ("SingleDeviceStrategy", 1)
     assert (one["step_seconds_p50"], one["step_seconds_p99"]) == (0.1, 0.2)
