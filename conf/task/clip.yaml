@@ -4,7 +4,12 @@ name: clip  # in reports
 module:
   _target_: dd_lightning.tasks.models.CLIPModule
   model: ViT-B-32                # of open_clip.list_models(), tiny, hf-hub:NAME, an export's folder
-  pretrained: false              # a tag of open_clip or a file; true for hf-hub: and folders
+  pretrained: false              # a tag of open_clip or a file; true for hf-hub:, folders, towers of timm or transformers
+  pretrained_towers: [image, text]  # those that take the pretrained weights
+  lock: null                     # image or text: this pretrained tower is not trained, and not sent
+  unlocked_groups: 0             # its last groups of layers that are trained nevertheless
+  micro_batch_size: null         # pairs that pass the towers at a time; the loss takes the whole batch
+  aug_cfg: {}                    # as open_clip's: '+task.module.aug_cfg.scale=[0.4,1.0]'
   loss: clip                     # or siglip
   config: {}                     # fields that differ: +task.module.config.vision_cfg.image_size=160
   prompts: simple                # for zero-shot accuracy: 7; openai: the 80 of published figures

@@ -8,7 +8,8 @@ import inspect
 import logging
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import torch
 import xxhash
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from dd_lightning.errors import SettingError
 
@@ -24,19 +26,30 @@ from .base import Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
 from .classifier import top_k_hits
 from .retrieval import recalls
-from .settings import applying, check_fields, check_flag, did_you_mean, require_packages
+from .settings import (
+    applying,
+    check_fields,
+    check_flag,
+    check_number,
+    did_you_mean,
+    require_packages,
+)
+from .towers import CONFIGS, LIBRARIES, TOWERS, Towers
 
+log = logging.getLogger(__name__)
 LOSSES = ("clip", "siglip")
 PROMPTS = {"simple": "SIMPLE_IMAGENET_TEMPLATES", "openai": "OPENAI_IMAGENET_TEMPLATES"}
 MAX_LOGIT_SCALE = math.log(100)  # as in CLIP
 SIGLIP_START = {"init_logit_scale": math.log(10), "init_logit_bias": -10.0}  # as in SigLIP
 TOKENIZER_FIELDS = ("hf_tokenizer_name", "tokenizer_kwargs", "tokenizer_mode")  # of text_cfg
+TIMM_ONLY = ("ratio", "re_prob", "re_count")  # fields of aug_cfg
+NOT_WITH_TIMM = ("color_jitter_prob", "gray_scale_prob")
 PRESETS = Path(__file__).with_name("open_clip_configs")  # ours, in open_clip's format
 
 
 class CLIPModule(PretrainingModule):
     """Trains on `{"pixel_values": [B, 3, H, W], "input_ids": [B, L]}`. Each pair is contrasted with
-    the batches of all ranks of its learner; not with other learners' or accumulated batches.
+    the batches of all ranks of its learner, but not with other learners'.
 
     Validation logs `val_loss` (within each batch) and recall at 1, 5 and 10 in both directions
     over all pairs. Batches with `labels` and `class_names` in place of `input_ids`
@@ -45,11 +58,17 @@ class CLIPModule(PretrainingModule):
     Args:
         model: a name of `open_clip.list_models()`, "tiny", `hf-hub:NAME`, or an export's folder.
         pretrained: True for the weights in that folder or on the hub; for a model of open_clip's
-            list one of its tags, such as "laion2b_s34b_b79k", or a file.
+            list one of its tags, such as "laion2b_s34b_b79k", or a file, or True for the weights
+            that a tower of timm or transformers has there.
         loss: "clip" (softmax) or "siglip" (sigmoid).
         config: fields of its open_clip configuration that are to differ.
         prompts: for zero-shot accuracy: "simple" (7), or "openai" (the 80 of published figures).
         decay_positions: weight decay also on the positional embeddings, which open_clip exempts.
+        pretrained_towers: those of "image" and "text" that take these weights.
+        lock: the pretrained tower that is not trained, "image" or "text".
+        unlocked_groups: so many of its last groups of layers are trained nevertheless.
+        micro_batch_size: the towers take so many pairs at a time, and the loss the whole batch.
+        aug_cfg: fields of open_clip's `AugmentationCfg`.
         training: arguments of `PretrainingModule`.
     """
 
@@ -63,6 +82,11 @@ class CLIPModule(PretrainingModule):
         config: Mapping[str, Any] | None = None,
         prompts: str = "simple",
         decay_positions: bool = True,
+        pretrained_towers: Sequence[str] = TOWERS,
+        lock: str | None = None,
+        unlocked_groups: int = 0,
+        micro_batch_size: int | None = None,
+        aug_cfg: Mapping[str, Any] | None = None,
         **training: Any,
     ) -> None:
         require_packages("CLIPModule")
@@ -77,12 +101,17 @@ class CLIPModule(PretrainingModule):
         self._prompts = prompts
         self._decays_positions = check_flag("decay_positions", decay_positions)
         self._name, self.config = _find(model)
-        self._pretrained, self._loss = _checked_weights(self._name, pretrained), loss
+        self._own_config, self._loss = copy.deepcopy(self.config), loss
         _check_config(self.config, config or {})
         _check_same_tokenizer(self.config["text_cfg"], (config or {}).get("text_cfg", {}))
         for name, value in (config or {}).items():
             is_part = isinstance(value, Mapping)
             self.config[name] = {**self.config.get(name, {}), **value} if is_part else value
+        self._towers = Towers(pretrained_towers, lock, unlocked_groups, bool(pretrained))
+        self._pretrained = _checked_weights(self._name, pretrained, self.config, self._towers)
+        self._micro_batch_size = micro_batch_size
+        if micro_batch_size is not None:
+            self._micro_batch_size = int(check_number("micro_batch_size", micro_batch_size, 1))
         if loss == "siglip" and self.config.get("init_logit_bias") is None:
             self.config |= SIGLIP_START
         if isinstance(pretrained, str):
@@ -91,6 +120,8 @@ class CLIPModule(PretrainingModule):
         allowed = "values as in open_clip's model_configs"
         with applying("config", config, allowed) if config else nullcontext():
             self._preprocess = self._check_model()
+        self._aug_cfg = aug_cfg or {}
+        self._check_augmentation()
         length = self.config["text_cfg"].get("context_length", 77)
         with hub.loading("model", model, "a model whose tokenizer can be read"):
             self.tokenizer = open_clip.get_tokenizer(self._name, context_length=length)
@@ -113,19 +144,63 @@ class CLIPModule(PretrainingModule):
             )
         return dict(open_clip.get_model_preprocess_cfg(network))
 
+    def _check_augmentation(self) -> None:
+        """Refuse what open_clip would leave out in silence, or fail on in a loader process."""
+        from open_clip import AugmentationCfg
+        from PIL import Image
+
+        given = self._aug_cfg
+        check_fields("aug_cfg", given, inspect.signature(AugmentationCfg).parameters)
+        unused: tuple[str, ...]
+        unused = TIMM_ONLY if given.get("color_jitter_prob") else (*TIMM_ONLY, "color_jitter")
+        unused = NOT_WITH_TIMM if given.get("use_timm") else unused
+        if name := next((name for name in (*unused, "naflex") if given.get(name)), None):
+            raise SettingError(
+                f"aug_cfg.{name} would have no effect; allowed: scale, gray_scale_prob, and "
+                "color_jitter with color_jitter_prob; or use_timm with scale, color_jitter, "
+                f"{', '.join(TIMM_ONLY)}."
+            )
+        if given:
+            allowed = "values as of open_clip's --aug-cfg; color_jitter has four numbers"
+            with applying("aug_cfg", given, allowed), torch.random.fork_rng([]):
+                self.image_transform(train=True)(Image.new("RGB", (64, 64)))
+
     def image_transform(self, train: bool) -> Callable[[Any], Tensor]:
-        """Return open_clip's preprocessing of a PIL image; for training with a random crop."""
+        """Return open_clip's preprocessing of a PIL image; for training with its augmentation."""
         from open_clip.transform import PreprocessCfg, image_transform_v2
 
-        return image_transform_v2(PreprocessCfg(**self._preprocess), is_train=train)
+        with warnings.catch_warnings():  # it also names the items that it has used
+            warnings.filterwarnings("ignore", "Unused augmentation cfg items")
+            return image_transform_v2(PreprocessCfg(**self._preprocess), train, dict(self._aug_cfg))
 
     def build(self, weights: bool) -> nn.Module:
+        loads, towers = weights and bool(self._pretrained), self._towers
+        has_checkpoint = self._pretrained is not True or ":" in self._name
+        is_whole = has_checkpoint and len(towers.pretrained) == len(TOWERS)
+        network = self._create(self.config, weights, loads and is_whole)
+        if loads and not is_whole:
+            others = (CONFIGS[name] for name in TOWERS if name not in towers.pretrained)
+            config = self.config | {name: self._own_config[name] for name in others}
+            if has_checkpoint:  # which may have been trained with the other loss
+                config["init_logit_bias"] = self._own_config.get("init_logit_bias")
+            with torch.random.fork_rng([]):  # a new projection may be locked too: all need the same
+                torch.default_generator.manual_seed(0)
+                own = () if has_checkpoint else towers.pretrained
+                towers.copy(self._create(config, True, has_checkpoint, own), network)
+        towers.lock(network)
+        return network
+
+    def _create(
+        self, config: Mapping[str, Any], weights: bool, loads: bool, own: Sequence[str] = ()
+    ) -> nn.Module:
+        """Make open_clip's model. It `loads` a checkpoint, or the `own` weights of towers."""
         import open_clip
 
-        config = copy.deepcopy(self.config)
+        config = copy.deepcopy(dict(config))
         config.pop("custom_text", None)  # open_clip chooses the class by its own copy
-        tag = self._pretrained if isinstance(self._pretrained, str) else None
-        loads = weights and bool(self._pretrained)
+        for tower, library in LIBRARIES.items():
+            if config[CONFIGS[tower]].get(f"{library}_model_name"):
+                config[CONFIGS[tower]][f"{library}_model_pretrained"] = tower in own
 
         def is_told(record: logging.LogRecord) -> bool:
             # it warns of random weights, also where an export or a checkpoint is about to fill them
@@ -136,7 +211,7 @@ class CLIPModule(PretrainingModule):
         try:
             return open_clip.create_model(
                 self._name,
-                pretrained=tag,
+                pretrained=self._pretrained if isinstance(self._pretrained, str) else None,
                 load_weights=loads,
                 require_pretrained=loads,
                 pretrained_text=False,
@@ -165,8 +240,37 @@ class CLIPModule(PretrainingModule):
                 "a batch has one pair, whose contrastive loss is always 0; raise "
                 "task.data.batch_size."
             )
-        output = self.model(batch["pixel_values"], batch["input_ids"])
+        self._towers.keep_statistics(self.model)
+        output = self._embed(batch["pixel_values"], batch["input_ids"])
         return self._contrast(output, self.global_rank, self.trainer.world_size)
+
+    def _embed(self, *inputs: Tensor) -> dict[str, Tensor]:
+        """Run the model, in micro-batches if it has any.
+
+        Only their embeddings are kept, and the backward pass computes one micro-batch at a time
+        again. So the gradients are those of the whole batch, as with open_clip's `--accum-freq`.
+        """
+        size = self._micro_batch_size
+        if size is None or size >= len(inputs[0]):
+            return dict(self.model(*inputs))
+        parts = []
+        for micro_batch in zip(*(one.split(size) for one in inputs), strict=True):
+            torch.clear_autocast_cache()  # or the parts' gradients would be summed in 16 bits
+            parts.append(checkpoint(self.model, *micro_batch, use_reentrant=False))
+        features = [
+            name for name, one in parts[0].items() if "features" in name and one is not None
+        ]
+        return parts[-1] | {name: torch.cat([part[name] for part in parts]) for name in features}
+
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if (batches := self.trainer.accumulate_grad_batches) > 1 and self.global_rank == 0:
+            log.warning(
+                "trainer.accumulate_grad_batches=%d contrasts each batch only with itself. For one "
+                "large contrastive batch, multiply task.data.batch_size instead, and set "
+                "task.module.micro_batch_size to what fits.",
+                batches,
+            )
 
     def on_train_batch_end(self, outputs: Any, batch: Batch, batch_index: int) -> None:
         super().on_train_batch_end(outputs, batch, batch_index)
@@ -184,11 +288,11 @@ class CLIPModule(PretrainingModule):
     def measure(self, batch: Batch) -> Sums:
         images = batch["pixel_values"]
         if "labels" in batch:
-            scores = self.model(images)["image_features"] @ self._embed_classes(
+            scores = self._embed(images)["image_features"] @ self._embed_classes(
                 batch["class_names"]
             )
             return top_k_hits("zero_shot_accuracy", scores, batch["labels"])
-        output = self.model(images, batch["input_ids"])
+        output = self._embed(images, batch["input_ids"])
         embeddings = (output[name].float().cpu() for name in ("image_features", "text_features"))
         self._pairs.append((*embeddings, _keys(images), _keys(batch["input_ids"])))
         return {"val_loss": (self._contrast(output, 0, 1) * len(images), len(images))}
@@ -275,7 +379,9 @@ def _check_same_tokenizer(own: Mapping[str, Any], fields: Mapping[str, Any]) -> 
             )
 
 
-def _checked_weights(name: str, pretrained: bool | str) -> bool | str:
+def _checked_weights(
+    name: str, pretrained: bool | str, config: Mapping[str, Any], towers: Towers
+) -> bool | str:
     """Return `pretrained`. Raises ValueError if the model has no such weights."""
     import open_clip
 
@@ -288,10 +394,16 @@ def _checked_weights(name: str, pretrained: bool | str) -> bool | str:
             return True
         allowed = "true, false"
     else:
+        named = (
+            config[CONFIGS[one]].get(f"{LIBRARIES[one]}_model_name") for one in towers.pretrained
+        )
+        if pretrained is True and all(named):
+            return True
         tags = open_clip.list_pretrained_tags_by_model(name)
         if pretrained in tags or Path(hub.located(pretrained)).is_file():
             return hub.located(pretrained)
         allowed = ", ".join(["false", "a file", *tags])
+        allowed += "; true only if all pretrained_towers are models of timm or transformers"
     raise SettingError(f"pretrained is {pretrained!r}; allowed for this model: {allowed}.")
 
 

@@ -31,7 +31,7 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore:You defined a `validation_step`"),
 ]
-CASES = [*SMALL, "lora"]
+CASES = [*SMALL, "lora", "micro_batches", "locked"]
 STEPS = 3
 TALKS = [talk("@ or @?", "a"), talk("no image?", "b")]
 
@@ -41,6 +41,11 @@ def module_of(case, folder):
     options = {"optimizer": QUICK | {"kind": "muon", "eps": 1e-3}, "activation_checkpointing": True}
     if case == "lora":
         return small("causal_lm", model=str(folder), pretrained=True, lora={"r": 4}, **options)
+    if case == "micro_batches":
+        return small("clip", micro_batch_size=3, **options)
+    if case == "locked":
+        tower = {"pretrained": True, "pretrained_towers": ["text"], "lock": "text"}
+        return small("clip", model=str(folder / "clip"), micro_batch_size=3, **tower, **options)
     return small(case, **options)
 
 
@@ -106,6 +111,9 @@ def folder(tmp_path_factory):
     base = small("causal_lm")
     base.configure_model()
     base.export_hf(folder)
+    base = small("clip")
+    base.configure_model()
+    base.export_open_clip(folder / "clip")
     place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_pair("127.0.0.1"))}
     # DDP would seed the ranks with what an earlier test has given to `seed_everything`
     inherited = {name: value for name, value in os.environ.items() if name != "PL_GLOBAL_SEED"}
