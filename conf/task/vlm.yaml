@@ -6,6 +6,7 @@ module:
   language: tiny                 # as causal_lm's model
   pretrained: false              # true: start from the weights of those that are no presets
   freeze: []                     # pretrained parts that are not trained: vision, language
+  image_size: null               # pixels of a side, a multiple of the patch size; null: the encoder's own
   tokenizer: null                # hub name, folder or bytes; null: the language model's
   config: {}                     # fields of the language model that differ
   caption_length: 64             # tokens; longer captions are cut, and counted

@@ -8,6 +8,7 @@ Shapes: B sequences, L tokens of each, N tokens in all, C of a chunk, D the widt
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import torch
@@ -20,11 +21,15 @@ CHUNK_LOGITS = 2**24  # at least, so that a small vocabulary needs few chunks
 
 
 class Prediction(NamedTuple):
-    """The summed loss in nats, the number of its tokens, and the experts' balancing loss."""
+    """The summed loss in nats, the number of its tokens, and the experts' balancing loss.
+
+    `mistakes_B`, if it was asked for, counts each sequence's labels that were not the likeliest.
+    """
 
     total: Tensor
     tokens: Tensor
     balance: Tensor | None
+    mistakes_B: Tensor | None = None
 
 
 class HeadLoss:
@@ -47,6 +52,7 @@ class HeadLoss:
         labels_BL: Tensor,
         z_loss: float = 0.0,
         sparse: bool = False,
+        mistakes: bool = False,
         **inputs: Any,
     ) -> Prediction:
         """Run the network on `inputs`, and return its summed next-token loss.
@@ -56,6 +62,7 @@ class HeadLoss:
             z_loss: weight of the mean squared log of the softmax's normalizer.
             sparse: whether to skip positions that predict no label. Finding them synchronizes with
                 the device, so this helps only if there are many.
+            mistakes: whether to count them, which takes another pass through the head.
         """
         targets_N = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
         counts_N = targets_N != IGNORED
@@ -63,9 +70,17 @@ class HeadLoss:
         targets_N, count = targets_N[chosen], counts_N.sum()
         z_weight = z_loss * count / max(1, len(targets_N))
         head, hidden = network.get_output_embeddings(), []
+        counted: list[Tensor | None] = []
 
         def rows(values: Tensor) -> Tensor:
             return values[:, -labels_BL.shape[1] :].flatten(0, 1)[chosen]
+
+        def count_mistakes(logits: Iterable[Tensor]) -> Tensor | None:
+            if not mistakes:
+                return None
+            wrong = torch.zeros_like(counts_N)
+            wrong[chosen] = torch.cat([chunk.argmax(-1) for chunk in logits]) != targets_N
+            return (wrong & counts_N).view_as(labels_BL).sum(1)
 
         def take_hidden(_: nn.Module, args: tuple[Tensor]) -> Tensor:
             hidden.append(args[0])
@@ -79,6 +94,8 @@ class HeadLoss:
                 output["loss"] = _ChunkedLoss.apply(
                     *tensors, *_factor_and_cap(network), torch.is_grad_enabled()
                 )
+                chunks = tensors[0].split(_chunk_size(head.weight)) if mistakes else ()
+                counted.append(count_mistakes(F.linear(one, *tensors[1:3]) for one in chunks))
 
         if self._is_chunked is None and type(head) is not nn.Linear:
             self._check(network, None)
@@ -90,13 +107,13 @@ class HeadLoss:
             ):
                 output = network(**inputs, use_cache=False)
             if self._is_chunked:
-                return Prediction(output["loss"], count, output.get("aux_loss"))
+                return Prediction(output["loss"], count, output.get("aux_loss"), *counted)
         output = network(**inputs, use_cache=False)
         logits_NV = rows(output.logits).float()
         total = F.cross_entropy(logits_NV, targets_N, reduction="sum")
         if z_loss:
             total = total + z_weight * logits_NV.logsumexp(-1).square().sum()
-        return Prediction(total, count, output.get("aux_loss"))
+        return Prediction(total, count, output.get("aux_loss"), count_mistakes([logits_NV]))
 
     def _check(self, network: Any, logits: Tensor | None) -> None:
         """Enable the chunked loss only if it post-processes logits exactly as the network does.
@@ -113,6 +130,11 @@ class HeadLoss:
                 "whole logits; lower task.data.batch_size if memory runs out",
                 network.config.model_type,
             )
+
+
+def _chunk_size(weight_VD: Tensor) -> int:
+    """With fewer tokens than D, passing over the weight would cost more than the logits do."""
+    return max(weight_VD.shape[1], CHUNK_LOGITS // len(weight_VD))
 
 
 def _ramp(head: nn.Linear) -> Tensor:
@@ -166,8 +188,7 @@ class _ChunkedLoss(torch.autograd.Function):
         if torch.is_autocast_enabled(device := hidden_ND.device.type):
             weight_VD = weight_VD.to(torch.get_autocast_dtype(device))
         total = hidden_ND.new_zeros((), dtype=wide)
-        # With fewer tokens than D, passing over the weight would cost more than the logits do.
-        size = max(weight_VD.shape[1], CHUNK_LOGITS // len(weight_VD))
+        size = _chunk_size(weight_VD)
         for start in range(0, len(hidden_ND), size):
             chunk = slice(start, start + size)
             hidden_CD = hidden_ND[chunk].to(weight_VD.dtype)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,8 @@ from . import hub
 from .base import Batch, PretrainingModule, Sums
 from .causal_lm import balancing_weight, check_length, with_perplexity
 from .chat import IMAGE_TOKEN, JOIN_PARTS, ConversationEncoder, chat_template_of
-from .head_loss import IGNORED, HeadLoss
+from .head_loss import IGNORED, HeadLoss, Prediction
+from .pixels import as_picture, resized_weights, with_image_size
 from .settings import check_fields, check_flag, check_number, require_packages
 
 VISION_PRESETS: dict[str, dict[str, Any]] = {
@@ -54,6 +56,7 @@ PREFIXES = {  # of each part's weights
 }
 PRETRAINED_LR = 5e-5  # nanoVLM's rate for its encoder and its language model
 CONVERSATION_LENGTH = 2048
+MOST_GENERATED = 48  # tokens of an example
 LOGIT_FACTORS = ("logit_scale", "logits_scaling", "lm_head_multiplier")  # that LLaVA ignores
 
 
@@ -63,7 +66,8 @@ class VLMModule(PretrainingModule):
     makes them, padded at the end, and all their images in order, if any. Plain text in `text_ids`
     is trained on in the same step; the loss is the mean over the tokens of both.
 
-    Validation logs `val_loss` (nats a token of the captions or answers) and `perplexity`.
+    Validation logs `val_loss` (nats a token of the captions or answers), `perplexity`,
+    `token_accuracy`, and `caption_accuracy`: the share that greedy decoding would write exactly.
 
     Args:
         vision: a SigLIP, CLIP, DINOv2 or ViT by hub name or folder, or one of `VISION_PRESETS`.
@@ -77,6 +81,7 @@ class VLMModule(PretrainingModule):
             2,048, or the model's positions if they are fewer.
         part_lr: the peak rate of "vision", "projector" and "language". "auto" is the optimizer's,
             but at most 5e-5 for a pretrained part. A part that is not named has the optimizer's.
+        image_size: the side of an image in pixels. None: that of the encoder's preprocessing.
         training: arguments of `PretrainingModule`.
     """
 
@@ -94,6 +99,7 @@ class VLMModule(PretrainingModule):
         conversation_length: int | None = None,
         chat_template: str | None = None,
         part_lr: Mapping[str, float | str] | None = None,
+        image_size: int | None = None,
         **training: Any,
     ) -> None:
         require_packages("VLMModule")
@@ -103,13 +109,14 @@ class VLMModule(PretrainingModule):
         self._frozen = tuple(freeze)
         self._is_whole = vision == language and vision not in VISION_PRESETS
         if self._is_whole:
-            self.config, self.processor = _llava(vision, tokenizer, config)
+            self.config, self.processor = _llava(vision, tokenizer, config, image_size)
             self.tokenizer = self.processor.tokenizer
         else:
             self._text_config, self.tokenizer = hub.language_model(
                 "language", language, "language" in self._sources, tokenizer, config or {}
             )
-            vision_config, images = _image_encoder(vision)
+            self._vision_config, images = _image_encoder(vision)  # as its weights need it
+            vision_config, images = with_image_size(self._vision_config, images, image_size)
             self.processor = _processor(vision_config, images, self.tokenizer)
             text = _with_llava_head(language, self._text_config, "language" in self._sources)
             self.config = _llava_config(vision_config, text, self.processor)
@@ -179,28 +186,31 @@ class VLMModule(PretrainingModule):
         from transformers import AutoModel, AutoModelForCausalLM
 
         if name := sources.get("vision"):
-            config = copy.deepcopy(self.config.vision_config)
+            config = copy.deepcopy(self._vision_config)
             options = {"add_pooling_layer": False} if config.model_type == "vit" else {}
             encoder = hub.load_weights(AutoModel, "vision", name, config, **options)
-            _copy(encoder, network.model.vision_tower)
+            tower = network.model.vision_tower
+            _copy(resized_weights(encoder, tower), tower)
         if name := sources.get("language"):
             config = copy.deepcopy(self._text_config)
             language = hub.load_weights(AutoModelForCausalLM, "language", name, config)
-            _copy(language.base_model, network.model.language_model)
-            _copy(language.get_output_embeddings(), network.lm_head)
+            _copy(language.base_model.state_dict(), network.model.language_model)
+            _copy(language.get_output_embeddings().state_dict(), network.lm_head)
 
-    def _predict(self, batch: Batch) -> tuple[Tensor, Tensor]:
-        """Return the summed loss of the captions or answers, and the number of their tokens."""
-        # padding needs no mask: it comes last, and attention is causal
+    def _sequences(self, batch: Batch) -> tuple[Tensor, Tensor, Tensor]:
+        """Return a batch's ids, the labels of their last positions, and its images."""
         ids, labels, images = batch["input_ids"], batch.get("labels"), batch.get("pixel_values")
         if labels is None:
             labels = nn.functional.pad(ids, (1, 0), value=IGNORED)  # from the image's last token
             prefix = ids.new_tensor(self._prefix).expand(len(ids), -1)
-            ids = torch.cat([prefix, ids.clamp(min=0)], dim=1)
-        elif images is None:
-            ids, labels, images = self._with_blank_image(ids, labels)
-        inputs: dict[str, Any] = {"input_ids": ids, "pixel_values": images}
-        return self._head_loss(self.model, labels, sparse="labels" in batch, **inputs)[:2]
+            return torch.cat([prefix, ids.clamp(min=0)], dim=1), labels, batch["pixel_values"]
+        return self._with_blank_image(ids, labels) if images is None else (ids, labels, images)
+
+    def _predict(self, batch: Batch, mistakes: bool = False) -> Prediction:
+        # padding needs no mask: it comes last, and attention is causal
+        ids, labels, images = self._sequences(batch)
+        inputs = {"input_ids": ids, "pixel_values": images}
+        return self._head_loss(self.model, labels, 0.0, "labels" in batch, mistakes, **inputs)
 
     def _with_blank_image(self, ids_BL: Tensor, labels_BL: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Add a row with an image and no label. Under DDP and FSDP2 the other ranks would wait
@@ -215,7 +225,7 @@ class VLMModule(PretrainingModule):
         return ids_BL, labels_BL, image[None].to(ids_BL.device)
 
     def loss(self, batch: Batch) -> Tensor:
-        total, count = self._predict(batch)
+        total, count, *_ = self._predict(batch)
         if (text := batch.get("text_ids")) is not None:
             check_length(self.config, text.shape[1], "the length of the plain text's sequences")
             more = self._head_loss(self.model, text, input_ids=text)
@@ -223,7 +233,42 @@ class VLMModule(PretrainingModule):
         return total / count.clamp(min=1)
 
     def measure(self, batch: Batch) -> Sums:
-        return {"val_loss": self._predict(batch)}
+        total, count, _, mistakes_B = self._predict(batch, mistakes=True)
+        assert mistakes_B is not None
+        samples = len(batch["input_ids"])  # without the row of a blank image
+        return {
+            "val_loss": (total, count),
+            "token_accuracy": (count - mistakes_B.sum(), count),
+            "caption_accuracy": ((mistakes_B[:samples] == 0).sum(), samples),
+        }
+
+    def validation_examples(self, batch: Batch) -> Iterator[dict[str, Any]]:
+        """Yield each picture with the caption or first answer that the model writes for it."""
+        ids_BL, labels_BC, images = self._sequences(batch)
+        image_id, each = self.config.image_token_id, self.config.image_seq_length
+        counts = ((ids_BL == image_id).sum(1) // each).tolist()
+        decode = functools.partial(self.tokenizer.decode, skip_special_tokens=True)
+        for ids, labels, own in zip(ids_BL, labels_BC, images.split(counts), strict=True):
+            unlabelled = int((labels != IGNORED).int().argmax())
+            answer = list(takewhile(lambda one: one != IGNORED, labels[unlabelled:].tolist()))
+            prompt = ids[None, : len(ids) - len(labels) + unlabelled]
+            if not answer or not (seen := int((prompt == image_id).sum()) // each):
+                continue
+            written = self.model.generate(
+                input_ids=prompt,
+                attention_mask=torch.ones_like(prompt),
+                pixel_values=own[:seen],
+                max_new_tokens=min(2 * len(answer), MOST_GENERATED),
+                do_sample=False,
+                suppress_tokens=[image_id, *range(len(self.tokenizer), self.vocab_size)],
+                pad_token_id=self.tokenizer.eos_token_id,
+            )
+            yield {
+                "picture": as_picture(own[0], self.processor.image_processor),
+                "prompt": decode(prompt[prompt != image_id]).strip(),
+                "generated": decode(written[0, prompt.shape[1] :]).strip(),
+                "expected": decode(answer).strip(),
+            }
 
     def has_fixed_cost(self, batch: Batch) -> bool:
         return "labels" not in batch
@@ -280,15 +325,18 @@ def _rates(given: Mapping[str, Any], lr: float, pretrained: Container[str]) -> d
     return rates
 
 
-def _llava(name: str, tokenizer: str | None, fields: Mapping[str, Any] | None) -> tuple[Any, Any]:
+def _llava(
+    name: str, tokenizer: str | None, fields: Mapping[str, Any] | None, image_size: int | None
+) -> tuple[Any, Any]:
     """Return the configuration and the processor of an export. Raises ValueError."""
     from transformers import AutoProcessor
 
     config = hub.load_config("vision", name, VISION_PRESETS)
-    if config.model_type != "llava" or config.vision_feature_layer != -1 or tokenizer or fields:
+    is_ours = config.model_type == "llava" and config.vision_feature_layer == -1
+    if not is_ours or tokenizer or fields or image_size:
         raise SettingError(
             f"vision and language are both {name!r}, a {config.model_type} model; allowed as both: "
-            "an export of this task, without another tokenizer or config."
+            "an export of this task, without another tokenizer, config or image_size."
         )
     with hub.loading("vision", name, "an export of this task"):
         load = AutoProcessor.from_pretrained
@@ -390,10 +438,10 @@ def _llava_config(vision: Any, text: Any, processor: Any) -> Any:
 
 
 @torch.no_grad()
-def _copy(source: nn.Module, target: nn.Module) -> None:
+def _copy(source: Mapping[str, Tensor], target: nn.Module) -> None:
     """Copy weights by name. Rows that the vocabulary has gained get the mean of the others."""
     own = target.state_dict()
-    for name, value in source.state_dict().items():
+    for name, value in source.items():
         if own[name].shape != value.shape:
             own[name][len(value) :] = value.mean(0)
             own[name] = own[name][: len(value)]

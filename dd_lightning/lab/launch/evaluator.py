@@ -8,12 +8,14 @@ Each evaluation is a line of `evaluations.jsonl`; the launcher puts them on the 
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
 import os
 import select
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ import yaml
 from torch import Tensor
 
 from dd_lightning.errors import SettingError
+from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.task import (
     VALIDATION_LOSS,
     build_data,
@@ -30,6 +33,7 @@ from dd_lightning.lab.launch.task import (
 )
 from dd_lightning.masking import mask_output
 from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
+from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.syncer import list_checkpoints
 from dd_lightning.syncer.parts import common_files, syncer_folders
 from dd_lightning.theta import load_theta, put_together, read_checkpoint
@@ -38,6 +42,8 @@ log = logging.getLogger(__name__)
 INITIAL = "-0.ckpt"  # how the name of the initial values' checkpoint ends
 POLL_S = 0.2
 NICE = 10  # the learners come first
+MOST_EXAMPLES, PICTURE_PIXELS = 4, 224
+EXAMPLES_EVERY = 10  # the first so many evaluations have examples, then one in so many
 
 
 def main(config: Path) -> None:
@@ -85,6 +91,37 @@ def _newest_files(run: Path) -> list[Path]:
         return []
 
 
+class Examples(pl.Callback):
+    """Collects what a module's `validation_examples(batch)` yields for the first batch.
+
+    Each example has a PIL `picture`, which is saved in the run's folder, and the texts `generated`,
+    `expected` and perhaps `prompt`.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.is_due = False
+        self.found: list[dict[str, str]] = []
+
+    def on_validation_batch_end(
+        self, trainer: pl.Trainer, module: Any, outputs: Any, batch: Any, *_: Any, **__: Any
+    ) -> None:
+        is_due, self.is_due = self.is_due, False
+        if not is_due or not hasattr(module, "validation_examples"):
+            return
+        try:
+            with trainer.precision_plugin.forward_context():
+                for one in islice(module.validation_examples(batch), MOST_EXAMPLES):
+                    name, picture = f"{EXAMPLES}/{len(self.found)}.jpg", one["picture"]
+                    (self._folder / EXAMPLES).mkdir(exist_ok=True)
+                    picture.thumbnail((PICTURE_PIXELS, PICTURE_PIXELS))
+                    picture.save(data := io.BytesIO(), "JPEG", quality=90)
+                    write_atomically(self._folder / name, data.getvalue())
+                    self.found.append({**one, "picture": name})
+        except Exception as error:  # the loss must not be lost with them
+            log.warning("the task's examples cannot be made: %r", error)
+
+
 class Evaluator:
     """Validates checkpoints of one run folder with the task's own validation_step."""
 
@@ -94,6 +131,8 @@ class Evaluator:
         self._module = build_module(values)
         self._data = build_data(values)
         self._trainer = validation_trainer(values)
+        self._examples, self._count = Examples(folder), 0
+        self._trainer.callbacks.append(self._examples)  # type: ignore[attr-defined]
 
     def evaluate(
         self, checkpoint: Path, initial: bool, final: bool, others: Sequence[Path] = ()
@@ -114,6 +153,9 @@ class Evaluator:
         Weights that are in no checkpoint come with their `position`: step, tokens and time.
         """
         load_theta(self._module, theta)
+        self._examples.found, self._count = [], self._count + 1
+        is_early, is_next = self._count < EXAMPLES_EVERY, self._count % EXAMPLES_EVERY == 0
+        self._examples.is_due = final or is_early or is_next
         metrics = self._trainer.validate(self._module, datamodule=self._data, verbose=False)[0]
         if VALIDATION_LOSS not in metrics:
             raise SettingError(
@@ -127,6 +169,7 @@ class Evaluator:
             "initial": initial,
             "final": final,
             **position,
+            **({EXAMPLES: self._examples.found} if self._examples.found else {}),
         }
         with contextlib.closing(TapeWriter(self._folder / EVALUATIONS)) as written:
             written.write("evaluation", 0.0, **found)
