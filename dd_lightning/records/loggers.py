@@ -1,10 +1,11 @@
-"""Loggers that show a run while it lasts: Aim, TensorBoard, Weights & Biases.
+"""Loggers that show a run while it lasts: Aim, TensorBoard, Weights & Biases, and Lightning's.
 
 Each logger has a `RunLog`, whose thread follows the tape, turns events into points and notes
 (`points.py`), and writes them with one of the writers at the end of this file. So a dashboard can
 neither hold up a run nor end it, and a slow one falls behind without losing anything.
 
-To add a logger, write such a writer and name it in `LOGGER_KINDS`.
+To add a logger, write such a writer and name it in `LOGGER_KINDS`. One whose settings have a
+`_target_` is a logger of Lightning, and needs no writer of its own (`lightning_logger.py`).
 """
 
 from __future__ import annotations
@@ -34,15 +35,17 @@ from dd_lightning.files import write_atomically
 from dd_lightning.masking import mask
 from dd_lightning.records.bounded import drop_oldest
 from dd_lightning.records.follower import Follower
+from dd_lightning.records.lightning_logger import TARGET, LightningWriter, check_packages
 from dd_lightning.records.points import (
-    Context,
     Point,
     Points,
     describe,
+    flat_name,
     hparams_of,
     site_of,
     tags_of,
 )
+from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.records.running_summary import saved_record
 from dd_lightning.records.tape import EVALUATIONS, TAPE, Event, occasion_of
 from dd_lightning.records.tape_parts import read_lines, uncompressed
@@ -70,8 +73,15 @@ def check_loggers(loggers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[st
     """
     checked = {}
     for name, given in loggers.items():
+        if TARGET in (given or {}):
+            check_packages(name, given[TARGET])
+            checked[name] = dict(given)
+            continue
         if name not in LOGGER_KINDS:
-            raise SettingError(f"logger is {name!r}; allowed: {', '.join(LOGGER_KINDS)}.")
+            raise SettingError(
+                f"logger is {name!r}; allowed: {', '.join(LOGGER_KINDS)}, or any name whose "
+                f"settings have a logger of Lightning as {TARGET}."
+            )
         kind, given = LOGGER_KINDS[name], given or {}
         for setting in sorted(set(given) - set(kind.settings)):
             allowed = ", ".join(kind.settings) or "no settings"
@@ -98,7 +108,7 @@ def open_logs(
     """
     config = mask(config)
     return [
-        RunLog(name, LOGGER_KINDS[name], RunInfo(run_id, folder, began_wall_s, config, own), past())
+        RunLog(name, _kind(name, own), RunInfo(run_id, folder, began_wall_s, config, own), past())
         for name, own in loggers.items()
     ]
 
@@ -120,8 +130,12 @@ def follow_tape(
     for name, own in loggers.items():
         info = RunInfo(run_id, folder, began_wall_s, mask(config), own)
         gets_all = from_start and not (folder / STATES / f"{name}.json").is_file()
-        logs.append(RunLog(name, LOGGER_KINDS[name], info, offset=0 if gets_all else end))
+        logs.append(RunLog(name, _kind(name, own), info, offset=0 if gets_all else end))
     return logs
+
+
+def _kind(name: str, settings: Mapping[str, Any]) -> Any:
+    return LightningWriter if TARGET in settings else LOGGER_KINDS[name]
 
 
 def close_logs(logs: Iterable[RunLog], timeout_s: float, **last: Any) -> None:
@@ -344,6 +358,8 @@ class RunLog:
         if points := self._tape.state.of(event):
             points += self._mfu_beside(points)
             writer.write_points(points, event.get("checkpoint_t_s") or event["t_s"])
+            if event.get(EXAMPLES) and hasattr(writer, "write_examples"):
+                writer.write_examples(event[EXAMPLES], points[0].run_step)
         if text := describe(event):
             writer.write_note(event["event"], event["t_s"], f"{event['t_s']:.1f} s: {text}")
 
@@ -389,7 +405,7 @@ class RunLog:
 # the run's `RunInfo` and the `key` of an earlier start (None for a new run), by which a later start
 # goes on with the same run. Then come the points of each event, notes, and at the end of the run
 # `finish` with its summary and figures. `settings` has the defaults of `logger.NAME.*`. A writer
-# that buffers has `flush`.
+# that buffers has `flush`, and one that shows pictures has `write_examples`.
 #
 # They call the vendors' packages directly, since Lightning's loggers cannot do what we need: date a
 # point by the run's clock (TensorBoard), tell learners apart by contexts (Aim), and write several
@@ -409,7 +425,7 @@ class AimWriter:
         self._run = run = self.open(info, key)
         self.key: str = run.hash
         self._noted: dict[tuple[str, int], None] = {}  # kind and step of texts
-        self._config = info.config
+        self._config, self._folder = info.config, info.folder
         # A run that 0.3 or earlier began goes on with its own axes and contexts.
         self._is_older = "axis" not in run.get("run", {"axis": RUN_STEP})
         run.name = info.name
@@ -470,6 +486,17 @@ class AimWriter:
         self._noted[kind, step] = None
         drop_oldest(self._noted, MOST_REMEMBERED)
         self._run.track(Text(text), name="events", step=step, context={"kind": kind})
+
+    def write_examples(self, examples: Sequence[Mapping[str, str]], step: int) -> None:
+        from aim import Image
+
+        pictures = [
+            Image(str(file), caption=f"{one['generated']} (expected: {one['expected']})")
+            for one in examples
+            if (file := self._folder / EXAMPLES / Path(one["picture"]).name).is_file()
+        ]
+        if pictures:
+            self._run.track(pictures, name=EXAMPLES, step=step, context={"subset": "validation"})
 
     def finish(self, summary: Mapping[str, Any], figures: Sequence[Path]) -> None:
         from aim import Image
@@ -592,15 +619,6 @@ class WandbWriter:
 
     def close(self) -> None:
         self._run.finish()
-
-
-def flat_name(name: str, context: Context) -> str:
-    """A curve's name where there are no contexts: `bytes_up/learner 0`."""
-    parts = [
-        str(value) if key in ("subset", "process") else f"{key} {value}"
-        for key, value in context.items()
-    ]
-    return "/".join((name, *parts))
 
 
 LOGGER_KINDS: dict[str, Any] = {

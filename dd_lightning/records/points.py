@@ -197,9 +197,19 @@ class Points(Observer):
         self._add(TOKENS, tokens, VALIDATION, validation_loss=event["loss"], **event["metrics"])
 
 
+def flat_name(name: str, context: Context) -> str:
+    """A curve's name where there are no contexts: `bytes_up/learner 0`."""
+    parts = [
+        str(value) if key in ("subset", "process") else f"{key} {value}"
+        for key, value in context.items()
+    ]
+    return "/".join((name, *parts))
+
+
 def _rate(before: Event, now: Event) -> float | None:
     """Tokens a second; a learner that was started again counts its tokens from 0."""
-    elapsed_s, tokens = now["t_s"] - before["t_s"], now["odometer"] - before["odometer"]
+    then_s, now_s = (one.get("last_report_s") or one["t_s"] for one in (before, now))
+    elapsed_s, tokens = now_s - then_s, now["odometer"] - before["odometer"]
     return tokens / elapsed_s if elapsed_s > 0 and tokens >= 0 else None
 
 

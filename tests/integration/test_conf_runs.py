@@ -62,6 +62,7 @@ COVERED = ("algorithm", "task", "network", "chaos")
 # test_run_script.py, test_pretraining_runs.py and test_nanogpt.py
 OTHER_TASKS = {"script", "causal_lm", "clip", "vlm", "classifier", "nanogpt"}
 OTHER_LOGGERS = "[aim,tensorboard,wandb]"  # a whole run of test_report_aim.py
+# mlflow: test_lightning_loggers.py
 # test_conf_experiments.py; launchers of clusters: test_slurm.py, test_cluster_runs.py
 ELSEWHERE = ("experiment", "study", "arm", "launcher", "method", "condition")  # test_benchmark.py
 # one choice each, in all runs
@@ -78,7 +79,7 @@ def test_the_runs_cover_every_choice_of_every_group():
     for index, group in enumerate(COVERED):
         assert {run[index] for run in RUNS} == choices(group) - OTHER_TASKS, group
     assert set(LEARNERS) == choices("learner")
-    assert {"csv", *OTHER_LOGGERS.strip("[]").split(",")} == choices("logger")
+    assert {"csv", "mlflow", *OTHER_LOGGERS.strip("[]").split(",")} == choices("logger")
     assert f'"logger={OTHER_LOGGERS}"' in Path(__file__).with_name("test_report_aim.py").read_text()
     assert all(choices(group) == {name} for group, name in ONLY.items())
 

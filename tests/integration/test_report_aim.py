@@ -16,31 +16,30 @@ from typing import Any
 import pytest
 from PIL import Image
 
-from dd_lightning.records import check_loggers, close_logs, open_logs, read_tape
+from dd_lightning.records import check_loggers, close_logs, read_tape
+from dd_lightning.records.loggers import follow_tape
 from tests.fleet_tapes import fleet_tape
 from tests.simulated_runs import TINY, simulate
+from tests.unit.test_running_summary import append
 
 pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 END_S = 60.0  # to write what is queued, on a machine that does much else
-# One run, until it is told to end or killed; says so once everything is with Aim
+# One run, until it is told to end or killed
 WRITE = """
 import sys, time
 from pathlib import Path
-from dd_lightning.records import close_logs, open_logs, points
+from dd_lightning.records import close_logs, points
+from dd_lightning.records.loggers import follow_tape
 from tests.fleet_tapes import fleet_tape
+from tests.unit.test_running_summary import append
 points.LEAST_INTERVAL_S = 0.0
 events, folder, repo = fleet_tape(2, 30), Path(sys.argv[1]), sys.argv[2]
-settings = {"aim": {"repo": repo, "experiment": "two"}}
-(log,) = open_logs(settings, "run", folder, {}, 0.0)
-for event in [*events[: len(events) // 2], {"event": "nothing", "t_s": 0.0}]:
-    log.event(event)  # once the last is taken, those before it are written
-while log._queue and not log.failure:
-    time.sleep(0.01)
+append(folder, events[: len(events) // 2])
+(log,) = follow_tape({"aim": {"repo": repo, "experiment": "two"}}, "run", folder, {}, 0.0, True)
 print("half", flush=True)
 if input() == "end":
-    for event in events[len(events) // 2 :]:
-        log.event(event)
+    append(folder, events[len(events) // 2 :])
     close_logs([log], 60.0)
     print([log.failure, log.dropped], flush=True)
 """
@@ -227,11 +226,8 @@ def test_the_repository_survives_a_killed_run_and_two_at_once(
             one.communicate()
     events = fleet_tape(2, 30)
     settings = check_loggers({"aim": {"repo": str(repo), "experiment": "two"}})
-    half = len(events) // 2
-    past = lambda: events[:half]  # noqa: E731 (as the syncer gives it)
-    (log,) = open_logs(settings, "run", folders[0], {}, 0.0, past)
-    for event in events[half:]:
-        log.event(event)
+    append(folders[0], events[len(events) // 2 :])
+    (log,) = follow_tape(settings, "run", folders[0], {}, 0.0)
     close_logs([log], END_S, summary={"status": "finished"})
     assert not log.failure and not log.dropped
     first, second = runs_of(repo)
@@ -245,7 +241,7 @@ def test_an_aim_that_cannot_be_written_is_a_warning(
 ) -> None:
     (tmp_path / "file").write_text("")
     settings = check_loggers({"aim": {"repo": str(tmp_path / "file")}})
-    (log,) = open_logs(settings, "run", tmp_path, {}, 0.0)
-    log.event(fleet_tape(2, 2)[0])
+    append(tmp_path, fleet_tape(2, 2))
+    (log,) = follow_tape(settings, "run", tmp_path, {}, 0.0, from_start=True)
     close_logs([log], END_S)
     assert "logger aim failed and gets nothing more" in caplog.text

@@ -1,4 +1,4 @@
-"""The log's thread: a queue that never holds up the run, failures that end the dashboard only, and
+"""The log's thread: it never holds up the run, its failures end the dashboard only, and
 what a second sitting goes on from."""
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 
-from dd_lightning.records import LOGGER_KINDS, RunLog, check_loggers, write_mfu
-from dd_lightning.records.loggers import RunInfo
+from dd_lightning.records import LOGGER_KINDS, RunLog, check_loggers, close_logs, write_mfu
+from dd_lightning.records.loggers import RunInfo, follow_tape
 from dd_lightning.records.points import Point
 from tests.tapes import Tape
+from tests.unit.test_running_summary import append
 
 pytestmark = pytest.mark.unit
 WAIT_S = 10.0  # far more than a thread needs
@@ -56,30 +57,17 @@ class Kept:
         return [point.value for point in self.seen if point.name == name]
 
 
-def opened(writer: Kept, folder: Path, is_open: bool = True, **options: Any) -> RunLog:
+def opened(writer: Kept, folder: Path, *events: Mapping[str, Any], is_open: bool = True) -> RunLog:
+    """Add the events to the tape, and follow it."""
+    append(folder, events)
     if is_open:
         writer.gate.set()
-    return RunLog("kept", writer.open, RunInfo("run", folder, 0.0), **options)
+    return RunLog("kept", writer.open, RunInfo("run", folder, 0.0), offset=0)
 
 
 def evaluation(number: int, loss: float = 1.0) -> dict[str, Any]:
     fields = {"loss": loss, "metrics": {f"m{number}": 0.0}, "tokens_merged": number}
     return {"event": "evaluation", "t_s": float(number), "file": f"{number}.ckpt", **fields}
-
-
-def test_a_full_queue_drops_the_oldest_and_says_so(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    writer = Kept()
-    monkeypatch.setattr("dd_lightning.records.loggers.MOST_QUEUED", 3)
-    slow = opened(writer, tmp_path, is_open=False)
-    for number in range(10):
-        slow.event(evaluation(number))  # returns although nothing is written
-    writer.gate.set()
-    slow.close(WAIT_S, {"status": "finished"})
-    assert [p.name for p in writer.seen if p.name != "validation_loss"] == ["m7", "m8", "m9"]
-    assert slow.dropped == 7 and "too slow for 7 events" in caplog.text
-    assert writer.summary == {"status": "finished"} and writer.closed
 
 
 def test_close_is_bounded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -95,24 +83,18 @@ def test_a_failing_logger_ends_the_dashboard_only(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     writer = Kept()
-    failing = opened(writer, tmp_path)
-    failing.event(evaluation(1, loss=-1.0))
+    failing = opened(writer, tmp_path, evaluation(1, loss=-1.0))
     failing.close(WAIT_S)
     assert failing.failure == "OSError: disk full"
     assert "logger kept failed and gets nothing more: OSError: disk full" in caplog.text
     assert writer.closed
-    failing.event(evaluation(2))  # still harmless
 
 
 def test_a_second_sitting_goes_on_and_writes_no_evaluation_twice(tmp_path: Path) -> None:
     first = Kept()
-    log = opened(first, tmp_path)
-    log.event(evaluation(1))
-    log.close(WAIT_S)
+    opened(first, tmp_path, evaluation(1)).close(WAIT_S)
     second = Kept()
-    log = opened(second, tmp_path)
-    log.event(evaluation(1))
-    log.event(evaluation(2, loss=2.0))
+    log = opened(second, tmp_path, evaluation(1), evaluation(2, loss=2.0))
     log.close(WAIT_S)
     assert (first.keys, second.keys) == ([None], ["k1"]) and log.key == "k1"
     assert second.values("validation_loss") == [2.0]
@@ -125,10 +107,12 @@ def test_a_restarted_syncer_counts_on_from_the_tape(
     tape = Tape()
     tape.stats(2.0, "0", 10, 1000, bytes_up=500)
     tape.stats(4.0, "0", 20, 3000, 2, bytes_up=70)
+    opened(Kept(), tmp_path, tape.events[0]).close(WAIT_S)
     writer = Kept()
-    log = opened(writer, tmp_path, past=tape.events[:1])
-    log.event(tape.events[1])
-    log.close(WAIT_S)
+    writer.gate.set()
+    monkeypatch.setitem(LOGGER_KINDS, "kept", writer.open)
+    append(tmp_path, tape.events[1:])
+    close_logs(follow_tape({"kept": {}}, "run", tmp_path, {}, 0.0), WAIT_S)
     assert writer.values("tokens_per_s") == [1000.0]
     assert writer.values("bytes_up") == [570, 570]  # of the learner, of all
 
@@ -136,14 +120,11 @@ def test_a_restarted_syncer_counts_on_from_the_tape(
 def test_a_learners_mfu_is_shown_beside_its_speed(tmp_path: Path) -> None:
     write_mfu(tmp_path / "learners" / "0", 0.25)
     writer = Kept()
-    log = opened(writer, tmp_path)
     tape = Tape()
     for step in (1, 5):
         for learner in "01":
             tape.stats(float(step), learner, step, 100 * step)
-    for event in tape.events:
-        log.event(event)
-    log.close(WAIT_S)
+    opened(writer, tmp_path, *tape.events).close(WAIT_S)
     found = [(p.value, p.step, p.context) for p in writer.seen if p.name == "mfu"]
     assert found == [(0.25, 5, {"learner": "0"})]
 
@@ -153,9 +134,8 @@ def test_evaluations_are_taken_from_the_evaluators_file_while_the_run_lasts(tmp_
     rows.append({**rows[0], "file": "b.ckpt", "loss": 2.0})  # the syncer has not said of this one
     (tmp_path / "evaluations.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     writer = Kept()
-    log = opened(writer, tmp_path)
-    log.event({"event": "checkpoint", "t_s": 1.0, "epoch": 1, "file": "a.ckpt", "tokens_merged": 9})
-    log.close(WAIT_S)
+    saved = {"event": "checkpoint", "t_s": 1.0, "epoch": 1, "file": "a.ckpt", "tokens_merged": 9}
+    opened(writer, tmp_path, saved).close(WAIT_S)
     assert [(p.value, p.step) for p in writer.seen] == [(3.0, 9)]
 
 

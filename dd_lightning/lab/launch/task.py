@@ -37,6 +37,7 @@ from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, PARAMETERS, REF
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
+from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import load_theta, put_together, read_checkpoint
@@ -113,6 +114,7 @@ def check_task(values: Mapping[str, Any], num_data_slots: int) -> pl.LightningDa
     """Build module, Trainer and data of each kind of learner once; ValueError where one refuses its
     settings. Returns the data of learners without overrides, to prepare."""
     is_local = values["launcher"].get("name", "local") == "local"
+    check_targets(values.get("logger") or {})
     for learner in map(str, values["learner"]["overrides"] or {}):
         own = learner_values(values, learner)
         if own["task"]["module"] != values["task"]["module"]:
