@@ -15,6 +15,7 @@ from dd_lightning.records.bounded import Downsampled, drop_oldest
 from dd_lightning.records.faults import Faults
 from dd_lightning.records.follower import savable
 from dd_lightning.records.lives import MOST_PROCESSES
+from dd_lightning.records.quality import EXAMPLES, own_metric
 from dd_lightning.records.run_steps import RunSteps
 from dd_lightning.records.tape import Event, Observer, finite
 
@@ -28,6 +29,7 @@ MOST_OWN_ROWS = 256  # of a learner's own curve, and of the spans in its lane
 MOST_MARKED = 120  # rounds whose contributions are kept
 MOST_WARNINGS = 1000  # different texts
 FORGOTTEN = ""  # in `Series.shares`: all learners that are gone for good
+CODEC_BITS = {"none": 32, "bf16": 16, "int8": 8, "auto": 4, "int4": 4, "int2": 2, "int1": 1}
 Curve = Downsampled[tuple[float, float]]  # time and value
 SHOWN_AS = {"training": STEPPING, "paused": PAUSED, "finishing": HANDING_IN, "lost": AWAY}
 
@@ -61,6 +63,11 @@ class Series(Observer):
         self.config: Mapping[str, Any] = {}  # of the run
         self.elements: list[int] = []  # of each fragment
         self.evaluated: list[Evaluated] = []  # by time
+        self.metric: str | None = None  # the task's own, and its value by an evaluation's time
+        self.metric_at: dict[float, float] = {}
+        self.examples: list[dict[str, str]] = []  # of the last evaluation that had any
+        self.lost_in_faults = 0.0  # tokens; the other causes also occur without any fault
+        self._uploads: Counter[int] = Counter()  # by their bits; 0: those of the run's codec
         # Of merges, or of the steps of a data-parallel run. Each row begins with its time.
         self.contributors: Curve = Downsampled(MOST_ROWS, "last")
         # seconds until the quorum and of grace; of the slowest member and of the all-reduce
@@ -116,6 +123,15 @@ class Series(Observer):
         return self._agreement_sum / self.agreements.added if self.agreements else None
 
     @property
+    def upload_bits(self) -> float | None:
+        """The mean bits of a weight in the contributions; None if the codec has no such number."""
+        codec = CODEC_BITS.get(str((self.config.get("algorithm") or {}).get("codec")))
+        if not self._uploads or codec is None:
+            return None
+        total = sum((bits or codec) * count for bits, count in self._uploads.items())
+        return total / self._uploads.total()
+
+    @property
     def has_forgotten(self) -> bool:
         """Whether learners are gone for good, which have no lane and no curve any more."""
         return FORGOTTEN in self.shares
@@ -146,6 +162,11 @@ class Series(Observer):
         if event.get("final"):  # the last checkpoint may have been evaluated before
             self.evaluated = [one for one in self.evaluated if one.at_s != at_s]
         self.evaluated_steps[at_s] = self.run_steps.of(event)
+        metrics = event.get("metrics") or {}
+        self.metric = self.metric or own_metric(metrics)
+        if (value := finite(metrics.get(self.metric))) is not None:
+            self.metric_at[at_s] = value
+        self.examples = event.get(EXAMPLES) or self.examples
         index = bisect_right(self.evaluated, at_s, key=lambda one: one.at_s)
         self.evaluated.insert(index, Evaluated(at_s, tokens, loss))
 
@@ -179,8 +200,14 @@ class Series(Observer):
         self.durations.add((event["t_s"], event["compute_s"], event["reduce_s"]))
 
     def on_contribution(self, event: Event) -> None:
+        self._uploads[event.get("bits") or 0] += 1
         if event["verdict"] == "accepted" and event["round"] % self.marked_every == 0:
             self.contributed[event["learner"]].append((event["t_s"], event["round"]))
+
+    def on_lost(self, event: Event) -> None:
+        if event["cause"] in ("dead", "rollback", "unrecorded") and sum(self.elements):
+            share = self.elements[event["fragment"]] / sum(self.elements)
+            self.lost_in_faults += event["tokens"] * share
 
     def on_link(self, event: Event) -> None:
         self.links[event["learner"]] = event

@@ -16,9 +16,12 @@ import psutil
 import pytest
 
 from dd_lightning.lab.report import aim_overview
-from dd_lightning.records import check_loggers, close_logs, open_logs
+from dd_lightning.lab.report.aim_view import shown_of
+from dd_lightning.records import check_loggers, close_logs
+from dd_lightning.records.loggers import follow_tape
 from dd_lightning.transport import free_pair
 from tests.fleet_tapes import fleet_tape
+from tests.unit.test_running_summary import append
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 SCRIPT = Path(__file__).parents[2] / "scripts" / "dashboard.py"
@@ -36,11 +39,14 @@ def test_without_a_repository_it_says_how_to_get_one(tmp_path: Path) -> None:
 def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) -> None:
     pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
     settings = check_loggers({"aim": {"repo": str(tmp_path)}})
-    (log,) = open_logs(settings, "run", tmp_path, {}, 0.0)
-    for event in fleet_tape(2, 10):
-        log.event(event)
-    close_logs([log], 60.0)
-    assert not log.failure and not log.dropped
+    for name in ("older", "newest"):
+        (folder := tmp_path / name).mkdir()
+        metrics = {"loss": 1.0, "metrics": {"accuracy": 0.5}}
+        last = {"event": "evaluation", "t_s": 99.0, "file": "last.ckpt", **metrics}
+        append(folder, [*fleet_tape(2, 10), last])
+        (log,) = follow_tape(settings, "run", folder, {}, 0.0, from_start=True)
+        close_logs([log], 60.0)
+        assert not log.failure and not log.dropped
     port = free_pair("127.0.0.1")
     command = [sys.executable, str(SCRIPT), "--repo", str(tmp_path), "--port", str(port)]
     dashboard = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -53,12 +59,16 @@ def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) 
             with urllib.request.urlopen(f"{server}/api/{path}") as answer:
                 return json.load(answer)
 
-        assert get("projects/activity")["num_runs"] == 1
-        shown = [one["label"] for one in get(f"apps/{view}")["state"]["select"]["options"]]
-        assert shown == ["validation_loss", "train_loss", "goodput", "tokens_per_s"]
+        assert get("projects/activity")["num_runs"] == 2
+        select = get(f"apps/{view}")["state"]["select"]
+        shown = [one["label"] for one in select["options"]]
+        assert shown == ["accuracy", "validation_loss", "train_loss", "goodput", "tokens_per_s"]
+        assert select["query"] == f'run.hash in ["{log.key}"]'
         pinned = [one["name"] for one in get("projects/pinned-sequences")["sequences"]]
         assert pinned[-5:] == ["train_loss", "train_loss", "goodput", *["tokens_per_s"] * 2]
         assert aim_overview(server) == said[1].strip() and len(get("dashboards")) == 1
+        both = aim_overview(server, shown_of(tmp_path)).rpartition("/")[2]
+        assert get(f"apps/{both}")["state"]["chart"]["aggregationConfig"]["isApplied"]
         family = psutil.Process(dashboard.pid).children(recursive=True)
         assert len(family) >= 2  # aim up, and its server
         dashboard.send_signal(signal.SIGINT)

@@ -7,14 +7,18 @@ import json
 import math
 
 import pytest
+import torch
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from PIL import Image
 
+from dd_lightning.cli import main
 from dd_lightning.lab.commands.estimate import _trainable
 from dd_lightning.lab.launch import check_settings, load_trained
+from dd_lightning.lab.report import report_run
+from dd_lightning.records import read_evaluations, read_events
 from tests.simulated_runs import QUICK, Silent, prepare
-from tests.small_models import COLOURS
+from tests.small_models import COLOURS, small
 from tests.streamed_data import encoded, put, tar_of, write_texts
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
@@ -96,6 +100,37 @@ def test_two_learners_train_the_task_and_its_global_weights_load_again(task, tmp
     assert METRICS[task] in summary["metrics"] and summary["data"]["read"]
     again = load_trained(tmp_path).validate()
     assert again["val_loss"] == pytest.approx(summary["loss"]["validation"])
+
+
+def test_a_locked_tower_never_travels_and_the_export_loads_in_open_clip(tmp_path):
+    import open_clip
+
+    first = small("clip")
+    first.configure_model()
+    first.export_open_clip(tmp_path / "first")
+    tower = ("pretrained=true", "pretrained_towers=[text]", "lock=text", "micro_batch_size=2")
+    tower = (*tower, f"model={tmp_path / 'first'}")
+    summary = play(tmp_path / "run", "clip", *(f"task.module.{one}" for one in tower))
+    (layout,) = (one for one in read_events(tmp_path / "run") if one["event"] == "layout")
+    assert sum(layout["elements"]) == sum(map(torch.numel, first.model.visual.parameters())) + 1
+    # all traffic of the run is less than one copy of the locked tower
+    assert sum(summary["bytes"].values()) < first.model.token_embedding.weight.nbytes
+    export = ["export", str(tmp_path / "run"), "--format", "open_clip", "--out"]
+    assert main([*export, str(tmp_path / "out")]) == 0
+    loaded = open_clip.create_model(f"local-dir:{tmp_path / 'out'}").state_dict()
+    torch.testing.assert_close(loaded, load_trained(tmp_path / "run").module.model.state_dict())
+    for name, before in first.model.state_dict().items():
+        assert torch.equal(loaded[name], before) != name.startswith(("visual.", "logit_")), name
+
+
+def test_the_report_of_a_vlm_has_its_accuracy_and_captions(tmp_path):
+    summary = play(tmp_path, "vlm")
+    last = list(read_evaluations(tmp_path))[-1]["examples"]
+    assert len(last) == 4 and {one["expected"] for one in last} <= set(COLOURS)
+    page = report_run(tmp_path).read_text()
+    assert page.count("data:image/jpeg;base64,") == 4 and page.count('class="tile"') == 6
+    assert f"to {summary['metrics']['token_accuracy']:.1%}" in page
+    assert (tmp_path / "figures" / "metric.svg").is_file()
 
 
 @pytest.mark.slow

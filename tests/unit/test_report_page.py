@@ -33,6 +33,7 @@ from tests.fleet_tapes import fleet_tape
 from tests.tapes import Tape, assert_valid, small_tape
 
 pytestmark = pytest.mark.unit
+DRAWN = set(TITLES) - {"metric"}  # of a task that has only a loss
 NASTY = "<b>\"'&"
 
 
@@ -74,7 +75,7 @@ def run_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_report_writes_the_promised_files(run_dir: Path) -> None:
     figures = sorted(path.name for path in (run_dir / "figures").iterdir())
-    assert figures == sorted(f"{name}.{kind}" for name in TITLES for kind in ("png", "svg"))
+    assert figures == sorted(f"{name}.{kind}" for name in DRAWN for kind in ("png", "svg"))
     pictures = (run_dir / "figures").glob("*.png")
     assert all(picture.read_bytes()[:4] == b"\x89PNG" for picture in pictures)
     summary = json.loads((run_dir / "summary.json").read_text())
@@ -84,7 +85,7 @@ def test_report_writes_the_promised_files(run_dir: Path) -> None:
 
 def test_page_needs_nothing_from_outside(run_dir: Path) -> None:
     page = Page((run_dir / "report.html").read_text())
-    assert len(page.links) == len(TITLES)
+    assert len(page.links) == len(DRAWN)
     assert all(link.startswith("data:image/svg+xml;base64,") for link in page.links)
     assert not {"script", "link", "iframe", "object"} & set(page.tags)
     style_sheet = (run_dir / "report.html").read_text().split("</style>")[0]
@@ -133,8 +134,8 @@ def test_the_question_of_the_run_is_answered_at_the_top() -> None:
     assert said.startswith("2 learners brought the validation loss from 5.500 to 3.250 in 15.0 s. ")
     assert "79.4% of the time allocated to them was computing" in said
     assert "no round took longer than 0.3 s" in said and "fault" not in said
-    # (80 + 50) steps * 2 * 1/2 * 400 * 4 = 208 000 bytes, against 12 000 + 6 200
-    assert "17.8 KiB crossed the wire" in said and "sent 203 KiB (11.4 times as much)" in said
+    # (80 + 60) steps * 2 * 1/2 * 400 * 4 = 224 000 bytes, against 12 000 + 6 200
+    assert "17.8 KiB crossed the wire" in said and "sent 219 KiB (12.3 times as much)" in said
     page = render_run(*report)
     assert page.index("without waiting for each other") < page.index("brought the validation loss")
     assert page.index("brought the validation loss") < page.index('class="tiles"')
@@ -181,8 +182,11 @@ def test_faults_are_asked_for_and_what_they_cost_is_said() -> None:
         tape.add("fault", 5.0, kind="x", action=kind, target="0", planned={}, fired=5.0)
     result = summarize(small_tape()), read_series(tape.events)
     assert question(*result) == "Did the run hold up under 4 faults, and what did they cost?"
-    assert "With 4 faults (3 kill, 1 kill syncer) " in answer(*result)
-    assert "% of the tokens were lost, whatever the cause; somebody trained " in answer(*result)
+    assert "With 4 faults (3 kill, 1 kill syncer), " in answer(*result)
+    # of 14,000 tokens, 100 x 3/4 were overwritten, and 1300 x 3/4 + 2000 x 1/4 died with learner 1
+    said = answer(summarize(small_tape()), read_series([*small_tape(), *tape.events]))
+    assert "learners were away for 2.0 s in all" in said
+    assert "% were lost: 10.5% with a process or in a rollback" in said
 
 
 def configured(**config: Any) -> Series:
@@ -349,7 +353,7 @@ def test_the_page_shows_training_loss_agreement_and_data_with_names_as_text(tmp_
     for event in events:
         series.feed(event)
     merged = [one for one in events if one["event"] == "merge" and len(one["contributors"]) > 1]
-    assert f"{fmean(one['agreement'] for one in merged):.2f}agreement" in text
+    assert f"agreement {fmean(one['agreement'] for one in merged):.2f}" in text
     (axes,) = draw_train_loss(series).axes
     assert [one.get_text() for one in axes.get_legend().texts] == ["learner 0", f"learner {name}"]
     said = [one for one in events if one["event"] == "learner_stats" and one["learner"] == "0"]

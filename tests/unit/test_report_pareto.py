@@ -99,15 +99,11 @@ def test_the_figure_is_drawn_or_not(study):
 def test_the_page_answers_the_study_s_question_at_the_top(study, tmp_path):
     assert study_question(study) == "How does outer.lr affect the validation loss?"
     said = study_answer(study)
-    assert said == (
-        "The validation loss was lowest with outer.lr=0.1 (2.0115 ± 0.0007) and highest with "
-        "outer.lr=0.9 (2.0915 ± 0.0007). That gap is 113 times the standard deviation between "
-        "seeds."
-    )
+    assert said == "Here outer.lr=0.1 had the lowest validation loss (2.0115 ± 0.0007)."
     page = render_study(study, tmp_path, [])
-    assert page.index("How does") < page.index("was lowest") < page.index("<table>")
+    assert page.index("How does") < page.index("had the lowest") < page.index("<table>")
     assert "text &lt;b&gt;" in page and "text <b>" not in page
-    assert page.count("<tr>") == 1 + 3
+    assert page.count("<tr") == 4 * page.count("<table>") == 4 * page.count("<tr class=best>")
 
 
 def test_the_experiment_s_own_question_stands_there(study):

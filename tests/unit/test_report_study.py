@@ -252,7 +252,7 @@ def test_each_group_is_compared_with_the_baseline_seed_by_seed(multirun, beside_
     assert rows[1]["compared"]["behind"]["mean"] == pytest.approx(0.1)
     table = (multirun / "study.md").read_text().splitlines()
     assert table[0].endswith("| faults | behind average |")
-    assert table[2].endswith(" | – |") and table[3].endswith(" | 0.1000 ± 0.0000 |")
+    assert table[2].endswith(" | – |") and table[3].endswith(" | 0.1000 |")
     with open(multirun / "study.csv") as file:
         assert float(list(csv.DictReader(file))[3]["behind_mean"]) == pytest.approx(0.1)
 

@@ -1,7 +1,10 @@
 """Serve Aim's web pages for the runs made with logger=aim, until Ctrl-C.
 
+They open on the given sweep, grouped by its settings with the seeds aggregated, or on the given
+run, or else on the newest run.
+
 Example:
-  dd-lightning dashboard --port 43800
+  dd-lightning dashboard runs/sweep --port 43800
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.lab.launch import Child, Interrupt, end_all, scrubbed_environment
 from dd_lightning.lab.report import aim_overview
+from dd_lightning.lab.report.aim_view import Shown, shown_of
 
 WATCH_S = 0.2
 END_S = 3.0
@@ -33,7 +37,9 @@ def main(argv: list[str]) -> int:
     Return 1 if Aim ends by itself, and 2 if there is no `.aim` folder.
     """
     parser = OneLineParser(prog="dd-lightning dashboard", description=__doc__)
-    parser.add_argument("--repo", type=Path, default=Path("."), help="folder that holds .aim")
+    parser.add_argument("folder", type=Path, nargs="?", help="of a sweep or a run")
+    about = "folder that holds .aim; default: the runs' logger.aim.repo, else this folder"
+    parser.add_argument("--repo", type=Path, help=about)
     parser.add_argument(
         "--host", default="127.0.0.1", help="address to listen on; default: %(default)s"
     )
@@ -41,6 +47,8 @@ def main(argv: list[str]) -> int:
     arguments = parser.parse_args(argv)
     if find_spec("aim") is None:
         raise SettingError(how_to_install("aim"))
+    shown = shown_of(arguments.folder) if arguments.folder else None
+    arguments.repo = arguments.repo or Path(shown.repo if shown else ".")
     if not (arguments.repo / ".aim").is_dir():
         print(NO_RUNS.format(repo=arguments.repo.absolute()), file=sys.stderr)
         return ExitCode.WRONG_SETTING
@@ -54,7 +62,7 @@ def main(argv: list[str]) -> int:
         print(f"Aim starts, which takes some seconds (Ctrl-C ends it; log: {log})", flush=True)
         while not interrupt.requested and child.wait(WATCH_S) is None:
             if not said and _answers(arguments.host, arguments.port):
-                print(_opening(f"http://{arguments.host}:{arguments.port}"), flush=True)
+                print(_opening(f"http://{arguments.host}:{arguments.port}", shown), flush=True)
                 said = True
         end_all([[child]], END_S, END_S)
     if not interrupt.requested:
@@ -62,10 +70,10 @@ def main(argv: list[str]) -> int:
     return 0 if interrupt.requested else 1
 
 
-def _opening(server: str) -> str:
+def _opening(server: str, shown: Shown | None) -> str:
     """Return the URL of the overview of losses, goodput and speeds, or else Aim's start page."""
     try:
-        return aim_overview(server)
+        return aim_overview(server, shown)
     except OSError as error:
         print(f"warning: Aim did not take the overview ({error})", file=sys.stderr)
         return server

@@ -74,6 +74,8 @@ def _print_study(study: StudyReport) -> None:
         console.print(table, "" if room >= 0 else "(study.html has more columns)\n")
     else:
         print(study.table)
+    for reason in study.json["reasons"]:
+        console.print(reason)
     for note in study.json["notes"]:
         console.print(f"note: {note}")
     print(*study.files, sep="\n")

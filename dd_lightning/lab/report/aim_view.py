@@ -1,21 +1,98 @@
-"""What Aim opens on: the few curves that tell how a run is doing, set through Aim's web API."""
+"""What Aim opens on: the few curves that tell how a run or sweep is doing, set by Aim's web API."""
 
 from __future__ import annotations
 
 import json
 import urllib.request
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
+
+from dd_lightning.errors import SettingError
+from dd_lightning.lab.report.grouping import Grouping
+from dd_lightning.lab.report.measures import StudyRun
+from dd_lightning.lab.report.stored_settings import flatten, given_values, is_condition
+from dd_lightning.records import STATES, runs_in
+from dd_lightning.records.points import VALIDATION
+from dd_lightning.records.quality import own_metric
+from dd_lightning.yaml_files import read_stored
 
 OVERVIEW = ("validation_loss", "train_loss", "goodput", "tokens_per_s")
 BOOKMARK = "Loss and speed"
+PINNED = "projects/pinned-sequences/"
 TIMEOUT_S = 60.0
+STANDARD_DEVIATION, MEAN = 2, 0  # as Aim's pages number the ways to aggregate
 
 
-def aim_overview(server: str) -> str:
-    """Set up Aim's overview of the metrics in `OVERVIEW`, and return its URL.
+@dataclass(frozen=True)
+class Shown:
+    """The runs that Aim opens on.
 
-    The charts are bookmarked, and pinned on every run's page. An existing bookmark of the same name
-    and the user's own pins are kept.
+    Attributes:
+        hashes: Aim's names of the runs.
+        repo: the repository as their configuration names it.
+        conditions, settings: keys of the configuration that tell charts and colours apart.
+    """
+
+    title: str
+    hashes: Sequence[str]
+    repo: str = "."
+    conditions: Sequence[str] = ()
+    settings: Sequence[str] = ()
+
+
+def shown_of(folder: Path) -> Shown:
+    """Return the runs of a sweep's folder, or the run of a run's folder. Raises SettingError."""
+    from dd_lightning.lab.report.study import CONFIG, recorded_overrides  # imports pandas
+
+    hashes, runs = [], []
+    for run in runs_in(folder):
+        if (state := run / STATES / "aim.json").is_file():
+            hashes.append(json.loads(state.read_text())["key"])
+            config = read_stored(run / CONFIG) if (run / CONFIG).is_file() else {}
+            given = given_values(recorded_overrides(run) or ())
+            runs.append(
+                StudyRun({"seed": config.get("seed")}, config=config, given=given, folder=run)
+            )
+    if not runs:
+        raise SettingError(f"no run in {folder} was logged to Aim; launch with 'logger=[csv,aim]'.")
+    grouping, configs = Grouping(runs), [flatten(run.config) for run in runs]
+    conditions: list[str] = []
+    settings: list[str] = []
+    for name in grouping.swept:
+        values = [repr(grouping.value(run, name)) for run in runs]
+        (conditions if is_condition(name) else settings).extend(_keys_for(name, values, configs))
+    if not settings:  # only conditions were swept, so they are what is compared
+        conditions, settings = [], conditions
+    repo = str(configs[-1].get("logger.aim.repo", "."))
+    return Shown(str(folder), hashes, repo, conditions, settings)
+
+
+def _keys_for(name: str, values: Sequence[str], configs: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return keys of the runs' configurations that change with a swept setting, and only with it.
+
+    A choice of a Hydra group, such as `network=lan`, is no key itself.
+    """
+    keys: list[str] = []
+
+    def count(*more: str, given: Sequence[str] = ("",) * len(values)) -> int:
+        rows = zip(given, configs, strict=True)
+        return len({repr([value, *map(one.get, (*keys, *more))]) for value, one in rows})
+
+    for key in (name, f"{name}.name", f"{name}.preset", *(key for one in configs for key in one)):
+        if count(key) > count() and count(key, given=values) == len(set(values)):
+            keys.append(key)
+        if count() == len(set(values)):
+            break
+    return keys
+
+
+def aim_overview(server: str, shown: Shown | None = None) -> str:
+    """Set up Aim's charts of some runs, or else of the newest run, and return their URL.
+
+    The charts are bookmarked. The metrics in `OVERVIEW` are also pinned on every run's page, unless
+    the user has pinned others.
 
     Args:
         server: the address of `aim up`, as `http://127.0.0.1:43800`.
@@ -23,27 +100,50 @@ def aim_overview(server: str) -> str:
     Raises:
         OSError: Aim does not answer, or refuses.
     """
-    pinned = _call(server, "projects/pinned-sequences/")["sequences"]
-    if all(one["name"] in OVERVIEW for one in pinned):
-        contexts = _call(server, "projects/params/?sequence=metric&exclude_params=true")
+    contexts = _call(server, "projects/params/?sequence=metric&exclude_params=true")
+    if all(one["name"] in OVERVIEW for one in _call(server, PINNED)["sequences"]):
         curves = [
             {"name": name, "context": context}
             for name in OVERVIEW
             for context in sorted(contexts.get("metric", {}).get(name, ()), key=str)
         ]
-        _call(server, "projects/pinned-sequences/", {"sequences": curves})
-    found = [one["app_id"] for one in _call(server, "dashboards/") if one["name"] == BOOKMARK]
-    if not found:
-        found = [_call(server, "apps/", {"type": "metrics", "state": _explorer()})["id"]]
-        about = "Losses, goodput and the speed of each learner"
-        _call(server, "dashboards/", {"name": BOOKMARK, "description": about, "app_id": found[0]})
-    return f"{server}/metrics/{found[0]}"
+        _call(server, PINNED, {"sequences": curves})
+    shown = shown or _newest(server)
+    app = {"type": "metrics", "state": _explorer(shown, _metrics(server, shown))}
+    name = f"{BOOKMARK}: {shown.title}"
+    for one in _call(server, "dashboards/"):
+        if one["name"] == name:  # the sweep may have grown
+            _call(server, f"apps/{one['app_id']}/", app, "PUT")
+            return f"{server}/metrics/{one['app_id']}"
+    made = _call(server, "apps/", app)["id"]
+    _call(server, "dashboards/", {"name": name, "description": "", "app_id": made})
+    return f"{server}/metrics/{made}"
 
 
-def _explorer() -> dict[str, Any]:
-    """Return the state of Aim's metrics explorer, with one chart for each metric.
+def _newest(server: str) -> Shown:
+    lists = (
+        _call(server, f"experiments/{one['id']}/runs/") for one in _call(server, "experiments/")
+    )
+    runs = [run for found in lists for run in found["runs"] if not run["archived"]]
+    runs.sort(key=lambda run: run["creation_time"])
+    return Shown("the newest run", [run["run_id"] for run in runs[-1:]])
 
-    Colours distinguish runs, and dash patterns distinguish learners.
+
+def _metrics(server: str, shown: Shown) -> list[str]:
+    """Return the curves that are drawn, with the task's own metric."""
+    names = []
+    for key in shown.hashes[:1]:
+        curves = _call(server, f"runs/{key}/info/?sequence=metric")["traces"]["metric"]
+        names = [one["name"] for one in curves if one["context"] == VALIDATION]
+    own = [name] if (name := own_metric(names)) else []
+    return [*own, *OVERVIEW] if len(shown.hashes) < 2 else [*(own or OVERVIEW[1:2]), OVERVIEW[0]]
+
+
+def _explorer(shown: Shown, metrics: Sequence[str]) -> dict[str, Any]:
+    """Return the state of Aim's metrics explorer, with a chart for each metric and condition.
+
+    In a sweep, a colour is a setting, with the mean and standard deviation of its seeds. In one
+    run, a colour is a learner.
     """
     options = [
         {
@@ -53,16 +153,21 @@ def _explorer() -> dict[str, Any]:
             "key": name,
             "value": {"option_name": name, "context": None},  # None: every context
         }
-        for name in OVERVIEW
+        for name in metrics
     ]
+    is_sweep, query = len(shown.hashes) > 1, f"run.hash in {json.dumps(list(shown.hashes))}"
+    conditions, settings = (
+        [f"run.params.config.{key}" for key in keys] for keys in (shown.conditions, shown.settings)
+    )
+    methods = {"area": STANDARD_DEVIATION, "line": MEAN}
     return {
-        "select": {"options": options, "query": "", "advancedMode": False, "advancedQuery": ""},
+        "select": {"options": options, "query": query, "advancedMode": False, "advancedQuery": ""},
         "grouping": {
-            "chart": ["name"],
-            "color": ["run.props.name"],
-            "stroke": ["context.learner", "context.site"],
+            "chart": [*conditions, "name"],
+            "color": settings if is_sweep else ["context.learner", "context.site"],
+            "stroke": [],
         },
-        # Charts follow the order of the table, and by falling name the validation loss is first.
+        # Charts follow the order of the table, and by falling name the validation loss is early.
         "table": {
             "resizeMode": "hide",
             "sortFields": [
@@ -70,15 +175,19 @@ def _explorer() -> dict[str, Any]:
                 {"group": "run", "label": "run.name", "value": "run.props.name", "order": "asc"},
             ],
         },
-        "chart": {"ignoreOutliers": False, "smoothing": {"isApplied": False}},
+        "chart": {
+            "ignoreOutliers": False,
+            "smoothing": {"isApplied": False},
+            "aggregationConfig": {"methods": methods, "isApplied": is_sweep, "isEnabled": True},
+        },
     }
 
 
-def _call(server: str, path: str, body: Any = None) -> Any:
-    """GET, or POST where there is a body."""
+def _call(server: str, path: str, body: Any = None, method: str | None = None) -> Any:
+    """By default GET, or POST where there is a body."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(
-        f"{server}/api/{path}", data, {"Content-Type": "application/json"}
+        f"{server}/api/{path}", data, {"Content-Type": "application/json"}, method=method
     )
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # it is on this machine
     with direct.open(request, timeout=TIMEOUT_S) as answer:

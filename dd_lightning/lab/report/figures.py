@@ -13,6 +13,7 @@ from dd_lightning.lab.report import style
 from dd_lightning.lab.report.style import draw_empty, engineering, new_figure, time_axis
 from dd_lightning.records import Tokens
 from dd_lightning.records.points import site_of
+from dd_lightning.records.quality import metric_label, metric_text
 from dd_lightning.records.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 TITLES = {  # in the order of the report
+    "metric": "The task's own metric against tokens",
     "loss_tokens": "Validation loss against tokens",
     "loss_time": "Validation loss against time",
     "loss_train": "Training loss of each learner",
@@ -37,7 +39,8 @@ def write_figures(
     """Write all figures of a run into `folder`; returns their paths."""
     folder.mkdir(parents=True, exist_ok=True)
     with style.house_style():
-        figures = {
+        figures = {"metric": draw_metric(series)} if series.metric_at else {}
+        figures |= {
             "loss_tokens": draw_loss(series, against_tokens=True),
             "loss_time": draw_loss(series, against_tokens=False),
             "loss_train": draw_train_loss(series),
@@ -75,6 +78,20 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
     )
     place = {"xytext": (-4, 10), "textcoords": "offset points", "ha": "right"}
     axes.annotate(f"{ys[-1]:.3f}", (xs[-1], ys[-1]), **place)
+    return figure
+
+
+def draw_metric(series: Series) -> Figure:
+    figure, (axes,) = new_figure()
+    name, values = series.metric or "", series.metric_at
+    known = [one for one in series.evaluated if one.tokens is not None and one.at_s in values]
+    points = sorted((one.tokens, values[one.at_s]) for one in known)
+    look = {"color": style.GREEN, "marker": "o", "markersize": 6 if len(points) < 60 else 0}
+    axes.plot(*zip(*points, strict=True), **look)
+    axes.set_xlabel("tokens merged")
+    axes.xaxis.set_major_formatter(engineering())
+    axes.set_ylabel(metric_label(name))
+    axes.yaxis.set_major_formatter(lambda value, _: metric_text(name, value))
     return figure
 
 

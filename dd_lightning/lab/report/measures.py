@@ -21,6 +21,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.series import Series
 from dd_lightning.protocol import did_you_mean, read_struct
 from dd_lightning.records import SUMMARY, finite
+from dd_lightning.records.quality import is_share, metric_label
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.summary import total_of
 
@@ -29,6 +30,17 @@ LOSS = "validation_loss"
 SPEED_UP = "speed_up"  # needs the other runs of a study, so `read_study` fills it in
 COSTS = ("seconds", "bytes", "faults")  # of a run, against which its loss is drawn
 TOKENS = ("tokens", "tokens_merged")  # every table has one of them
+HAPPENED = ("effective_h", "bits", "tokens_merged_share")  # which a setting only asks for
+COLUMNS = (
+    LOSS,
+    *HAPPENED,
+    *TOKENS,
+    "training_seconds",
+    "bytes",
+    "goodput",
+    "contributors",
+    "faults",
+)
 CURVES = ("steps", "tokens", "seconds", "bytes")
 DEFAULT = LOSS  # objective of a sweep that names none
 TARGETS = {"seconds_to_loss": "target_loss", "seconds_to_tokens": "target_tokens"}
@@ -48,10 +60,7 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
     # setting of which each value has a line; null: all swept settings but x
     lines: str | None = None
     # columns of the table
-    measures: Annotated[tuple[str, ...], Meta(min_length=1)] = (
-        *(LOSS, *TOKENS, "training_seconds", "bytes"),
-        *("goodput", "contributors", "faults"),
-    )
+    measures: Annotated[tuple[str, ...], Meta(min_length=1)] = COLUMNS
     # measures that are drawn; empty: the first column
     draw: Annotated[tuple[str, ...], Meta(max_length=3)] = ()
     # horizontal axes of the loss curves
@@ -303,6 +312,7 @@ MEASURES: dict[str, Measure] = {
     "seconds_to_tokens": Measure("time to the tokens (s)", _seconds_to_tokens, form=".1f"),
     "rounds": Measure("merges", "rounds", form=".0f"),
     "effective_h": Measure("effective H (steps)", "effective_h", form=".1f"),
+    "bits": Measure("bits per uploaded weight", lambda run: run.series.upload_bits, form=".1f"),
     "contributors": Measure("contributors", "contributors.mean", form=".2f"),
     "least_weight_share": Measure("least share of weight (%)", _least_weight_share, PERCENT, ".1f"),
     "agreement": Measure("agreement of contributions", _agreement, form=".3f"),
@@ -324,8 +334,14 @@ MEASURES: dict[str, Measure] = {
 def measure_of(name: str) -> Measure:
     """One of `MEASURES`, or `metrics.NAME`: any metric that the task logs."""
     if name.startswith("metrics."):
-        return Measure(name.removeprefix("metrics.").replace("_", " "), name, form=".4f")
+        return Measure(metric_label(name.removeprefix("metrics.")), name, form=".4f")
     return MEASURES[name]
+
+
+def more_is_better(name: str) -> bool:
+    """Whether the best setting is the one with the highest value of this measure."""
+    others = (SPEED_UP, "goodput", "uptime", "tokens_merged", "tokens_merged_share")
+    return name in others or (is_share(name) and name != "accuracy_lost")
 
 
 # --- The objective of a sweep: what a finished run returns to its sweeper -------------------------

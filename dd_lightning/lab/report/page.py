@@ -28,8 +28,9 @@ from dd_lightning.records import (
 )
 from dd_lightning.records.overview import link_in_words
 from dd_lightning.records.points import site_of
+from dd_lightning.records.quality import EXAMPLES, metric_label, metric_text, own_metric
 from dd_lightning.records.running_summary import read_results
-from dd_lightning.records.series import Series
+from dd_lightning.records.series import AWAY, Series
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.whole_run import other_syncers, whole_summary
 
@@ -50,12 +51,12 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
     figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
     for one in others:  # the page compares the bytes with the whole model
         series.elements = [*series.elements, *one.series.elements]
-    write_atomically(folder / PAGE, render_run(summary, series, figures))
+    write_atomically(folder / PAGE, render_run(summary, series, figures, folder))
     return folder / PAGE
 
 
 Summary = Mapping[str, Any]
-FIRST_WARNINGS = 5  # at the top of the page
+FIRST_WARNINGS, MOST_TILES = 5, 6  # at the top of the page
 
 
 # --- Question and answer --------------------------------------------------------------------------
@@ -78,6 +79,7 @@ def answer(summary: Summary, series: Series) -> str:
     parts = (
         _about_stand_in,
         _about_loss,
+        _about_metric,
         _about_time,
         _about_faults,
         _about_bytes,
@@ -109,6 +111,14 @@ def _about_loss(summary: Summary, series: Series) -> str:
         return f"{learners} reached a validation loss of {last:.3f} {within}"
     verb = "brought" if last <= first else "raised"
     return f"{learners} {verb} the validation loss from {first:.3f} to {last:.3f} {within}"
+
+
+def _about_metric(summary: Summary, series: Series) -> str:
+    name, values = series.metric or "", [value for _, value in sorted(series.metric_at.items())]
+    if len(values) < 2:
+        return ""
+    first, last = (metric_text(name, values[index]) for index in (0, -1))
+    return f"The {metric_label(name)} went from {first} to {last}"
 
 
 def _about_train_loss(summary: Summary, series: Series) -> str:
@@ -148,11 +158,14 @@ def _about_faults(summary: Summary, series: Series) -> str:
     if not fired:
         return ""
     kinds = ", ".join(f"{count} {kind}" for kind, count in fired.items())
-    share = total_of(summary, "tokens_lost") / (total_of(summary, "tokens") or 1)
+    tokens = total_of(summary, "tokens") or 1
+    spans = [span for lane in series.lanes().values() for span in lane if span.state == AWAY]
+    away_s = sum(span.ended_s - span.began_s for span in spans)
     return (
-        f"With {_counted(fired.total(), 'fault')} ({kinds}) {share:.1%} of the tokens "
-        "were lost, whatever the cause; somebody trained "
-        f"{summary['uptime']:.1%} of the time (uptime)"
+        f"With {_counted(fired.total(), 'fault')} ({kinds}), learners were away for "
+        f"{format_seconds(away_s)} in all, and somebody trained {summary['uptime']:.1%} of the "
+        f"time (uptime). Of the tokens, {total_of(summary, 'tokens_lost') / tokens:.1%} were lost: "
+        f"{series.lost_in_faults / tokens:.1%} with a process or in a rollback"
     )
 
 
@@ -207,8 +220,10 @@ def format_seconds(seconds: float) -> str:
 # --- The page -------------------------------------------------------------------------------------
 
 
-def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -> str:
-    """The page of a run, as HTML."""
+def render_run(
+    summary: Summary, series: Series, figures: Sequence[Path] = (), folder: Path = Path()
+) -> str:
+    """The page of a run, as HTML. The pictures of its examples are in `folder`."""
     task, counted = summary["task"] or "a run", series.warnings.items()
     warnings = [f"{text} ({count} times)" if count > 1 else text for text, count in counted]
     status = "ruined" if summary.get("ruined") else summary["status"]
@@ -235,7 +250,12 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
             {"learner": row["learner"], "site": site or "–"} | row
             for row, site in zip(work, sites, strict=True)
         ]
+    numbers = list(_numbers(summary, series).items())
+    digest = summary["parameters_sha256"] or "none"
+    if series.config.get("syncers", 1) > 1:
+        digest = "There is none, because each syncer holds only its part of the model."
     parts = [
+        {"title": "More numbers", "numbers": dict(numbers[MOST_TILES:])},
         _list("Data", (summary.get("data") or {}).get("lines", ()), 100),
         {"title": "Learners", "rows": work, "note": _about_other_learners(summary)},
         {"title": "Steps and connections", "rows": links} if links else {},
@@ -245,18 +265,19 @@ def render_run(summary: Summary, series: Series, figures: Sequence[Path] = ()) -
         ),
         _list("Rollbacks", list(map(_rollback, summary.get("rollbacks", ()))), 50),
         {"title": "Bytes compared", "note": compared},
-        {"title": "SHA-256 of the global weights", "note": summary["parameters_sha256"] or "none"},
+        {"title": "SHA-256 of the global weights", "note": digest},
     ]
     return render_page(
         title=f"{task}: {status}",
         what=f"{task} · {summary['mode']} · seed {summary['seed']}",
         question=question(summary, series),
         status=status,
-        verdict=summary.get("ruined"),
+        verdict=summary.get("ruined") or summary.get("worsened"),
         warnings=warnings[:FIRST_WARNINGS],
         more_warnings=len(warnings[FIRST_WARNINGS:]),
         answer=answer(summary, series),
-        tiles=_tiles(summary, series),
+        tiles=dict(numbers[:MOST_TILES]),
+        examples=[one | {"jpeg": _picture(folder, one)} for one in series.examples],
         figures={TITLES[path.stem]: path for path in figures},
         note=note,
         parts=[part for part in parts if part],
@@ -286,20 +307,36 @@ def render_page(figures: Mapping[str, Path], values: Mapping[str, Any], **conten
     return page.render(figures=drawings, values=texts, **content)
 
 
-def _tiles(summary: Mapping[str, Any], series: Series) -> dict[str, str]:
-    loss = summary["loss"]
+def _picture(folder: Path, example: Mapping[str, str]) -> str:
+    """Return an example's JPEG in base64; "" if it is gone, as in a run from a mirror."""
+    file = folder / EXAMPLES / Path(example["picture"]).name
+    return base64.b64encode(file.read_bytes()).decode() if file.is_file() else ""
+
+
+def _numbers(summary: Summary, series: Series) -> dict[str, str]:
+    """Return the run's numbers by their labels, those that tell most first."""
+    loss, own = summary["loss"], own_metric(summary["metrics"])
+    metrics = {
+        name: metric_text(name, value) if isinstance(value, float) else _number(value)
+        for name, value in summary["metrics"].items()
+    }
     losses = {"validation loss": loss["validation"], "last training loss": loss["train_last"]}
+    known = [(name, f"{value:.4g}") for name, value in losses.items() if value is not None]
     return {
-        **{name: _number(value, form=".4g") for name, value in losses.items() if value is not None},
-        **{name.replace("_", " "): _number(value) for name, value in summary["metrics"].items()},
+        **dict(known[:1]),
+        **({metric_label(own): metrics[own]} if own else {}),
         "goodput": f"{summary['goodput']:.1%}",
-        "uptime": f"{summary['uptime']:.1%}",
         "tokens merged": f"{summary['tokens_merged_share']:.1%}",
+        "steps between merges (effective H)": _number(summary["effective_h"], form=",.1f"),
+        "sent both ways": format_bytes(sum(summary["bytes"].values())),
+        "uptime": f"{summary['uptime']:.1%}",
+        **dict(known[1:]),
+        **{metric_label(name): text for name, text in metrics.items()},
         "agreement": _number(series.mean_agreement, form=".2f"),
         "rounds merged": f"{summary['rounds']:,}",
         "merges per fragment": _number(summary["merges_per_fragment"]["mean"]),
         "contributors per merge": _number(summary["contributors"]["mean"]),
-        "effective H, steps": _number(summary["effective_h"]),
+        "bits per uploaded weight": _number(series.upload_bits, form=".1f"),
         "up": format_bytes(summary["bytes"]["up"]),
         "down": format_bytes(summary["bytes"]["down"]),
     }

@@ -20,7 +20,9 @@ from msgspec import structs
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.grouping import SEED, UNSET, VERSION, Grouping, version_of
 from dd_lightning.lab.report.measures import (
+    COLUMNS,
     COSTS,
+    HAPPENED,
     JOB,
     LOSS,
     SPEED_UP,
@@ -30,17 +32,18 @@ from dd_lightning.lab.report.measures import (
     measure_of,
 )
 from dd_lightning.lab.report.stored_rows import FIXED, fixed_settings, stored_beside
-from dd_lightning.lab.report.stored_settings import labelled, name_of, titles, typed_value
+from dd_lightning.lab.report.stored_settings import given_values, labelled, titles
 from dd_lightning.lab.report.study_speed_up import speed_ups
 from dd_lightning.masking import mask
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import TAPE
+from dd_lightning.records.quality import own_metric
 from dd_lightning.yaml_files import read_stored
 
 OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job
 CONFIG = "config.yaml"
 MOST_MOVED = 3  # settings that get a column because they followed a swept one
-ALWAYS_MEASURED = ("initial_loss", LOSS, "training_seconds", *COSTS, *TOKENS)
+ALWAYS_MEASURED = ("initial_loss", LOSS, "training_seconds", *COSTS, *TOKENS, *HAPPENED)
 NOT_MEASURED = "–"
 STATISTICS = ("mean", "std", "least", "most")  # columns of the CSV
 
@@ -153,6 +156,8 @@ def read_study(folders: Iterable[Path], changes: Mapping[str, Any] | None = None
     plan = read_struct(
         StudyPlan, {**(newest.config.get("study") or {}), **(changes or {})}, "study."
     )
+    if plan.measures == COLUMNS and (metric := own_metric(newest.summary["metrics"])):
+        plan = structs.replace(plan, measures=(LOSS, f"metrics.{metric}", *COLUMNS[1:]))
     equal_tokens = _equal_tokens(runs)
     for run in runs:
         run.plan, run.equal_tokens = plan, equal_tokens
@@ -254,9 +259,7 @@ def _read_run(folder: Path) -> StudyRun:
             f"{folder} holds no {OVERRIDES}: what was swept is not known. Give the folder of a "
             "multirun of `dd-lightning launch`."
         )
-    given = {name_of(line): typed_value(line.partition("=")[2]) for line in lines}
-    config = read_stored(folder / CONFIG)
-    return StudyRun.read(folder, config, given=given)
+    return StudyRun.read(folder, read_stored(folder / CONFIG), given=given_values(lines))
 
 
 def recorded_overrides(folder: Path) -> list[str] | None:
@@ -368,8 +371,8 @@ def cell(name: str, spread: Spread | None, runs: int) -> str:
         return NOT_MEASURED
     measure = measure_of(name)
     text = format(spread.mean * measure.scale, measure.form)
-    if spread.std:
-        text += f" ± {spread.std * measure.scale:{measure.form}}"
+    if spread.std and float(std := format(spread.std * measure.scale, measure.form)):
+        text += f" ± {std}"
     if spread.count < runs:
         text += f" ({spread.count} of {runs})"
     return text

@@ -17,7 +17,7 @@ from dd_lightning.lab.report.latex import latex_table
 from dd_lightning.lab.report.measures import COSTS, LOSS, MEASURES, StudyRun, measure_of
 from dd_lightning.lab.report.page import render_page
 from dd_lightning.lab.report.series import SPANS
-from dd_lightning.lab.report.stored_settings import short
+from dd_lightning.lab.report.stored_settings import labelled, short
 from dd_lightning.lab.report.study import (
     Group,
     Study,
@@ -28,8 +28,14 @@ from dd_lightning.lab.report.study import (
     study_as_json,
     table_of,
 )
+from dd_lightning.lab.report.study_best import contests
 from dd_lightning.lab.report.study_curves import WIDE_RANGE, draw_curves
-from dd_lightning.lab.report.study_text import study_answer, study_notes, study_question
+from dd_lightning.lab.report.study_text import (
+    study_answer,
+    study_notes,
+    study_question,
+    study_reasons,
+)
 from dd_lightning.lab.report.style import LINES, new_figure, time_axis
 from dd_lightning.records import FIGURES, read_events
 
@@ -94,7 +100,12 @@ def report_study(
         ]
     write_atomically(folder / "study.html", render_study(study, folder, figures))
     files = (*(folder / name for name in ("study.html", *texts)), *figures)
-    words = {"answer": study_answer(study), "notes": notes}
+    words: dict[str, Any] = {"answer": study_answer(study), "notes": notes}
+    words["reasons"] = study_reasons(study)
+    words["best"] = {
+        one.condition: [{name: group.settings[name] for name in study.swept} for group in one.best]
+        for one in contests(study)
+    }
     return StudyReport(table, study_as_json(study) | words, files, rows)
 
 
@@ -109,14 +120,13 @@ def draw_measures(study: Study) -> Figure:
         _draw_measure(panel, study, name)
     lines = {study.line_of(group) for group in study.groups}
     if len(lines) > 1:
-        _legend_above(figure, panels[0])
+        _legend_above(figure, *panels[0].get_legend_handles_labels())
     panels[-1].set_xlabel(study.plan.x_label or _axis_label(study.x or "run"))
     return figure
 
 
-def _legend_above(figure: Figure, axes: Axes) -> None:
+def _legend_above(figure: Figure, handles: Sequence[Any], labels: Sequence[str]) -> None:
     """Put the legend above all panels, in as many columns as fit the figure's width."""
-    handles, labels = axes.get_legend_handles_labels()
     column_inches = 0.9 + 0.1 * max(map(len, labels), default=0)
     columns = min(3, max(1, int(figure.get_figwidth() / column_inches)))
     figure.legend(handles, labels, loc="outside upper center", ncols=columns)
@@ -190,7 +200,7 @@ def draw_ranking(study: Study) -> Figure:
     panels[0].set_ylim(len(names) - 0.5, -0.5)
     panels[0].set_ylabel(study.plan.x_label)
     if len(lines) > 1:
-        _legend_above(figure, panels[0])
+        _legend_above(figure, *panels[0].get_legend_handles_labels())
     return figure
 
 
@@ -211,7 +221,7 @@ def _axis_label(setting: str) -> str:
 # --- pareto.png: what a low loss costs in time and bytes, and how many faults it withstood --------
 
 MORE_IS_BETTER = ("faults",)
-MOST_NAMED = 12  # if there are more groups, only those of the front are named
+MARKERS = "os^DvPX"  # of the values of `study.x`; further ones are dots without a name
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,18 +259,37 @@ def costs_of(study: Study) -> list[str]:
 
 
 def draw_pareto(study: Study) -> Figure | None:
-    """A panel for each cost; None if no cost differs, or its names would cover each other."""
+    """A panel for each cost; None if no cost differs, or the settings are too many to tell apart.
+
+    Colours and shapes name the points, since labels beside close points would cover each other.
+    """
+    from matplotlib.lines import Line2D
+
     costs = costs_of(study)
     if not costs or _is_ranking(study):
         return None
-    figure, panels = new_figure((1.0,) * len(costs), 0.6 + 3.4 * len(costs), same_x=False)
+    figure, panels = new_figure((1.0,) * len(costs), 1.0 + 3.4 * len(costs), same_x=False)
+    lines = dict.fromkeys(study.line_of(group) for group in study.groups)
+    colours = dict(zip(lines, itertools.cycle(colour for colour, _ in LINES)))
+    best = [point.group for cost in costs for point in front(points(study, cost), cost)]
+    xs = list(dict.fromkeys(_x_of(study, group) for group in study.groups))
+    xs = xs if len(xs) <= len(MARKERS) else list(dict.fromkeys(_x_of(study, one) for one in best))
+    markers = dict(zip(xs, MARKERS, strict=False))
     for axes, cost in zip(panels, costs, strict=True):
-        _draw_front(axes, study, cost)
-    _legend_above(figure, panels[0])
+        _draw_front(axes, study, cost, colours, markers)
+    legend = {"front: none is better in both": Line2D([], [], color=style.GREY, linestyle="--")}
+    for line, colour in colours.items() if len(colours) > 1 else ():
+        legend[line] = Line2D([], [], color=colour, linewidth=6)
+    for x, marker in markers.items():
+        look = {"color": style.GREY, "marker": marker, "markersize": 8, "linestyle": "none"}
+        legend[labelled(short(study.x or ""), x)] = Line2D([], [], **look)
+    _legend_above(figure, list(legend.values()), list(legend))
     return figure
 
 
-def _draw_front(axes: Axes, study: Study, cost: str) -> None:
+def _draw_front(
+    axes: Axes, study: Study, cost: str, colours: Mapping[str, str], markers: Mapping[Any, str]
+) -> None:
     found = points(study, cost)
     best = front(found, cost)
     axes.step(
@@ -269,45 +298,23 @@ def _draw_front(axes: Axes, study: Study, cost: str) -> None:
         where="pre" if cost in MORE_IS_BETTER else "post",
         color=style.GREY,
         linestyle="--",
-        label="front: none is better in both",
         zorder=1,
     )
-    named = found if len(found) <= MOST_NAMED else best
-    lines = list(dict.fromkeys(study.line_of(group) for group in study.groups))
-    xs = list(dict.fromkeys(_x_of(study, group) for group in study.groups))
-    labels = dict(enumerate(lines)) if len(lines) > 1 else {}
     for point in found:
-        number, place = lines.index(study.line_of(point.group)), (point.cost, point.loss)
-        colour, marker = LINES[number % len(LINES)]
-        spread = point.group.measures[LOSS]
+        colour, spread = colours[study.line_of(point.group)], point.group.measures[LOSS]
         axes.errorbar(
-            *place,
+            point.cost,
+            point.loss,
             yerr=(spread and spread.std) or 0.0,
             color=colour,
-            marker=marker,
+            marker=markers.get(_x_of(study, point.group), "."),
             markersize=10 if point in best else 7,
             markeredgecolor=style.INK if point in best else colour,
             linestyle="none",
-            label=labels.pop(number, None),  # the first of its line
         )
-        if point in named and study.x:
-            text = str(point.group.settings[study.x]).replace("_", " ")
-            # points of two lines often lie close: names above and below them in turn
-            is_left = xs.index(_x_of(study, point.group)) % 2  # and those of one line side by side
-            offset = (-8 if is_left else 8, 6 if number % 2 == 0 else -16)
-            axes.annotate(
-                text,
-                place,
-                xytext=offset,
-                textcoords="offset points",
-                fontsize=12,
-                ha="right" if is_left else "left",
-            )
     axes.set_xlabel(MEASURES[cost].label + (", of a run" if cost != "seconds" else ""))
     axes.set_ylabel("validation loss")
-    axes.margins(x=0.12, y=0.15)
-    if study.x:
-        axes.set_title(f"labels: {short(study.x)}", loc="right", fontsize=12)
+    axes.margins(x=0.08, y=0.1)
 
 
 # --- timeline.png: who computes, waits and sends --------------------------------------------------
@@ -327,7 +334,7 @@ def draw_timeline(study: Study) -> Figure | None:
         panel.set_title(str(group.settings.get(study.x, "")).replace("_", " "), loc="left", size=14)
     panels[0].set_xlim(*study.plan.timeline)
     time_axis(panels[-1])
-    _legend_above(figure, panels[0])
+    _legend_above(figure, *panels[0].get_legend_handles_labels())
     return figure
 
 
@@ -394,18 +401,44 @@ def _draw_lanes(axes: Axes, computing: Bars, sending: Bars) -> None:
 # --- study.html -----------------------------------------------------------------------------------
 
 
+PAGE_LETTERS, LONG_CELL = 112, 16  # a table's width; a longer cell is wrapped (page.html)
+
+
+def _fitting(rows: Sequence[Mapping[str, str]], repeated: int) -> list[list[dict[str, str]]]:
+    """Cut a table into tables that fit the page. Each begins with the first `repeated` columns."""
+
+    def width(head: str) -> int:
+        cells = (min(len(row[head].partition(" ± ")[0]), LONG_CELL) for row in rows)
+        return 2 + max(*map(len, head.split()), *cells)
+
+    first = list(rows[0])[:repeated]
+    parts = [first]
+    for head in list(rows[0])[repeated:]:
+        if parts[-1] != first and sum(map(width, [*parts[-1], head])) > PAGE_LETTERS:
+            parts.append(first)
+        parts[-1] = [*parts[-1], head]
+    return [[{head: row[head] for head in heads} for row in rows] for heads in parts]
+
+
 def render_study(study: Study, folder: Path, figures: Sequence[Path]) -> str:
     """The page as HTML."""
     runs = [run for group in study.groups for run in group.runs]
     seeds = sorted({run.summary["seed"] for run in runs})
     own = [run for run in runs if run.measured is None]
     what = dict.fromkeys(run.summary[name] for run in own[:1] for name in ("task", "mode"))
-    table = {
-        "title": "Mean ± standard deviation over seeds",
-        "rows": table_of(study),
-        "note": f"In {folder}, study.tex, study.md and study.csv have this table, "
-        "study_runs.csv has each run, and figures/ has each figure as PDF, SVG and PNG.",
-    }
+    best = [group for one in contests(study) if len(one.ranked) > 1 for group in one.best]
+    why = {"title": "What happened in the runs", "texts": study_reasons(study)}
+    marked = [study.groups.index(group) for group in best]
+    tables: list[dict[str, Any]] = [
+        {"title": "Further columns", "rows": rows, "best": marked}
+        for rows in _fitting(table_of(study), len(study.swept))
+    ]
+    tables[0]["title"] = "Mean ± standard deviation over seeds"
+    tables[-1]["note"] = "Bold rows are the best of their condition, or tie with it. " * bool(best)
+    tables[-1]["note"] += (
+        f"In {folder}, study.tex, study.md and study.csv have this table, study_runs.csv has each "
+        "run, and figures/ has each figure as PDF, SVG and PNG."
+    )
     return render_page(
         title=f"study: {study_question(study)}",
         what=" · ".join(
@@ -417,6 +450,6 @@ def render_study(study: Study, folder: Path, figures: Sequence[Path]) -> str:
         warnings=study_notes(study),
         warnings_title="Before you quote this table",
         large_figures=_is_ranking(study),
-        first_parts=[table],
+        first_parts=[why, *tables] if why["texts"] else tables,
         values={"study": study_as_json(study)},
     )

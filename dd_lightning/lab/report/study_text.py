@@ -9,12 +9,18 @@ from dd_lightning.lab.report.measures import LOSS, StudyRun, measure_of
 from dd_lightning.lab.report.series import STEPPING
 from dd_lightning.lab.report.stored_settings import titles
 from dd_lightning.lab.report.study import Group, Spread, Study, cell
+from dd_lightning.lab.report.study_best import (
+    CLEAR_GAP,
+    MOST_NAMED,
+    contests,
+    listed,
+    reasons,
+    verdict,
+)
 
-CLEAR_GAP = 2.0  # standard deviations between seeds
 SAME_COST = 0.02  # tokens, times and bytes that differ by a smaller share count as equal
 LATE_SHARE = 0.1  # of the run: a learner that begins later has missed a part that matters
-MOST_NAMED = 6
-MOST_ANSWERS = 3  # values of `study.lines` that each get a sentence
+MOST_ANSWERS = 4  # conditions that each get a sentence of the answer
 
 
 def study_question(study: Study) -> str:
@@ -24,29 +30,37 @@ def study_question(study: Study) -> str:
     if not study.swept:
         return "How far do runs of one configuration differ by their seed?"
     verb = "does" if len(study.swept) == 1 else "do"
-    return f"How {verb} {_listed(titles(study.swept))} affect the {_subject(study)}?"
+    return f"How {verb} {listed(titles(study.swept))} affect the {_subject(study)}?"
 
 
 def study_answer(study: Study) -> str:
-    """Say which settings gave the lowest and highest value, and whether seeds explain the gap."""
+    """Say which setting is best under each condition, and whether seeds explain the gaps."""
     is_unfair = any(_absent_learners(study))
     return "Some runs lacked a learner: read the notes first. " * is_unfair + _answer(study)
 
 
+def study_reasons(study: Study) -> list[str]:
+    """Return the verdicts for which the answer has no room, and what may explain each."""
+    return [
+        sentence
+        for number, one in enumerate(contests(study))
+        for sentence in (*[verdict(study, one)] * (number >= MOST_ANSWERS), *reasons(study, one))
+    ]
+
+
 def _answer(study: Study) -> str:
-    name, panels = study.plan.drawn[0], study.panels()
+    name, found = study.plan.drawn[0], contests(study)
     ranked = _ranked(study.groups, name)
     if not ranked:
         return f"No finished run has measured the {_subject(study)}."
     if len(ranked) == 1:
         return f"The {_subject(study)} was {cell(name, ranked[0][1], len(ranked[0][0].runs))}."
-    each = {panel: _ranked(groups, name) for panel, groups in panels.items()}
-    if study.plan.lines and 1 < len(each) <= MOST_ANSWERS and min(map(len, each.values())) > 1:
-        return " ".join(
-            f"For {panel}, the {_extremes(study, found, [study.plan.lines])}."
-            for panel, found in each.items()
-        )
-    return " ".join([f"The {_extremes(study, ranked)}.", _about_seeds(ranked), *_costs(study)])
+    sentences = [verdict(study, one) for one in found[:MOST_ANSWERS]]
+    if len(found) > MOST_ANSWERS:
+        sentences.append("The other conditions follow below.")
+    if len(set.intersection(*(set(group.values.index) for group, _ in ranked))) < 2:
+        sentences.append("A single seed cannot tell whether that is chance.")
+    return " ".join([*sentences, *(_costs(study) if len(found) == 1 else ())])
 
 
 def _subject(study: Study) -> str:
@@ -58,36 +72,11 @@ def _ranked(groups: Sequence[Group], measure: str) -> list[tuple[Group, Spread]]
     return sorted(known, key=lambda one: one[1].mean)
 
 
-def _extremes(
-    study: Study, ranked: Sequence[tuple[Group, Spread]], without: Sequence[str] = ()
-) -> str:
-    (low, low_name), (high, high_name) = (
-        (cell(study.plan.drawn[0], spread, len(group.runs)), study.name_of(group, without))
-        for group, spread in (ranked[0], ranked[-1])
-    )
-    if low == high:
-        return f"{_subject(study)} was {low} with every setting"
-    lowest = f"{_subject(study)} was lowest with {low_name} ({low})"
-    return f"{lowest} and highest with {high_name} ({high})"
-
-
 def is_tie(one: Spread, other: Spread) -> bool:
-    """Return whether the seeds' spread may explain the gap between two means."""
+    """Return whether the seeds' spread may explain the gap between two unrelated means."""
     if one.std is None or other.std is None:
         return True
     return abs(one.mean - other.mean) <= CLEAR_GAP * max(one.std, other.std)
-
-
-def _about_seeds(ranked: Sequence[tuple[Group, Spread]]) -> str:
-    low, high = ranked[0][1], ranked[-1][1]
-    if low.std is None or high.std is None:
-        return "A single seed cannot tell whether that is chance."
-    gap, noise = high.mean - low.mean, max(low.std, high.std)
-    if not noise:
-        return "All seeds gave the same values."
-    if is_tie(low, high):
-        return "Seeds differ about as much, so this may be chance."
-    return f"That gap is {gap / noise:.0f} times the standard deviation between seeds."
 
 
 def _costs(study: Study) -> Iterator[str]:
@@ -129,7 +118,7 @@ def _absent_learners(study: Study) -> Iterator[str]:
         if folders := [run.folder.name for run in group.runs if _lacks_learner(run)]:
             yield (
                 f"With {study.name_of(group)}, a planned learner never trained, so that row is not "
-                f"comparable with the others. See the output of job {_listed(folders)}."
+                f"comparable with the others. See the output of job {listed(folders)}."
             )
 
 
@@ -145,11 +134,11 @@ def _moved(study: Study) -> Iterator[str]:
         values = (str(group.moved[name]) for group in study.groups)
         shown = ", ".join(value for value in dict.fromkeys(values) if value != UNSET)
         text = f"{name} ({shown})" if len(shown) <= 40 else name
-        by_cause.setdefault(_listed(titles(causes)), []).append(text)
+        by_cause.setdefault(listed(titles(causes)), []).append(text)
     for cause, names in by_cause.items():
         begin = f"Changing {cause} also changed" if cause else "The rows also differ in"
         more = " All of them are in study.csv." if len(names) > MOST_NAMED else ""
-        yield f"{begin} {_listed(names)}.{more}"
+        yield f"{begin} {listed(names)}.{more}"
 
 
 def _unequal_tokens(study: Study) -> Iterator[str]:
@@ -224,9 +213,3 @@ def _stand_ins(study: Study) -> Iterator[str]:
             f"{' or '.join(named)} parameters: times and bytes are those of the large model, and "
             "losses are those of the small one."
         )
-
-
-def _listed(words: Sequence[str]) -> str:
-    if len(words) > MOST_NAMED:
-        words = [*words[:MOST_NAMED], f"{len(words) - MOST_NAMED} more"]
-    return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))

@@ -1,0 +1,129 @@
+"""Which setting of a study is best under each condition, and what happened differently with it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from dd_lightning.lab.report.grouping import SEED
+from dd_lightning.lab.report.measures import HAPPENED, measure_of, more_is_better
+from dd_lightning.lab.report.stored_settings import is_condition
+from dd_lightning.lab.report.study import Group, Spread, Study, cell
+from dd_lightning.protocol.status import SPARSE_FACTOR
+
+CLEAR_GAP = 2.0  # standard deviations between seeds
+NOTABLE = 0.05  # a smaller relative difference in what happened explains nothing
+MOST_NAMED = 6
+SAID = {  # of each measure in `HAPPENED`
+    "effective_h": "merged every {} steps instead of {}",
+    "bits": "sent {} bits a weight instead of {}",
+    "tokens_merged_share": "had {} % of its tokens merged instead of {} %",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Contest:
+    """The groups of one condition.
+
+    Attributes:
+        settings: the swept settings that make the condition; none if a study has only one.
+        ranked: the groups that have the study's first drawn measure, the best first.
+        best: the first of them, and all that seeds cannot tell from it.
+    """
+
+    condition: str
+    settings: Sequence[str]
+    ranked: Sequence[Group]
+    best: Sequence[Group]
+
+
+def ties(one: Group, other: Group, measure: str) -> bool:
+    """Return whether chance may explain the gap between two groups.
+
+    Runs of one seed share their first weights and their data, so the gap is taken seed by seed.
+    With fewer than two common seeds, only equal values are a tie.
+    """
+    gaps = Spread.of(one.values[measure] - other.values[measure])
+    return gaps is not None and abs(gaps.mean) <= CLEAR_GAP * (gaps.std or 0.0)
+
+
+def contests(study: Study) -> list[Contest]:
+    """Return a contest for each network, kind of faults or other condition that was swept.
+
+    If the study has swept no such setting, the values of `study.lines` are the conditions. If it
+    has swept nothing else, they are compared with each other.
+    """
+    name, swept = study.plan.drawn[0], [one for one in study.swept if one != SEED]
+    settings = [*filter(is_condition, swept)] or [one for one in swept if one == study.plan.lines]
+    settings = settings if len(settings) < len(swept) else []
+    found: dict[str, dict[Group, float]] = {}
+    for group in study.groups:
+        if spread := group.measures[name]:
+            others = [one for one in group.settings if one not in settings]
+            condition = study.name_of(group, others) if settings else ""
+            found.setdefault(condition, {})[group] = spread.mean
+    results = []
+    for condition, means in found.items():
+        ranked = sorted(means, key=means.__getitem__, reverse=more_is_better(name))
+        best = [group for group in ranked if ties(group, ranked[0], name)]
+        results.append(Contest(condition, settings, ranked, best))
+    return results
+
+
+def verdict(study: Study, contest: Contest) -> str:
+    """Return a sentence that names the best setting, or those that tie."""
+    name, first = study.plan.drawn[0], contest.ranked[0]
+    value, label = cell(name, first.measures[name], len(first.runs)), measure_of(name).label
+    names = listed([study.name_of(group, contest.settings) for group in contest.best])
+    extreme = f"{'highest' if more_is_better(name) else 'lowest'} {label}"
+    if len(contest.ranked) == 1:
+        said = f"only {names} has a {label} ({value})"
+    elif len(contest.best) == len(contest.ranked):
+        said = f"all {len(contest.best)} settings tie; the {extreme} was {value}"
+    elif len(contest.best) > 1:
+        said = f"{names} tie for the {extreme} ({value})"
+    else:
+        said = f"{names} had the {extreme} ({value})"
+    return f"With {contest.condition}, {said}." if contest.condition else f"Here {said}."
+
+
+def reasons(study: Study, contest: Contest) -> Iterator[str]:
+    """Yield what the runs did that may explain a contest. These are measurements, not proofs."""
+    begin = f"With {contest.condition}, the" if contest.condition else "The"
+    if late := [group for group in contest.ranked if _is_stretched(group)]:
+        names = listed([study.name_of(group, contest.settings) for group in late])
+        yield (
+            f"{begin} merges came less often than asked with {names}: every "
+            f"{_range(late, 'effective_h')} steps, at {_range(late, 'bits')} bits a weight."
+        )
+    first, last = contest.ranked[0], contest.ranked[-1]
+    pairs = {name: (first.measures[name], last.measures[name]) for name in HAPPENED}
+    differences = [
+        SAID[name].format(_range([first], name), _range([last], name))
+        for name, (one, other) in pairs.items()
+        if one and other and abs(one.mean - other.mean) > NOTABLE * max(one.mean, other.mean)
+    ]
+    if differences and last not in contest.best:
+        best, worst = (study.name_of(group, contest.settings) for group in (first, last))
+        yield f"{begin} best setting ({best}), unlike the worst ({worst}), {listed(differences)}."
+
+
+def _is_stretched(group: Group) -> bool:
+    asked = (group.runs[0].config.get("algorithm") or {}).get("sync_every")
+    found = group.measures["effective_h"]
+    return isinstance(asked, int) and found is not None and found.mean > SPARSE_FACTOR * asked
+
+
+def _range(groups: Sequence[Group], name: str) -> str:
+    measure = measure_of(name)
+    means = sorted(one.mean * measure.scale for group in groups if (one := group.measures[name]))
+    ends = dict.fromkeys(format(mean, measure.form) for mean in (*means[:1], *means[-1:]))
+    return " to ".join(ends) or "unknown"
+
+
+def listed(words: Sequence[str]) -> str:
+    """Return `a, b and c`, with semicolons if the words have commas themselves."""
+    if len(words) > MOST_NAMED:
+        words = [*words[:MOST_NAMED], f"{len(words) - MOST_NAMED} more"]
+    comma = "; " if any("," in word for word in words) else ", "
+    return " and ".join(filter(None, [comma.join(words[:-1]), *words[-1:]]))

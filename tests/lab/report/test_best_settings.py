@@ -1,0 +1,97 @@
+"""A study names the best setting under each condition, and Aim opens on the same comparison."""
+
+import itertools
+import json
+
+import pytest
+
+from dd_lightning.errors import SettingError
+from dd_lightning.lab.report import house_style
+from dd_lightning.lab.report.aim_view import shown_of
+from dd_lightning.lab.report.series import Series
+from dd_lightning.lab.report.study_report import draw_pareto, render_study
+from dd_lightning.lab.report.study_text import study_answer, study_reasons
+from tests.lab.report.test_fair_studies import add_run, read
+
+pytestmark = pytest.mark.unit
+LOSSES = {  # of seeds 1 to 3, which differ more than the settings do
+    ("lan", 8): (2.11, 2.62, 3.10),
+    ("lan", 16): (2.00, 2.50, 3.00),
+    ("lan", 32): (2.30, 2.81, 3.29),
+    ("home", 8): (3.00, 3.52, 3.99),
+    ("home", 16): (3.02, 3.50, 4.00),
+    ("home", 32): (3.40, 3.91, 4.39),
+}
+
+
+@pytest.fixture
+def sweep(tmp_path):
+    for number, ((network, every), seed) in enumerate(itertools.product(LOSSES, (1, 2, 3))):
+        config = {"network": {"name": network}, "algorithm": {"sync_every": every}}
+        loss, given = LOSSES[network, every][seed - 1], f"algorithm.sync_every={every}"
+        add_run(tmp_path, f"{given} network={network}", seed, loss, **config)
+        file = tmp_path / str(number) / "summary.json"
+        found = {"effective_h": every if network == "lan" else 60 + every / 8}
+        found |= {"metrics": {"accuracy": every / 100}, "seconds": 100 + every / 100}
+        file.write_text(json.dumps(json.loads(file.read_text()) | found))
+    return tmp_path
+
+
+def test_each_network_has_its_best_setting_or_a_tie(sweep):
+    study, rows, _ = read(sweep)
+    assert study_answer(study) == (
+        "With lan, sync_every=16 had the lowest validation loss (2.5000 ± 0.5000). With home, "
+        "sync_every=8 and sync_every=16 tie for the lowest validation loss (3.5033 ± 0.4952)."
+    )
+    first, second, *_ = study_reasons(study)
+    assert "the worst (sync_every=32), merged every 16.0 steps instead of 32.0." in first
+    assert second.startswith("With home, the merges came less often") and "61.0 to 64.0" in second
+    assert (rows[3]["effective H (steps)"], rows[3]["accuracy"]) == ("61.0", "0.0800")
+
+
+def test_the_best_accuracy_is_the_highest(sweep):
+    said = study_answer(read(sweep, draw=["accuracy"])[0])
+    assert said.startswith("With lan, sync_every=32 had the highest accuracy (%) (32.0).")
+
+
+def test_a_wide_table_is_cut_and_no_label_covers_another(sweep):
+    study = read(sweep)[0]
+    assert render_study(study, sweep, []).count("<th>network</th>") == 2
+    with house_style():
+        figure = draw_pareto(study)
+        figure.draw_without_rendering()
+        texts = [*figure.legends[0].get_texts(), *(t for axes in figure.axes for t in axes.texts)]
+    assert {"lan", "home", "sync_every=32"} <= {one.get_text() for one in texts}
+    boxes = [one.get_window_extent() for one in texts]
+    assert not any(one.overlaps(other) for one, other in itertools.combinations(boxes, 2))
+
+
+@pytest.mark.parametrize(("codec", "mean"), [("auto", 2.0), ("int8", 3.0), ("topk", None)])
+def test_the_bits_are_those_of_the_contributions(codec, mean):
+    series = Series()
+    series.config = {"algorithm": {"codec": codec}}
+    for bits in (0, 2, 1, 1):
+        series.on_contribution({"bits": bits, "verdict": "late"})
+    assert series.upload_bits == mean
+
+
+def logged_to_aim(sweep):
+    for folder in sweep.iterdir():
+        (folder / "loggers").mkdir()
+        (folder / "loggers" / "aim.json").write_text(json.dumps({"key": f"run-{folder.name}"}))
+    return shown_of(sweep)
+
+
+def test_aim_has_a_chart_for_each_network_and_a_colour_for_each_setting(sweep):
+    with pytest.raises(SettingError, match="was logged to Aim"):
+        shown_of(sweep)
+    shown = logged_to_aim(sweep)
+    assert (shown.conditions, shown.settings) == (["network.name"], ["algorithm.sync_every"])
+    assert len(shown.hashes) == 18 and shown_of(sweep / "3").hashes == ["run-3"]
+
+
+def test_aim_tells_apart_the_choices_of_a_group_that_has_no_key(tmp_path):
+    arms = {"alone": (1, "auto"), "ours": (4, "auto"), "theirs": (4, "diloco")}
+    for (arm, (learners, preset)), seed in itertools.product(arms.items(), (1, 2)):
+        add_run(tmp_path, f"arm={arm}", seed, learners=learners, algorithm={"preset": preset})
+    assert sorted(logged_to_aim(tmp_path).settings) == ["algorithm.preset", "learners"]
