@@ -10,6 +10,7 @@ from pathlib import Path
 
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol.saved_steps import SavedStep, common_checkpoint
+from dd_lightning.records import TAPE
 from dd_lightning.syncer.folder import RunLock, link_checkpoint, list_checkpoints, number_of
 from dd_lightning.syncer.history import UNDONE, read_core, read_history
 from dd_lightning.transport import each_syncer
@@ -94,8 +95,11 @@ def resume_from_one_step(run: Path) -> str:
             held.callback(locks[-1].release)
         histories = [saved_steps(folder) for folder in folders]
         if lost := [index for index, one in enumerate(histories) if not one]:
-            # the learners compare the steps of a part that comes from the mirror
-            return PART_MISSING.format(lost[0]) if any(map(is_trained, folders)) else ""
+            if not any(map(is_trained, folders)):
+                return ""
+            for index in lost:  # no syncer begins a new run in a folder that has a tape
+                (folders[index].parent / TAPE).touch()
+            return PART_MISSING.format(lost[0])  # the learners compare a mirrored part's step
         names, newest = choose_common(histories, None), [next(iter(one)) for one in histories]
         step = min(history[name].step for history, name in zip(histories, names, strict=True))
         files = [folder / name for folder, name in zip(2 * folders, names + newest, strict=True)]

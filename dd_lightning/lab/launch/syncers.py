@@ -52,17 +52,17 @@ def syncer_arguments(
     words = ["--listen", listen, "--run-dir", str(run), "--config", str(run / SYNCER_CONFIG)]
     if count > 1:
         words += ["--shard", f"{index}/{count}"]
-    has_tape = (part_folder(run, index, count) / TAPE).exists()
-    if resume and index and not has_tape and is_trained(run / "syncer"):
+    own = part_folder(run, index, count)
+    if resume and not list_checkpoints(own / "syncer") and is_trained(run / "syncer"):
         words += ["--resume", "--from-learners"]  # a copy in the mirror comes first
-    elif resume and (index == 0 or has_tape or launcher.mirror):
+    elif resume and (index == 0 or (own / TAPE).exists() or launcher.mirror):
         words += ["--resume"]
     elif index:  # a scheduler repeats the same command after a crash
         words += ["--auto-resume"]
     if (keys := run / KEYS / SYNCER_FILE).exists():
         words += ["--key", str(keys), "--allow", str(run / KEYS / ALLOWED_FILE)]
-    for name, own in settings.loggers.items() if index == 0 else ():
-        words += ["--logger", f"{name}={json.dumps(own)}"]
+    for name, options in settings.loggers.items() if index == 0 else ():
+        words += ["--logger", f"{name}={json.dumps(options)}"]
     if launcher.mirror is not None:
         words += [f"--mirror={launcher.mirror}"]
     if launcher.metrics is not None:

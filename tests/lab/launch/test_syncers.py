@@ -7,7 +7,7 @@ from dd_lightning.lab.launch import check_settings, write_configs
 from dd_lightning.lab.launch.engine import ended_jobs, learner_job, syncer_job
 from dd_lightning.lab.launch.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.syncer_job import syncer_options
-from dd_lightning.lab.launch.syncers import syncer_arguments
+from dd_lightning.lab.launch.syncers import make_folders, syncer_arguments
 from dd_lightning.syncer import parse
 from tests.sites import write_run
 from tests.unit.test_launch_settings import resolved
@@ -24,6 +24,15 @@ def test_each_has_its_ports_and_its_folder(tmp_path):
     assert (first.config.part, second.config.part) == ((0, 2), (1, 2))
     assert second.listen == "tcp://127.0.0.1:29402" and second.metrics.port == 9401
     assert first.loggers and not second.loggers
+
+
+def test_a_syncer_whose_folder_is_lost_is_rebuilt_once_the_run_has_trained(tmp_path):
+    settings = check_settings(resolved("syncers=2"))
+    make_folders(tmp_path, 2)
+    for merges in (0, 5):
+        (tmp_path / "syncer" / f"step-1-{merges}.ckpt").touch()
+        words = [syncer_arguments(settings, tmp_path, index, True) for index in (0, 1)]
+        assert ["--from-learners" in one for one in words] == [False, merges > 0]
 
 
 def test_a_site_file_has_all_addresses(tmp_path):
