@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from dd_lightning.records.follower import savable
 from dd_lightning.records.tape import Event, Observer, finite
 
+CLEARLY_WORSE = 0.03  # of the best loss, or of its distance from the first one if that is larger
+
 
 @savable
 class Incidents(Observer):
-    """Collects the summary's fields `ruined`, `guard` and `rollbacks`."""
+    """Collects the summary's fields `ruined`, `worsened`, `guard` and `rollbacks`."""
 
     def __init__(self) -> None:
         self.forgotten_reloads = 0
         self._ruined = ""
+        self._best: dict[str, Any] = {}  # the lowest validation loss, and where it was measured
         self._guard: dict[str, dict[str, Any]] = {}
         self._rollbacks: list[dict[str, Any]] = []
 
@@ -23,6 +27,11 @@ class Incidents(Observer):
 
     def on_ruined(self, event: Event) -> None:
         self._ruined = event["text"]
+
+    def on_evaluation(self, event: Event) -> None:
+        loss = finite(event["loss"])
+        if loss is not None and loss < self._best.get("loss", math.inf):
+            self._best = {"loss": loss, "file": event["file"], "step": event.get("run_step")}
 
     def on_guard(self, event: Event) -> None:
         row = self._guard.setdefault(event["learner"], {"reloads": 0})
@@ -34,6 +43,7 @@ class Incidents(Observer):
 
     def on_rollback(self, event: Event) -> None:
         self._rollbacks.append({name: event[name] for name in ("t_s", "from_step", "to_step")})
+        self._best = {}  # it may have been undone
 
     def summary(self, initial: float | None, evaluation: Event) -> dict[str, Any]:
         """Return the fields that are not empty.
@@ -49,5 +59,17 @@ class Incidents(Observer):
                 ruined = f"{said} is not finite"
             elif last > 2 * initial > 0:
                 ruined = f"{said} has risen from {initial:.3g} to {last:.3g}"
-        fields = {"ruined": ruined, "guard": self._guard, "rollbacks": self._rollbacks}
-        return {name: value for name, value in fields.items() if value}
+        worsened = self._worsened(initial, last) if evaluation.get("final") else ""
+        fields = {"ruined": ruined, "worsened": worsened}
+        records = {"guard": self._guard, "rollbacks": self._rollbacks}
+        return {name: value for name, value in (fields | records).items() if value}
+
+    def _worsened(self, initial: float | None, last: float | None) -> str:
+        """Return a sentence that names earlier weights, if they were clearly better."""
+        if last is None or not self._best:
+            return ""
+        best, step = self._best["loss"], self._best["step"]
+        if last - best <= CLEARLY_WORSE * max(abs(best), (initial or best) - best):
+            return ""
+        where = f"checkpoint {self._best['file']}" if step is None else f"step {step} (not saved)"
+        return f"its final validation loss of {last:.3g} is above the {best:.3g} of {where}"
