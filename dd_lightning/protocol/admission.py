@@ -598,7 +598,6 @@ class Admission:
         if deadline is None or now < deadline or run.initial_from is None:
             return
         if (holder := run.members[run.initial_from]).live:
-            self._upload.timed_out()
             if not self._has_some_initial:  # it may be busy with its hooks, and the next one ready
                 able = [one for one in run.live if one is holder or self._may_hand_in(one)]
                 holder = able[(able.index(holder) + 1) % len(able)]

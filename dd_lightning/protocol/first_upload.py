@@ -11,14 +11,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from dd_lightning.protocol.layout import first_transfer_s
+from dd_lightning.protocol.layout import first_fragment_wait_s
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import Initial, SendInitial, Stay
 from dd_lightning.protocol.run_state import RunState
 
 WORTH_PROBING_S = 10.0  # an upload that ends sooner than this is left alone
 SPEEDUP = 2.0  # a learner takes over if it finishes this many times sooner
-MOST_DOUBLINGS = 5
 
 
 class FirstUpload:
@@ -30,17 +29,13 @@ class FirstUpload:
         self._fragment_s = math.inf  # the shortest time that one of them took
         self._probed_s: dict[str, float] = {}  # when each process was asked for a probe
         self._given_up: tuple[str | None, dict[int, str]] = None, {}  # an uploader, its checksums
-        self._timeouts = 0
         self._told_s = 0.0
 
     @property
     def patience_s(self) -> float:
-        """The time allowed for one fragment. It doubles whenever it was not enough."""
-        return first_transfer_s(self.run.most_elements) * 2.0 ** min(self._timeouts, MOST_DOUBLINGS)
-
-    def timed_out(self) -> None:
-        """Allow more time for the following fragments."""
-        self._timeouts += 1
+        """The time allowed for one fragment: what the thinnest link needs, as the learners allow.
+        Asking again any sooner would send a second copy behind one that is under way."""
+        return first_fragment_wait_s(sum(self.run.elements), len(self.run.elements))
 
     def restart(self) -> None:
         """Forget the upload so far, because another process begins it again."""
