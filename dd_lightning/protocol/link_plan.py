@@ -1,8 +1,9 @@
 """The rule of `algorithm.codec=auto`: a learner's traffic fits its link.
 
-Each direction of a link gets the most bits that it can carry in every round: 4, 2 or 1. A link that
-cannot even carry 1 bit takes part in a share of the rounds. These are pure functions of times, so
-the protocol (`links.py`) and `dd-lightning estimate` follow the same rule.
+Each direction of a link gets the most bits that it can carry in every round: 4 or 2. A link that
+cannot carry 2 bits takes part in a share of the rounds, which costs less loss than 1 bit does. Only
+a link whose 2-bit upload would miss its round gets 1 bit. These are pure functions of times, so the
+protocol (`links.py`) and `dd-lightning estimate` follow the same rule.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from fractions import Fraction
 from typing import NamedTuple
 
 FULL_BITS = 4
+THIN_BITS = 2
 WHOLE_BITS = 32  # of weights that travel as they are
 SCALE_BITS = 0.125  # for each element: a row of 256 has a scale of 32 bits
 MOST_USE = 0.95  # the share of a link's time that an allowance may take
@@ -21,6 +23,7 @@ RETURN_USE = 0.85  # a link gets more again only below this share, so that noise
 LEAST_S = 0.05  # shorter times tell how busy the machines are, and not how fast the link is
 PROMPT_SHARE = 1 / 3  # of H: so many steps after an upload are overwritten by its result
 MOST_LEAD = 0.8  # of the time between two merges of a fragment: the longest head start
+LEAST_MERGES = 10  # of each fragment; with fewer, several learners have gained nothing over one
 
 
 def cost(bits: int) -> float:
@@ -62,8 +65,11 @@ class Allowance(NamedTuple):
 
 FULL = Allowance()
 _SHARES = (1.0, 5 / 6, 3 / 4, 2 / 3, 3 / 5, 1 / 2, 2 / 5)
-_RARE_SHARES = tuple(1 / rounds for rounds in (3, 4, 5, 6, 8, 10, 12, 16, 24, 32))
-LADDER = (FULL, Allowance(2), *(Allowance(1, share) for share in _SHARES + _RARE_SHARES))
+LADDER = (
+    FULL,
+    *(Allowance(THIN_BITS, share) for share in (*_SHARES, 1 / 3, 1 / 4, 1 / 5, 1 / 6, 1 / 8)),
+    *(Allowance(1, 1 / rounds) for rounds in (5, 6, 8, 10, 12, 16, 24, 32)),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +111,8 @@ def allowance_for(full_s: float, interval_s: float, before: Allowance = FULL) ->
 def round_interval_s(planned_s: float, links_s: Iterable[float], quorum: int = 1) -> float:
     """Return the seconds from one round to the next.
 
-    Rounds become rarer than planned if fewer links than the quorum can carry 1 bit in each. Equally
-    thin links then take the same turns, so that their learners are still merged with each other.
+    Rounds become rarer than planned if fewer links than the quorum can carry 2 bits in each.
+    Equally thin links then take the same turns, so their learners are still merged with each other.
 
     Args:
         planned_s: the time of H / P steps.
@@ -115,7 +121,26 @@ def round_interval_s(planned_s: float, links_s: Iterable[float], quorum: int = 1
     full_s = max(sorted(links_s)[:quorum], default=0.0)
     if allowance_for(full_s, planned_s).share == 1:
         return planned_s
-    return 1.01 * cost(1) * full_s / RETURN_USE
+    return 1.01 * cost(THIN_BITS) * full_s / RETURN_USE
+
+
+def too_few_merges(planned: float, stretch: float, shares: Iterable[float]) -> str:
+    """Return a warning if thin links leave a run too few merges to be worth its machines, or "".
+
+    Args:
+        planned: the merges of each fragment on good links.
+        stretch: how many times rarer than planned the rounds are.
+        shares: of the rounds, in which each learner uploads.
+    """
+    best_two = sorted(shares)[-2:]  # a merge gains only if it has two learners
+    left = planned * min(best_two, default=1.0) / stretch
+    if len(best_two) < 2 or left >= min(LEAST_MERGES, planned / 2):
+        return ""
+    return (
+        f"this run is not expected to beat one site alone: its links leave about {int(left)} of "
+        f"{planned:.0f} merges of each fragment, and a gain needs at least {LEAST_MERGES}. Train "
+        "on one site, or use faster links or a longer run"
+    )
 
 
 def merged_share(delay_steps: float, sync_every: int, up: Allowance, down: Allowance) -> float:

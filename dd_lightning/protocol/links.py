@@ -27,6 +27,7 @@ from dd_lightning.protocol.link_plan import (
     allowance_for,
     cost,
     round_interval_s,
+    too_few_merges,
 )
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import ContributionHeader
@@ -134,6 +135,8 @@ class LinkedRun(WatchedRun, Protocol):
     def live(self) -> list[Member]: ...
     @property
     def training(self) -> list[Member]: ...
+    @property
+    def max_steps(self) -> int | None: ...
     def in_state(self, *states: str) -> list[Member]: ...
     def warn_once(self, key: str, text: str) -> None: ...
 
@@ -272,9 +275,11 @@ class Links:
             return False
         if run.step_s:
             self._step_s.add(run.step_s)
-        patience = max(2 * SAMPLES, len(run.versions))
-        active = run.in_state(TRAINING, PAUSED)
+        active, stretch_before = run.in_state(TRAINING, PAUSED), self.stretch
         self.stretch = max(1.0, self.least_interval_s(active) / self.planned_s)
+        # Rarer rounds give every link more time. That is no noise, so allowances follow at once.
+        has_more_time = RETURN_USE * self.stretch > stretch_before
+        patience = 1 if has_more_time else max(2 * SAMPLES, len(run.versions))
         for member in run.live:
             link = self.of(member)
             before = link.fields()
@@ -288,6 +293,12 @@ class Links:
                 one.allow(allowance_for(full_s, self.interval_s, one.allowance), patience)
             if link.fields() != before:
                 self._announce(member, link, before, now)
+        shares = [self.of(one).up.allowance.share for one in active]
+        if (self.stretch > 1 or min(shares, default=1) < 1) and run.max_steps:
+            planned = run.max_steps / run.config.algorithm.sync_every
+            text = too_few_merges(planned, self.stretch, shares)
+            if text and not any(map(self.cpu_limit, active)):  # that cause has its own warning
+                run.warn_once("few merges", text)
         return True
 
     def _least_down_s(self, member: Member, now: float) -> float:

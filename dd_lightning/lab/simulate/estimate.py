@@ -48,7 +48,7 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.protocol.downloads import group_of
 from dd_lightning.protocol.first_download import LEAST_ELEMENTS
-from dd_lightning.protocol.link_plan import FULL, RETURN_USE, cost
+from dd_lightning.protocol.link_plan import FULL, RETURN_USE, cost, too_few_merges
 from dd_lightning.protocol.merge_cost import USUAL_TENSORS as USUAL_TENSORS
 from dd_lightning.protocol.merge_cost import MergeCost
 from dd_lightning.syncer import machine
@@ -311,6 +311,10 @@ def estimate_run(
             "take algorithm.fragments=auto, with gpu_memory_gb set to that of the smallest GPU"
         )
     run_s = steps * (step_s + rounds.stall_s) if steps else math.inf
+    if steps and not rounds.waits:
+        every, turns = config.algorithm.sync_every, [way.up.share for way in rounds.ways]
+        if text := too_few_merges(steps / every, rounds.steady_h / every, turns):
+            advice.insert(0, text)
     advice += _about_first_weights(rows, run_s, is_downloaded)
     advice += _about_learners(rounds, rows, config, step_s)
     if needed > memory:
@@ -497,7 +501,7 @@ def _about_learners(
         said.append(
             f"learner {worst.learner} loses {worst.overwrite_cost:.0%} of its work between "
             f"snapshot and apply: set algorithm.sync_every={fitting_h} or more. "
-            "algorithm.apply=auto helps only where most of the work is lost"
+            "algorithm.apply=auto keeps that work"
         )
     return said
 
