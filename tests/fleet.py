@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 import torch
 
+from dd_lightning.algorithm.outer import auto_momentum
 from dd_lightning.protocol import (
     KEPT_VERSIONS,
     Contribution,
@@ -415,6 +416,9 @@ class Fleet:
         else:
             delta = self.theta[p] - average
             momentum = outer["momentum"]
+            if momentum == "auto":
+                weights = [held.weight for held in action.contributions]
+                momentum = auto_momentum(weights, action.version[1])
             self.buffer[p] = momentum * self.buffer[p] + delta
             self.theta[p] = self.theta[p] - outer["lr"] * (delta + momentum * self.buffer[p])
 

@@ -5,8 +5,8 @@ defaults:
 preset: auto
 fragments: auto  # 12 in runs below 720 steps, and where the steps are not known; else 24
 sync_every: auto  # the same
-merge: auto  # adaptive; it whitens under Adam, in the widest strips that the syncer has time for
-apply: auto  # overwrite; mix where that would lose more than H/5 steps
+merge: auto  # the weighted average; whitened under Adam, in the widest strips that the syncer has time for
+apply: auto  # overwrite; rebase where that would lose more than H/5 steps
 codec: auto  # int4 on good links; fewer bits, then turns, on thin ones
 peer_state: auto  # a joiner warms up if a peer's optimizer state would take over H steps to come
-outer: {lr: auto, momentum: auto}  # from 1 and 0 toward about 0.2 and 0.9, as the run gets longer
+outer: {lr: auto, momentum: auto}  # a rate of 1, and a momentum of up to 1 - 1/√learners

@@ -7,7 +7,7 @@ overlap: 2  # tau: inner steps from a fragment's copy until its merged value is 
 quorum: 1  # K: a round closes after so many contributions (and the grace); all: of every learner
 grace_rule: lateness  # how long a round waits for more than K: lateness | paper | none
 weights: tokens  # of contributions in a merge: tokens (tokens²/steps) | uniform
-merge: rda  # of each tensor: rda | rda_rows | whitened | adaptive | auto | average | isotropic | iso_c | sparse_average | {_target_: ...}
+merge: rda  # of each tensor: rda | rda_rows | whitened | adaptive | auto | average | whitened_average | isotropic | iso_c | sparse_average | {_target_: ...}
 apply: overwrite  # what a learner did since its copy: overwrite | rebase | mix | auto
 mix_alpha: 0.5  # apply=mix: share of the learner's own values that is kept
 wait: never  # never | overlap: a learner stalls when a merge is not there after tau steps
@@ -26,3 +26,4 @@ max_norm_ratio: 5  # the guard refuses updates so many times the usual size; nul
 max_stale: 20  # a returning learner that missed more merges loads the global model at once
 clock: run  # what schedules and the end follow: run (its progress) | own (each learner's steps)
 peer_state: always  # whether a joiner takes a peer's optimizer state: always | never (it warms up instead) | auto (where that is quick)
+auto_version: 2  # what auto means for merge, outer and apply; 1: as until 0.5.0, whose runs keep it

@@ -67,7 +67,8 @@ MERGE_RULES: dict[str, Any] = {
     "rda_rows": ImportPath("dd_lightning.algorithm.merge.RadialDirectionalRows"),
     "whitened": ImportPath("dd_lightning.algorithm.merge.Whitened"),
     "adaptive": ImportPath("dd_lightning.algorithm.merge.Adaptive"),
-    "auto": ImportPath("dd_lightning.algorithm.merge.Adaptive"),  # see protocol/merge_choice.py
+    "whitened_average": ImportPath("dd_lightning.algorithm.merge.WhitenedAverage"),
+    "auto": ImportPath("dd_lightning.algorithm.merge.WhitenedAverage"),  # protocol/merge_choice.py
     "iso_c": ImportPath("dd_lightning.algorithm.methods.IsoC"),
     "sparse_average": ImportPath("dd_lightning.algorithm.methods.SparseAverage"),
 }

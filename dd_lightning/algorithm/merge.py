@@ -37,7 +37,7 @@ from dd_lightning.deprecated import old_member
 
 LEAST_SINGULAR = 1e-5  # of the largest singular value: smaller ones are rounding errors
 CANCELS = 0.1  # agreement below which products in float32 are not exact enough
-MOST_EXTENSION = 0.2  # what `adaptive` adds to an update: the most that `apply=auto` overwrites
+MOST_EXTENSION = 0.2  # the most that `adaptive` adds to an update, for overwritten steps
 
 # --------------------------------------------------------------------- outer gradients
 
@@ -230,6 +230,32 @@ class Average:
 
 
 @dataclass(frozen=True, slots=True)
+class WhitenedAverage(Average):
+    """Merge rule `whitened_average`: the weighted average, then every matrix's update is whitened.
+
+    Whitening keeps an update's length. Embeddings and heads are only averaged.
+
+    Args:
+        tile: a matrix whose shorter side is longer than this is whitened in strips. The cost is
+            proportional to it.
+        bf16: compute the largest product of whitening in bfloat16.
+        min_numel: matrices of fewer elements are only averaged.
+    """
+
+    tile: int = TILE
+    bf16: bool = False
+    min_numel: int = 16
+
+    def __post_init__(self) -> None:
+        check_number("merge.tile", self.tile, 2, 2 * TILE)  # beyond, float32 is too coarse
+        check_number("merge.min_numel", self.min_numel, 0)
+
+    def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
+        merged = merge_fragment([{"weight": one} for one in gradients], weights, self)
+        return computed(merged.gradients["weight"])
+
+
+@dataclass(frozen=True, slots=True)
 class RadialDirectional:
     """Merge rule `rda`; small tensors, whose direction is a coin toss, are averaged.
 
@@ -418,6 +444,10 @@ def merge_fragment(
         for name, share in shared.items():
             gain = 1 + MOST_EXTENSION * share**2
             merged[name], squares[name] = Scaled(merged[name], gain), squares[name] * gain**2
+    elif isinstance(rule, WhitenedAverage) and not is_lone:  # it keeps the norm
+        stacks = _compute_matrices(merged, average_names, rule, threads)
+        matrices = [one for stack in stacks.values() for one in stack]
+        whiten(matrices, rule.tile, threads, bf16=rule.bf16)
     elif isinstance(rule, Whitened) and not is_lone:  # it keeps the norm
         rule.whiten(_compute_matrices(merged, average_names, rule, threads), threads)
     elements = sum(merged[name].shape.numel() for name in ruled)
@@ -434,7 +464,10 @@ def _goes_by_rows(rule: MergeRule, sources: Sequence[Source]) -> bool:
 
 
 def _compute_matrices(
-    gradients: dict[str, Source], left_out: frozenset[str], rule: Whitened, threads: int
+    gradients: dict[str, Source],
+    left_out: frozenset[str],
+    rule: Whitened | WhitenedAverage,
+    threads: int,
 ) -> dict[str, Tensor]:
     """Replace the gradients that are matrices by whole tensors, and return views of those with the
     shape [matrices, rows, columns]."""

@@ -6,7 +6,8 @@ with delta in `.grad`; with lr 1 and momentum 0 theta becomes exactly theta - de
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dd_lightning.algorithm.checks import build, check_number, import_class, refuse
@@ -19,6 +20,23 @@ if TYPE_CHECKING:  # else imported where it is used: settings are checked before
     from dd_lightning.algorithm.sums import Source
 
 DEFAULT_OUTER: dict[str, Any] = {"lr": 0.7, "momentum": 0.9}
+AUTO_MOMENTUM = "auto"  # `auto_momentum` gives each merge its own
+HALF_MOMENTUM_MERGES = 3  # Nesterov's own schedule is t / (t + 3)
+
+
+def auto_momentum(weights: Sequence[float], merges: int) -> float:
+    """Return the momentum for a step of rate 1 along the average of these contributions.
+
+    The average of M learners has 1 / √M of their noise, so the run can go √M times as far as one
+    learner: the momentum is 1 - 1 / √M. Unequal weights count as fewer learners. A fragment's first
+    merges get less, because their updates are long and soon outdated.
+
+    Args:
+        weights: of the merged contributions.
+        merges: how often the fragment has been merged, with this time.
+    """
+    learners = sum(weights) ** 2 / sum(weight * weight for weight in weights)
+    return max(0.0, min(1 - 1 / math.sqrt(learners), merges / (merges + HALF_MOMENTUM_MERGES)))
 
 
 def build_outer_optimizer(
@@ -41,7 +59,8 @@ def build_outer_optimizer(
     if "_target_" not in settings:
         check_outer(settings)
         settings = DEFAULT_OUTER | settings
-        momentum = float(settings["momentum"])
+        is_auto = settings["momentum"] == AUTO_MOMENTUM  # each merge then sets the group's own
+        momentum = float((DEFAULT_OUTER if is_auto else settings)["momentum"])
         return torch.optim.SGD(
             list(parameters),
             lr=float(settings["lr"]),
@@ -117,7 +136,7 @@ def measure_step(
     name = max(sorted(gradients), key=lambda one: parameters[one].numel())
     group = optimizer.param_groups[0]
     momentum = optimizer.state.get(parameters[name], {}).get("momentum_buffer")
-    if momentum is None or not group["nesterov"] or not momentum.numel():
+    if momentum is None or not (group["nesterov"] and group["momentum"] and momentum.numel()):
         return None
     momentum = momentum.reshape(-1)[:PIECE]
     gradient = torch.empty_like(momentum)
@@ -150,6 +169,6 @@ def check_outer(
 def _check_ranges(settings: Mapping[str, Any]) -> None:
     if "lr" in settings:
         check_number("outer.lr", settings["lr"], above=0, fix="Plain averaging is lr 1.")
-    if "momentum" in settings:
-        fix = "Or give auto, which follows the number of steps."
+    if "momentum" in settings and (settings["momentum"] != AUTO_MOMENTUM or "_target_" in settings):
+        fix = "Or give auto, which follows the run."
         check_number("outer.momentum", settings["momentum"], 0, below=1, fix=fix)

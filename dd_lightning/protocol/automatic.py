@@ -6,6 +6,8 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from dd_lightning.algorithm.outer import AUTO_MOMENTUM
+
 LR, MOMENTUM = "outer.lr", "outer.momentum"
 NAMES = ("fragments", "sync_every", LR, MOMENTUM)  # settings below `algorithm` that may be `auto`
 SHORT_RUN_STEPS = 720  # 30 merges of each fragment, at H = 24
@@ -18,11 +20,12 @@ MOST_MOMENTUM = 0.9  # the papers'
 HALF_MOMENTUM_MERGES = 42
 ASSUMED_MERGES = 60  # of each fragment, where the run's length is unknown
 ASSUMED_LEARNERS = 2
+AVERAGES = ("auto", "average", "whitened_average")  # merge rules that keep the average's length
 LR_OF_OWN_OPTIMIZER = 0.7  # the rule is about SGD's gain, and says nothing of other optimizers
 
 
 def momentum_for(merges: float) -> float:
-    """Return the outer momentum for a run in which each fragment is merged so many times.
+    """Return a constant outer momentum for a run in which each fragment is merged so many times.
 
     The momentum's memory stays a small part of the run.
     """
@@ -48,6 +51,15 @@ def fragments_for(steps: int | None, parameters: float, gpu_memory: float) -> in
     least = 1 if steps is None or steps < SHORT_RUN_STEPS else 2
     needed = MOST_LOAD * parameters / most_elements(gpu_memory)
     return FRAGMENTS * max(least, math.ceil(needed / FRAGMENTS))
+
+
+def steps_along_average(algorithm: Mapping[str, Any]) -> bool:
+    """Return whether the outer step is that of `algorithm.outer.auto_momentum`, at a rate of 1.
+
+    Other rules, such as `rda`, lengthen the update themselves. They get the smaller `gain_for`.
+    """
+    is_current = algorithm.get("auto_version") != 1 and "_target_" not in algorithm["outer"]
+    return is_current and algorithm.get("merge") in AVERAGES
 
 
 def decide(
@@ -82,6 +94,10 @@ def decide(
         LR: LR_OF_OWN_OPTIMIZER if "_target_" in outer else float(f"{lr:.3g}"),
         MOMENTUM: round(momentum, 3),
     }
+    if steps_along_average(algorithm):
+        # a momentum that the user has set must not raise the gain above that of `auto`
+        lr = 1.0 if MOMENTUM in names else min(1.0, math.sqrt(learners) * (1 - momentum))
+        found |= {LR: float(f"{lr:.3g}"), MOMENTUM: AUTO_MOMENTUM}
     return {name: found[name] for name in names}
 
 

@@ -81,6 +81,8 @@ LOST_QUORUM = ("degrade", "wait")
 OF_LEARNERS = ("sync_every", "overlap", "apply", "mix_alpha", "wait", "codec", "local_tensors")
 # with the settings by which the global weights are split, all that a resumed run cannot change
 FIXED = (*OF_LEARNERS, "fragments", "fragmentation", "average_tensors", "buffers")
+# a run keeps these as it began; the values are those of releases that did not have the setting
+IF_NOT_STORED = {"clock": "own", "auto_version": 1}
 DEFAULT_MIX_ALPHA = 0.5
 LEAST_SILENCE_S = 1.0
 MOST_LEARNERS = 10_000
@@ -118,7 +120,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     grace_cap: float | None = None  # in median steps; None: max(2, H/6)
     weights: str = "tokens"  # of contributions in a merge: tokens | uniform
     merge: str | dict[str, Any] = "rda"  # a name in `MERGE_RULES`, or {_target_: ...}
-    apply: str = "overwrite"  # auto: mix where more than H/5 steps would be lost
+    apply: str = "overwrite"  # auto: rebase where more than H/5 steps would be lost
     mix_alpha: float = DEFAULT_MIX_ALPHA  # share of local kept, under `apply: mix`
     wait: str = "never"
     average_tensors: str = AUTO  # output heads; or a pattern of names
@@ -137,6 +139,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     clock: str = "run"  # what schedules and the end follow: the run's progress | own steps
     # whether a joiner takes a peer's optimizer state: always | never | auto (where that is quick)
     peer_state: str = "always"
+    auto_version: int = 2  # of what `auto` means for merge, outer and apply; 1: as until 0.5.0
 
     def __post_init__(self) -> None:
         for spec in (self.merge, self.codec, self.fragmentation):
@@ -158,9 +161,10 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             ("peer_state", PEER_STATE),
             ("on_lost_quorum", LOST_QUORUM),
             ("weights", WEIGHTS),
+            ("auto_version", (1, 2)),
         ):
             if getattr(self, name) not in allowed:
-                _fail(f"algorithm.{name}", getattr(self, name), " | ".join(allowed))
+                _fail(f"algorithm.{name}", getattr(self, name), " | ".join(map(str, allowed)))
         if self.quorum != "all" and (not isinstance(self.quorum, int) or self.quorum < 1):
             _fail("algorithm.quorum", self.quorum, "an integer >= 1, or all")
         if not 0.0 <= self.mix_alpha <= 1.0:
@@ -228,7 +232,8 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
                 f"algorithm.fragments={self.fragments} is above 4·sync_every="
                 f"{4 * self.sync_every}: more than four rounds would open in every step"
             )
-        if self.apply not in ("mix", AUTO) and self.mix_alpha not in (0.0, DEFAULT_MIX_ALPHA):
+        mixes = self.apply == "mix" or (self.apply, self.auto_version) == (AUTO, 1)
+        if not mixes and self.mix_alpha not in (0.0, DEFAULT_MIX_ALPHA):
             said.append(
                 f"algorithm.mix_alpha={self.mix_alpha} has no effect under apply={self.apply}"
             )
@@ -420,10 +425,10 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         ValueError where learners that go on would do otherwise than this says."""
         before = msgspec.to_builtins(AlgorithmConfig()) | config["algorithm"]  # with newer settings
         found = self._decided({name: automatic.value_of(before, name) for name in self.undecided})
-        clock = config["algorithm"].get("clock", "own")  # the only one before 0.3.0
+        began = {name: config["algorithm"].get(name, old) for name, old in IF_NOT_STORED.items()}
         found = msgspec.structs.replace(
             found,
-            algorithm=msgspec.structs.replace(found.algorithm, clock=clock),
+            algorithm=msgspec.structs.replace(found.algorithm, **began),
             gpu_memory_gb=self.gpu_memory_gb or config.get("gpu_memory_gb"),
         )
         for name in ("average_tensors", "merge", "codec"):  # these stay as they were
@@ -456,7 +461,6 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return (
             f"settings chosen for {reason}: algorithm.fragments={algorithm.fragments}, "
             f"algorithm.sync_every={algorithm.sync_every}, algorithm.outer={algorithm.outer}"
-            + (", adaptive merges" if algorithm.merge == AUTO else "")
         )
 
     @property
@@ -546,7 +550,9 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             if isinstance(given := algorithm.get(name), str) and given != AUTO:
                 _fail(f"algorithm.{name}", given, "an integer, or auto")
         if names := [one for one in automatic.NAMES if automatic.value_of(algorithm, one) == AUTO]:
-            values["undecided"] = names
+            given = values.get("undecided")  # stored settings have it beside momentum=auto
+            earlier = given if isinstance(given, list | tuple) else ()
+            values["undecided"] = [one for one in automatic.NAMES if one in (*names, *earlier)]
             placeholders = automatic.decide(algorithm, automatic.NAMES, None, None)
             algorithm = automatic.with_values(algorithm, {one: placeholders[one] for one in names})
         config = read_struct(cls, values | {"algorithm": algorithm})

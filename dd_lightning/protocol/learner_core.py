@@ -147,8 +147,7 @@ class FragmentState:
         # what came after it is left; an apply in between may have left even less
         self.tokens = min(self.tokens, odometer - merged.header.odometer)
         self.steps = min(self.steps, step - merged.header.step)
-        if self.base is not None or self.anchor is not None:
-            self.base = merged.reference
+        self.base = merged.reference
         if merged.anchor is not None:  # else it went as values, and what is owed still is
             self.owed = merged.left_out
         self.last_sent, self.merged_round = None, merged.header.key
@@ -510,16 +509,7 @@ class LearnerCore:
         state.settle(message.merged_upto, self.step, self.odometer)
         tokens_before, settled, is_reload = state.tokens, state.merged_round, state.reload
         fresh = not self.loaded or state.reload
-        mode, state.has_kept = self._mode(state), message.keep
-        if message.keep and not self._keeps_base:
-            # The steps between a merged upload and its prompt result would only be stale later.
-            is_prompt = state.steps <= PROMPT_SHARE * self.algorithm.sync_every
-            mode = "overwrite" if settled == message.round and is_prompt else "rebase"
-        elif (message.coarse or state.version[1] < message.floor) and not self._keeps_base:
-            # Our values are stale. Mixed in, they would make the next upload undo the run's work.
-            mode = "overwrite"
-        elif state.is_rounded and mode == "mix":
-            mode = "overwrite"  # the next upload would pass the rounding error off as work
+        mode, state.has_kept = self._mode(state, message), message.keep
         state.is_rounded = is_rounded(message.payload)
         self._write(index, state, arrived, "overwrite" if fresh else mode)
         state.version, state.merged_round, state.reload = message.version, None, False
@@ -585,10 +575,27 @@ class LearnerCore:
                 state.last_sent = replace(state.last_sent, reference=as_held)
             state.anchor = as_held if keeps_anchor else None
 
-    def _mode(self, state: FragmentState) -> str:
-        if self.algorithm.apply != AUTO:
-            return self.algorithm.apply
-        return "mix" if state.steps > LATE_SHARE * self.algorithm.sync_every else "overwrite"
+    def _mode(self, state: FragmentState, message: Fragment) -> str:
+        """How to apply the version that has arrived.
+
+        `auto` rebases the steps since our upload on a late merge of that upload. It overwrites the
+        few steps before a prompt merge, which gives a lower loss. It also overwrites work that the
+        merge went without: the others have made that progress, and ours would come on top of it.
+        """
+        algorithm, has_ours = self.algorithm, state.merged_round == message.round
+        if self._keeps_base:
+            return "rebase"
+        if message.keep:
+            is_prompt = state.steps <= PROMPT_SHARE * algorithm.sync_every
+            return "overwrite" if has_ours and is_prompt else "rebase"
+        is_late = state.steps > LATE_SHARE * algorithm.sync_every
+        if algorithm.apply == AUTO and algorithm.auto_version > 1:
+            return "rebase" if has_ours and is_late and state.base else "overwrite"
+        if message.coarse or state.version[1] < message.floor or state.is_rounded:
+            return "overwrite"  # mixed in, stale or rounded values would be uploaded as work
+        if algorithm.apply == AUTO:
+            return "mix" if is_late else "overwrite"
+        return algorithm.apply
 
     @property
     def _keeps_base(self) -> bool:

@@ -130,7 +130,7 @@ class MergeCost:
         """Return the strips that the run's merge rule takes at this step time."""
         merge, threads = self.config.algorithm.merge, self.config.threads
         if merge != AUTO:
-            return int(merge in ("whitened", "adaptive"))
+            return int(merge in ("whitened", "adaptive", "whitened_average"))
         fit = (one for one in STRIPS if self.threads_needed(contributions, step_s, one) <= threads)
         return next(fit, 0)
 

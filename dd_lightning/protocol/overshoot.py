@@ -12,6 +12,7 @@ from collections import deque
 from statistics import fmean
 
 from dd_lightning.protocol import automatic
+from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.run_state import RunState
 
 KEY = "overshoot"
@@ -43,9 +44,10 @@ class Overshoot:
     def _warning(self, cosine: float, length: float) -> str:
         config = self.run.config
         outer = config.algorithm.outer
-        momentum = outer["momentum"]
-        learners = config.learners or automatic.ASSUMED_LEARNERS
-        lr = min(automatic.gain_for(momentum, learners) * (1 - momentum), outer["lr"] / length)
+        momentum, lr = outer["momentum"], outer["lr"] / length
+        if momentum != AUTO:
+            learners = config.learners or automatic.ASSUMED_LEARNERS
+            lr = min(lr, automatic.gain_for(momentum, learners) * (1 - momentum))
         return (
             f"merges keep making the learners' loss worse: the outer step is {length:.1f} times as "
             f"long as their own, and they then walk back (cosine {cosine:.2f}). Lower "

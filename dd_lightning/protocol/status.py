@@ -66,7 +66,7 @@ class Advice:
                 f"a merged fragment reaches its learner {late:.1f} steps after the snapshot, more "
                 f"than H/5 of algorithm.sync_every={every}, and an overwrite loses those steps: "
                 f"sync_every >= {math.ceil(late / LATE_SHARE)} or a faster link would do. "
-                "algorithm.apply=auto helps only where most of the H steps are lost",
+                "algorithm.apply=auto keeps those steps, in a new run",
             )
 
     def _name_overwritten(self, member: Member, message: Applied) -> None:

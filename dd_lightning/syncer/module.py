@@ -36,6 +36,7 @@ from dd_lightning.algorithm import (
     weighted_average,
 )
 from dd_lightning.algorithm.merge import length_gain
+from dd_lightning.algorithm.outer import auto_momentum
 from dd_lightning.algorithm.sums import Scaled
 from dd_lightning.crash_points import reach
 from dd_lightning.deprecated import also_from_layout
@@ -227,6 +228,9 @@ class Merger:
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm)
             merged = self._merged(weighty, compared, job.warm_up.gain)
             gradients, agreement, cosine, outer_norm = merged
+            if self._algorithm.outer.get("momentum") == AUTO:
+                weights = [one.contribution.weight for one in weighty]
+                optimizer.param_groups[0]["momentum"] = auto_momentum(weights, job.version[1])
         outer_step = measure_step(optimizer, parameters, gradients)
         steps = self._step(optimizer, parameters, gradients)
         if weighty:

@@ -14,6 +14,7 @@ import msgspec
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.protocol import FIXED, SyncerConfig
+from dd_lightning.protocol.config import IF_NOT_STORED
 from dd_lightning.syncer.checkpoints import read_config
 from dd_lightning.syncer.folder import (
     Started,
@@ -112,8 +113,10 @@ def continued(before: Mapping[str, Any], given: Mapping[str, Any]) -> SyncerConf
             values["algorithm"] = given["algorithm"]
     max_steps = SyncerConfig.load(values).max_steps
     config = SyncerConfig.load(values | {"max_steps": None}).as_before(before)
-    if (clock := values["algorithm"].get("clock")) not in (None, config.algorithm.clock):
-        raise refuse("algorithm.clock", clock, f"{config.algorithm.clock!r}, as the run began")
+    for name in IF_NOT_STORED:
+        new, old = values["algorithm"].get(name), getattr(config.algorithm, name)
+        if new not in (None, old):
+            raise refuse(f"algorithm.{name}", new, f"{old!r}, as the run began")
     for name, now in config.to_dict()["algorithm"].items():
         if name in FIXED and now != ran_with.get(name, now):
             fix = "The global weights are split by it."

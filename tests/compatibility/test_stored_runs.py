@@ -390,8 +390,9 @@ def test_a_compressed_tape_is_read_as_then(release):
 @since_0_5
 def test_copies_that_shared_a_folder_resume(release, start):
     def saved():
-        files = Path("saved").glob("**/last.ckpt")
-        return {file: torch.load(file, weights_only=True) for file in files}
+        """By folder. Lightning adds `last-v1.ckpt` in a folder that has moved."""
+        files = sorted(Path("saved").glob("**/last*.ckpt"), key=os.path.getmtime)
+        return {file.parent: torch.load(file, weights_only=True) for file in files}
 
     then, saved_then = state_of("shared"), saved()
     syncer = start("dd_lightning.cli", *release["commands"]["shared"], "--resume")
@@ -402,8 +403,8 @@ def test_copies_that_shared_a_folder_resume(release, start):
     assert_went_on("shared", {"e", "f"})
     assert_keeps_its_fields(then, state_of("shared"))
     assert len(saved_then) == 2 and saved().keys() == saved_then.keys()
-    for file, now in saved().items():
-        before = saved_then[file]
+    for folder, now in saved().items():
+        before = saved_then[folder]
         assert now["global_step"] > before["global_step"]
         assert before["decoupled_diloco"].keys() <= now["decoupled_diloco"].keys()
         assert now["decoupled_diloco"]["learner"] == before["decoupled_diloco"]["learner"]

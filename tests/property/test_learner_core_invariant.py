@@ -183,7 +183,7 @@ def test_a_learner_holds_the_global_values_and_its_own_pending_work(mode, events
     assert fleet.core.odometer == fleet.account.merged[0] + fleet.account.lost[0] + pending[1]
 
 
-def test_auto_overwrites_a_few_steps_and_mixes_many():
+def test_auto_overwrites_a_few_steps_and_rebases_many():
     fleet = Fleet("auto", 0.5)
     core, values = fleet.core, fleet.values
 
@@ -197,9 +197,15 @@ def test_auto_overwrites_a_few_steps_and_mixes_many():
     pull = Pull(generation=1, epoch=1, round=3, fragment=0, base=HELD, merged_upto=None)
     core.on_pull(pull, 0.0)
     core.boundary(0.0)
-    take(2, 2, None)  # a single step: overwritten
+    fleet.step(1)
+    take(2, 3, (1, 3))  # a single step since the upload: overwritten
     assert values.theta.item() == 2000
+    fleet.step(1)
+    core.on_pull(Pull(generation=1, epoch=1, round=4, fragment=0, base=HELD, merged_upto=None), 0.0)
+    core.boundary(0.0)
     for _ in range(4):
         fleet.step(1)
-    take(3, 3, (1, 3))  # more than H/5 steps: half of its own 2004, half of Θ
-    assert values.theta.item() == 2502
+    take(3, 4, (1, 4))  # more than H/5 steps: kept, without the one that was merged
+    assert values.theta.item() == 3004
+    take(4, 5, (1, 4))  # a merge that went without this learner
+    assert values.theta.item() == 4000

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.unit
     ("coarse", "keep", "expected"), [(True, False, 100), (True, True, 102), (False, False, 51)]
 )
 def test_a_coarse_copy_is_never_mixed_with_stale_values(coarse, keep, expected):
-    algorithm = SyncerConfig.load({"algorithm": {"apply": "auto"}}).algorithm
+    algorithm = SyncerConfig.load({"algorithm": {"apply": "mix"}}).algorithm
     core = LearnerCore(values := Scalars(1), 1, algorithm, deltas=True)
     core.on_fragment(*fragment())
     core.boundary(0.0)

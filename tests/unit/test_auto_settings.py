@@ -21,6 +21,12 @@ def chosen(steps, learners=4, **outer):
     return SyncerConfig.load(given).for_steps(steps).algorithm
 
 
+def under_rda(steps, learners=4, **outer):
+    algorithm = AUTO | {"merge": "rda", "outer": outer}
+    config = SyncerConfig.load({"learners": learners, "algorithm": algorithm})
+    return config.for_steps(steps).algorithm
+
+
 def gain(algorithm):
     return algorithm.outer["lr"] / (1 - algorithm.outer["momentum"])
 
@@ -38,12 +44,13 @@ def gain(algorithm):
 def test_auto_follows_the_number_of_steps(steps, size, lr, momentum):
     algorithm = chosen(steps)
     assert (algorithm.fragments, algorithm.sync_every) == (size, size)
-    assert algorithm.outer == {"lr": lr, "momentum": momentum}
+    assert algorithm.outer == {"lr": 1.0, "momentum": "auto"}
+    assert under_rda(steps).outer == {"lr": lr, "momentum": momentum}
 
 
 @pytest.mark.parametrize("learners", [1, 2, 8, 10_000, None])
-def test_the_outer_step_has_no_cliff_and_a_bounded_gain(learners):
-    found = [chosen(int(720 * 1.1**power), learners) for power in range(80)]
+def test_the_outer_step_of_rda_has_no_cliff_and_a_bounded_gain(learners):
+    found = [under_rda(int(720 * 1.1**power), learners) for power in range(80)]
     for shorter, longer in itertools.pairwise(found):
         assert 0 <= longer.outer["momentum"] - shorter.outer["momentum"] < 0.03
         assert gain(longer) == pytest.approx(gain(shorter), rel=0.04)
@@ -52,9 +59,19 @@ def test_the_outer_step_has_no_cliff_and_a_bounded_gain(learners):
 
 def test_one_of_lr_and_momentum_follows_the_other():
     assert chosen(7500, momentum=0).outer == {"lr": 1.0, "momentum": 0}
-    assert chosen(7500, momentum=0.9).outer == {"lr": 0.181, "momentum": 0.9}
-    assert gain(chosen(7500, lr=0.7)) == pytest.approx(gain(chosen(7500)), rel=0.01)
-    assert chosen(7500, lr=0.1).outer["momentum"] == chosen(7500).outer["momentum"]
+    assert chosen(7500, momentum=0.9).outer == {"lr": 0.2, "momentum": 0.9}  # a gain of √4
+    assert under_rda(7500, momentum=0.9).outer == {"lr": 0.181, "momentum": 0.9}
+    assert gain(under_rda(7500, lr=0.7)) == pytest.approx(gain(under_rda(7500)), rel=0.01)
+    assert under_rda(7500, lr=0.1).outer["momentum"] == under_rda(7500).outer["momentum"]
+
+
+@pytest.mark.parametrize("given", [{}, {"max_steps": 500}])
+def test_a_run_of_an_earlier_release_keeps_what_auto_meant(given):
+    stored = SyncerConfig.load({"algorithm": AUTO | {"auto_version": 1}, "max_steps": 500})
+    before = stored.to_dict()
+    del before["algorithm"]["auto_version"]
+    resumed = SyncerConfig.load({"algorithm": AUTO, **given}).as_before(before)
+    assert resumed.algorithm == stored.algorithm and resumed.algorithm.outer["momentum"] == 0.448
 
 
 def test_paper_keeps_its_values():
@@ -68,7 +85,7 @@ def test_auto_keeps_what_is_given_and_decides_the_rest_later():
     assert before.undecided == ("fragments", "outer.momentum")
     config = SyncerConfig.load(before.to_dict()).for_steps(2000)  # 400 merges of each fragment
     assert config.algorithm.sync_every == 5 and config.algorithm.fragments == 24
-    assert config.algorithm.outer == {"lr": 0.5, "momentum": 0.64} and not config.undecided
+    assert config.algorithm.outer == {"lr": 0.5, "momentum": "auto"} and not config.undecided
     assert config.for_steps(10) == config
     assert before.as_before(config.to_dict()) == config
     assert "for 2000 steps, or about 400 merges" in config.chosen(2000)
@@ -80,7 +97,7 @@ def test_the_first_learner_says_how_many_steps_there_are():
     core.join("0", max_steps=5000)
     (welcome,) = core.sent("0", Welcome)
     said = SyncerConfig.load(welcome.config)
-    assert said.algorithm.sync_every == 24 and said.algorithm.outer["momentum"] == 0.749
+    assert said.algorithm.sync_every == 24 and said.algorithm.outer["momentum"] == "auto"
     core.join("1", max_steps=10)
     (welcome,) = core.sent("1", Welcome)
     assert SyncerConfig.load(welcome.config) == said  # the run's, whatever comes later

@@ -8,7 +8,7 @@ from itertools import groupby
 
 import pytest
 
-from dd_lightning.algorithm.merge import Adaptive, Whitened
+from dd_lightning.algorithm.merge import Adaptive, Average, Whitened, WhitenedAverage
 from dd_lightning.protocol import MergeResult, SyncerConfig, SyncerCore, TensorInfo, merge_choice
 from dd_lightning.protocol.merge_choice import Choice, expected_s, rule_of
 from dd_lightning.protocol.merge_cost import MergeCost
@@ -51,10 +51,16 @@ def said(core):
 
 
 def test_only_adam_is_whitened():
-    assert rule_of(next_merge(started(tensors=SMALL))) == Adaptive(tile=64)
+    assert rule_of(next_merge(started(tensors=SMALL))) == WhitenedAverage(tile=64)
     core = started(uses_adam=False)
-    assert not any(rule_of(next_merge(core)).whitens for _ in range(2))
+    assert all(rule_of(next_merge(core)) == Average() for _ in range(2))
     assert said(core).count("Adam or AdamW") == 1
+
+
+def test_a_run_of_an_earlier_release_keeps_its_rule():
+    core = ScriptedCore(1, merge="auto", auto_version=1)
+    core.join("0", tensors=SMALL)
+    assert rule_of(next_merge(core.started("0"))) == Adaptive(tile=64)
 
 
 def test_a_slower_syncer_takes_narrower_strips_before_it_gives_up():

@@ -119,9 +119,12 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
 def _with_folders(config: dict[str, Any], file: Path) -> dict[str, Any]:
     """The tape's configuration, which names no folders or secrets; the run's own if that fits."""
 
+    from dd_lightning.protocol.config import IF_NOT_STORED
     from dd_lightning.syncer import without_paths
 
     known = read_stored(file) if file.is_file() else None
+    if known is not None and isinstance(known.get("algorithm"), dict):
+        known = {**known, "algorithm": IF_NOT_STORED | known["algorithm"]}
     return known if known is not None and is_record_of(config, without_paths(known)) else config
 
 

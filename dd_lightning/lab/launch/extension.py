@@ -23,7 +23,7 @@ from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
 from dd_lightning.lab.launch.syncer_settings import set_value, stored_key, syncer_key, value_at
 from dd_lightning.masking import mask
 from dd_lightning.protocol import automatic
-from dd_lightning.protocol.config import AUTO, FIXED
+from dd_lightning.protocol.config import AUTO, FIXED, IF_NOT_STORED
 from dd_lightning.records import SUMMARY
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
@@ -36,7 +36,7 @@ CHANGEABLE = (  # beside the syncer's settings; each with the keys below it
 )
 KEPT = (  # the syncer's settings on which the learners, their data or the checkpoints depend
     *("learners", "seed", "syncer.run_id", "algorithm.outer._target_"),
-    *(f"algorithm.{key}" for key in (*FIXED, "preset", "clock", "max_learners")),
+    *(f"algorithm.{key}" for key in (*FIXED, "preset", *IF_NOT_STORED, "max_learners")),
 )
 WHOLE_GROUPS = ("algorithm", "algorithm.outer", "timeouts", "syncer", "evaluate")
 

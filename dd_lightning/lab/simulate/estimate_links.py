@@ -219,6 +219,8 @@ class RoundTimes:
             return lost * algorithm.sync_every / self.steady_h
         lost = min(1.0, latency / self.steady_h)
         is_late = latency > LATE_SHARE * algorithm.sync_every
+        if algorithm.apply == AUTO and is_late and algorithm.auto_version > 1:
+            return 0.0
         if algorithm.apply == "mix" or (algorithm.apply == AUTO and is_late):
             return (1 - algorithm.mix_alpha) * lost
         return lost

@@ -15,6 +15,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol import RoundKey, Version
+from dd_lightning.protocol.config import IF_NOT_STORED
 from dd_lightning.protocol.messages import Clock
 from dd_lightning.records import Event
 
@@ -171,7 +172,7 @@ class Script:
 
     def _read_config(self, config: Mapping[str, Any]) -> None:
         self.config = dict(config)
-        self.config["algorithm"] = {"clock": "own", **config.get("algorithm", {})}  # before 0.3.0
+        self.config["algorithm"] = IF_NOT_STORED | config.get("algorithm", {})
         if "task" not in config:
             raise CannotReplay(
                 "the tape is of a syncer that was started alone: it does not know the learners' "
