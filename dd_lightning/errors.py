@@ -17,6 +17,8 @@ DENIED = (401, 403, 407)
 
 # The syncer's warning of a lost quorum begins with these words, and a launcher looks for them.
 NO_QUORUM = "the run stops before its budget"
+# A syncer ends with these words if a later start has taken over, and is not restarted then.
+REPLACED = "which may not write any more"
 
 
 class ExitCode(IntEnum):

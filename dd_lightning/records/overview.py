@@ -103,6 +103,13 @@ def site_line(status: Status, site: str) -> str:
     return ", ".join(filter(None, [*parts, own["link"], _outlook(status)]))
 
 
+def merged_share(status: Status, learner: str) -> float | None:
+    """Return the share of all tokens of a learner that are merged; None if it has none."""
+    own = (status.get("learners") or {}).get(learner) or {}
+    merged, *others = (own.get(f"tokens_{kind}") or 0 for kind in ("merged", "lost", "pending"))
+    return merged / whole if (whole := merged + sum(others)) else None
+
+
 def _row(learner: Status) -> dict[str, Any]:
     """Add the merged share of the learner's tokens. Pending tokens do not count yet."""
     merged, lost = (learner.get(f"tokens_{kind}") or 0 for kind in ("merged", "lost"))

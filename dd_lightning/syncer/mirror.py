@@ -27,6 +27,7 @@ import msgspec
 import xxhash
 
 from dd_lightning.algorithm import refuse
+from dd_lightning.errors import REPLACED
 from dd_lightning.files import replacing
 from dd_lightning.records import EVALUATIONS, TAPE, tape_parts
 from dd_lightning.records.running_summary import STATE
@@ -230,7 +231,7 @@ class Mirror:
             if other.began_ms > started.began_ms:
                 raise Replaced(
                     f"epoch {other.epoch} of this run has started, and writes to {self.url}; this "
-                    f"is epoch {started.epoch}, which may not write any more"
+                    f"is epoch {started.epoch}, {REPLACED}"
                 )
         return set(own)
 
@@ -365,7 +366,7 @@ class Mirror:
                 try:
                     file.write(self._read_part(part))
                 except _Damaged as error:
-                    log.warning("%s; the tape lacks all after its first %d bytes", error, whole)
+                    log.warning("%s; the event log ends after %d bytes", error, whole)
                     break
             if not file.tell() and (paths := [*_compressed(copy.files).values()]):
                 with contextlib.suppress(_Damaged):  # go on from the last compressed part

@@ -16,6 +16,7 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
+from dd_lightning.errors import REPLACED
 from dd_lightning.lab.launch import Child, check_settings, run_locally, scrubbed_environment
 from dd_lightning.records import TapeWriter
 
@@ -206,6 +207,13 @@ def test_a_syncer_that_was_told_to_end_interrupts_the_run(execute):
     learners = {"learner 0": UNTIL_ENDED, "learner 1": UNTIL_ENDED}
     outcome, _, _ = execute({"syncer": LEAVE} | learners, *AGAIN)
     assert outcome.status == "interrupted" and "was told to" in outcome.problems[0]
+
+
+def test_a_syncer_that_was_replaced_is_not_started_again_to_take_the_run_back(execute):
+    replaced = f"raise SystemExit('this is epoch 1, {REPLACED}')"
+    learners = {"learner 0": UNTIL_ENDED, "learner 1": UNTIL_ENDED}
+    outcome, _, started = execute({"syncer": replaced} | learners, *AGAIN)
+    assert started.count("syncer") == 1 and "another machine has taken over" in outcome.problems[0]
 
 
 def test_a_run_without_any_learner_left_has_failed(execute):

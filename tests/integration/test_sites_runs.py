@@ -92,5 +92,5 @@ def test_a_script_under_torchrun_a_site_that_is_added_and_a_home_that_is_killed(
         assert status_of(run)["learners"]["a"]["state"] == "training"
         assert main(["stop", str(run)]) == 0
         for said in (a.ends_with(0), b.ends_with(0)):
-            assert "home has stopped the run" in said and "its last report stays" not in said
+            assert "the run was stopped" in said and "its last report stays" not in said
         assert "site b: copy" in home.ends_with(130)

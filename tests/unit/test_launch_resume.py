@@ -54,7 +54,7 @@ def test_a_finished_run_is_refused(folder):
 
 
 def test_an_unknown_cut_is_refused_with_those_that_are_there(folder):
-    with pytest.raises(ValueError, match=r"no such cut; allowed: last \| c2"):
+    with pytest.raises(ValueError, match=r"no such distributed checkpoint; allowed: last \| c2"):
         read_run(folder, "c1")
 
 

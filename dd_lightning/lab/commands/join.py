@@ -28,7 +28,7 @@ from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.launch.site_settings import parse_entry
 from dd_lightning.lab.sites import background
 from dd_lightning.lab.sites.runner import SiteRunner, rank_in_job
-from dd_lightning.lab.sites.site_file import SiteFile, write_addresses
+from dd_lightning.lab.sites.site_file import FileWatch, SiteFile, write_addresses
 from dd_lightning.masking import mask_output
 from dd_lightning.transport.keys import make_private_folder
 
@@ -40,7 +40,8 @@ def main(argv: list[str]) -> int:
         raise refuse("--wait", given.wait, "seconds >= 0")
     parent = local_path("--folder", given.folder).expanduser().absolute()
     read = functools.partial(_read, given, parent, os.environ.get("DD_PROXY"))
-    file = read()
+    watch = FileWatch(path := local_path("FILE", given.file), read)
+    file = watch.new_file() or read(path)  # which says why there is none
     folder = parent / file.stem
     try:
         make_private_folder(folder)
@@ -52,13 +53,13 @@ def main(argv: list[str]) -> int:
         write_addresses(folder, [f"tcp://127.0.0.1:{port}" for port in ports])
     wait_s = file.settings["timeouts"]["connect"] if given.wait is None else given.wait
     with Interrupt() as interrupt:
-        runner = SiteRunner(file, parent, wait_s, interrupt, read)
+        runner = SiteRunner(file, parent, wait_s, interrupt, watch)
         return _exit_code(runner, lambda: _carry_out(given, runner, interrupt))
 
 
-def _read(given: argparse.Namespace, parent: Path, proxy: str | None) -> SiteFile:
+def _read(given: argparse.Namespace, parent: Path, proxy: str | None, path: Path) -> SiteFile:
     """Return the site's file with the settings of the command line and the environment."""
-    file = SiteFile.read(local_path("FILE", given.file))
+    file = SiteFile.read(path)
     if proxy and file.proxy != "":  # jobs of Slurm and Ray get it by the file
         file = msgspec.structs.replace(file, proxy=proxy)
     file = file.overridden(parse_entry(given.settings))

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dd_lightning.errors import ExitCode
+from dd_lightning.errors import REPLACED, ExitCode
 from dd_lightning.lab.chaos import NewRows
 from dd_lightning.lab.launch.processes import Child
 from dd_lightning.lab.launch.restarts import DONE as DONE
@@ -269,6 +269,8 @@ class SupervisedProcesses:
             self.follow()  # the tape so far is about the process that has ended
             if role == EVALUATOR:
                 what, why = GIVE_UP, "an evaluator is not started again"
+            elif code > 0 and syncer_index(role) is not None and REPLACED in child.tail():
+                what, why = GIVE_UP, "another machine has taken over the run"
             else:
                 what, why = self.supervisor.ended(role, code, self._clock())
             if what == RESTART:

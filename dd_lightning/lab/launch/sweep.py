@@ -105,8 +105,8 @@ def read_run(folder: Path, resume: str, changes: Mapping[str, Any] | None = None
     if resume != LAST and not (folder / "syncer" / CUTS / f"{resume}.json").is_file():
         found = sorted(path.stem for path in (folder / "syncer" / CUTS).glob("*.json"))
         raise SettingError(
-            f"{where}, which has no such cut; allowed: {' | '.join([LAST, *found])}. Cuts are made "
-            "with `dd-lightning checkpoint`."
+            f"{where}, which has no such distributed checkpoint; allowed: "
+            f"{' | '.join([LAST, *found])}. `dd-lightning checkpoint` makes one."
         )
     values["launcher"] = {**values["launcher"], "resume": resume}
     return values

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Callable
 from pathlib import Path
@@ -61,6 +62,7 @@ def take_over(run: Path, url: str, given_key: str | None, say: Callable[[str], N
             "leave launcher.resume out."
         )
     key = read_recovery_key(key_file)
+    logging.disable(logging.INFO)  # a store's client says where it has found each setting
     try:
         count = within(LOOK_S, Mirror(url).count_syncers)
         mirrors = [Mirror(url, part_name(n, count) if count > 1 else "") for n in range(count)]
@@ -71,6 +73,8 @@ def take_over(run: Path, url: str, given_key: str | None, say: Callable[[str], N
         _fetch(run, parts)
     except MirrorError as error:
         raise OutageError(f"launcher.mirror does not answer ({error}). Try again.") from error
+    finally:
+        logging.disable(logging.NOTSET)
     make_recovery_key(run, key)
     for name in sorted(files, key=CONFIG.__eq__):  # with that one, the folder holds a run
         write_atomically(run / name, files[name], fsync=True, private=True)

@@ -16,7 +16,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 
@@ -35,11 +35,17 @@ from dd_lightning.lab.launch.settings import NO_NETWORK, Experiment, Settings, r
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.supervision import learner_role
 from dd_lightning.lab.network import WanProfile
-from dd_lightning.lab.sites.site_file import SUFFIX, SiteFile, write_addresses, write_private
+from dd_lightning.lab.sites.site_file import (
+    SUFFIX,
+    FileWatch,
+    SiteFile,
+    write_addresses,
+    write_private,
+)
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.protocol.messages import RUN_STOPPED
-from dd_lightning.records.overview import TimeLeft, share_done, site_line
+from dd_lightning.records.overview import TimeLeft, merged_share, share_done, site_line
 from dd_lightning.records.site_reports import STALE, SiteReport
 from dd_lightning.scheduler import UNSENT, is_started_again
 from dd_lightning.transport import load_dial_keys
@@ -76,7 +82,7 @@ class SiteRunner:
     Args:
         parent: the folder in which the site's folder is made.
         wait_s: how long to keep trying to reach the syncer before the first start.
-        read_again: reads the file that `join` was given, as it is now.
+        given: watches the file that `join` was given.
     """
 
     def __init__(
@@ -85,10 +91,10 @@ class SiteRunner:
         parent: Path,
         wait_s: float,
         interrupt: Interrupt,
-        read_again: Callable[[], SiteFile],
+        given: FileWatch,
     ) -> None:
         self.file, self.folder = file, parent.absolute() / file.stem
-        self._wait_s, self._interrupt, self._read_again = wait_s, interrupt, read_again
+        self._wait_s, self._interrupt, self._given = wait_s, interrupt, given
         self._copy = self.folder / f"{file.name}{SUFFIX}"
         self._own = self.folder / "learners" / file.name
         self._unsent = self._own / "unsent.pt"
@@ -146,9 +152,8 @@ class SiteRunner:
 
         With `once`, restarts are left to a scheduler. Saved work is handed in first.
         """
-        join = shlex.join(
-            ["dd-lightning", "join", str(self._copy), f"--folder={self.folder.parent}"]
-        )
+        folder = f"--folder={self.folder.parent}"
+        join = shlex.join(["dd-lightning", "join", str(self._copy), folder])
         advice = f"Its last work is saved. Once the run is resumed, hand it in with: {join}"
         try:
             with self._following():
@@ -175,7 +180,7 @@ class SiteRunner:
             if code in (ExitCode.FINISHED, ExitCode.MOVED):
                 return code  # the job has the last word
         if self._is_run_stopped and not reason:  # the syncer has ended, and takes no report
-            self.say("home has stopped the run. Once it is resumed there, join again")
+            self.say("the run was stopped on the syncer's machine. Join again once it is resumed")
             return code
         goes_on = code == ExitCode.MOVED or (once and code not in FINAL)
         if reason:
@@ -190,7 +195,9 @@ class SiteRunner:
             raise (SettingError if code == ExitCode.WRONG_SETTING else OutageError)(reason)
         if code == ExitCode.FINISHED and self._rank == 0:
             self._refuse_stale_file()
-            self.say("has done its part. The model and the report are where the run was launched")
+            share = merged_share(self._uplink.status, self.file.name)
+            kept = "" if share is None else f", and {share:.0%} of its tokens were merged"
+            self.say(f"has done its part{kept}. The model is on the syncer's machine")
         return code
 
     @cached_property
@@ -207,8 +214,11 @@ class SiteRunner:
         )
 
     def _disk_problem(self) -> str:
-        is_full = shutil.disk_usage(self.folder).free < FULL_BYTES
-        return f"its disk is full. Free space in {self.folder}" * is_full
+        with contextlib.suppress(OSError):
+            usage = shutil.disk_usage(self.folder)
+            if usage.total and usage.free < FULL_BYTES:  # some mounted stores have no size
+                return f"its disk is full. Free space in {self.folder}"
+        return ""
 
     def _refuse_stale_file(self) -> None:
         if self._uplink.is_stale:
@@ -220,15 +230,15 @@ class SiteRunner:
 
         Its address holds at once, and its other settings from the learner's next start on.
         """
-        done, given = threading.Event(), self.file
+        done, watches = threading.Event(), (self._given, FileWatch(self._copy))
 
         def follow() -> None:
-            nonlocal given
             while not done.wait(FOLLOW_S):
-                with contextlib.suppress(SettingError, OSError):  # it is half copied, or gone
-                    self._take(SiteFile.read(self._copy))
-                    if (new := self._read_again()) != given and new.stem == given.stem:
-                        self._take(given := new)
+                try:
+                    for watch in watches:
+                        self._take(watch.new_file() or self.file)
+                except (SettingError, OSError) as error:
+                    self.say(f"its new file is not taken: {error}")
 
         threading.Thread(target=follow, name="site-file", daemon=True).start()
         try:
@@ -237,6 +247,8 @@ class SiteRunner:
             done.set()
 
     def _take(self, file: SiteFile) -> None:
+        if file.stem != self.file.stem:
+            raise SettingError("it is of another site or another run")
         if file != self.file:
             self.file = file
             self.unpack()
@@ -286,10 +298,8 @@ class SiteRunner:
         if code != ExitCode.FINISHED:
             return code, reason
         if self._rank == 0 and self._unsent.exists():
-            raise OutageError(
-                "no syncer has confirmed its last steps, so they are not in the model"
-            )
-        goes_on = self.file.length != length
+            raise OutageError("no syncer has confirmed its last steps, so the model lacks them")
+        goes_on = self.file.length != length and not self._is_run_stopped
         if hands_in:
             with contextlib.suppress(OutageError):  # the run has ended with that work
                 self._uplink.report()
@@ -298,7 +308,7 @@ class SiteRunner:
 
     def _watch(self, command: Sequence[str], environment: dict[str, str]) -> tuple[int, str]:
         log = self._own / (f"learner-{self._rank}.log" if self._rank else "learner.log")
-        lines = NewLines(log)
+        lines, self._is_run_stopped = NewLines(log), False
         child = Child("its learner", command, log, self._environment() | environment)
         try:
             with self._reporting():

@@ -6,7 +6,7 @@ import os
 import re
 import socket
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -169,6 +169,22 @@ def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile
     make_private_folder(run / FOLDER)
     file.write(site_path(run, name))
     return file
+
+
+class FileWatch:
+    """Notices when a site's file is replaced. `read` is how that file is read."""
+
+    def __init__(self, path: Path, read: Callable[[Path], SiteFile] = SiteFile.read) -> None:
+        self._path, self._read, self._seen_ns = path, read, 0
+
+    def new_file(self) -> SiteFile | None:
+        """Return the file if it has changed since the last call. Raises SettingError."""
+        try:
+            changed_ns = self._path.stat().st_ctime_ns
+        except OSError:  # a site may run on without it
+            return None
+        is_new, self._seen_ns = changed_ns != self._seen_ns, changed_ns
+        return self._read(self._path) if is_new else None
 
 
 def write_addresses(folder: Path, addresses: Sequence[str]) -> None:

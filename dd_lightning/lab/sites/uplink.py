@@ -70,7 +70,7 @@ class Uplink:
             SettingError: the syncer has another key or version, or it or the proxy refuses us.
             OutageError: the syncer could not be reached.
         """
-        warnings = dict(self._unsent)
+        warnings, self.status = dict(self._unsent), {}
         report = msgspec.structs.replace(
             self._about(),
             exit_code=exit_code,
@@ -113,7 +113,7 @@ class Uplink:
         with contextlib.closing(channel):
             answer = channel.ask(REPORT, ATTEMPT_S, body=msgspec.to_builtins(report))
             self.is_stale = answer.get("is_stale", False)
-            if report.rank == 0 and report.exit_code is None:
+            if report.rank == 0:
                 with contextlib.suppress(OSError):  # the report has arrived, which is what counts
                     self.status = channel.ask("status", ATTEMPT_S)
 

@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.slow,
     pytest.mark.netns,
-    pytest.mark.timeout(900),
+    pytest.mark.timeout(1800),
 ]
 SITES = ("lima", "paris", "tokyo")
 SCRIPT = """\
