@@ -46,6 +46,7 @@ def own_path(path: str | os.PathLike[str]) -> Path:
         torch.save(state, dd_lightning.own_path("last.pt"))
 
     It is the path itself, unless another learner of the run has taken that. One rank may call it.
+    Before a strategy or `Learner` is in use, it goes by DD_SYNCER and DD_LEARNER.
     """
     return Path((Places.latest() or Places.begin(Options.of())).to_save(path))
 
