@@ -44,7 +44,8 @@ def metric_line(evaluations: Sequence[Mapping[str, Any]]) -> str:
     The result is empty if these rows of the evaluator have no such metric.
     """
     name = own_metric(evaluations[-1].get("metrics") or ()) if evaluations else None
-    found = (finite((one.get("metrics") or {}).get(name)) for one in evaluations)
+    rows = sorted(evaluations, key=lambda one: not one.get("initial"))  # it may be made late
+    found = (finite((one.get("metrics") or {}).get(name)) for one in rows)
     values = [value for value in found if value is not None]
     if name is None or not values:
         return ""

@@ -166,7 +166,8 @@ class Series(Observer):
         self.metric = self.metric or own_metric(metrics)
         if (value := finite(metrics.get(self.metric))) is not None:
             self.metric_at[at_s] = value
-        self.examples = event.get(EXAMPLES) or self.examples
+        if event.get(EXAMPLES) and not (self.examples and event.get("initial")):
+            self.examples = event[EXAMPLES]
         index = bisect_right(self.evaluated, at_s, key=lambda one: one.at_s)
         self.evaluated.insert(index, Evaluated(at_s, tokens, loss))
 

@@ -24,6 +24,7 @@ def test_the_metric_that_tells_most_is_chosen(names, shown):
 def test_a_line_has_the_last_value_a_bounded_curve_and_the_first_value():
     rows = [{"metrics": {"accuracy": value}} for value in (0.1, None, 0.4, 0.8)]
     assert metric_line(rows) == "accuracy 80.0% ▁▄█ (at first 10.0%)"
+    assert metric_line([*rows[1:], rows[0] | {"initial": True}]) == metric_line(rows)
     assert metric_line(rows[:1]) == "accuracy 10.0%"
     assert metric_line(rows[:1] * 500) == f"accuracy 10.0% {'▁' * 16} (at first 10.0%)"
     assert metric_line([]) == metric_line(rows[1:2]) == metric_line([{"loss": 1.0}]) == ""

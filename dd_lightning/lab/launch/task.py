@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
 import logging
@@ -202,7 +203,9 @@ def main() -> int:
     try:
         experiment = read_struct(Experiment, values)
         data = check_task(values, experiment.num_data_slots)
-        parameters = experiment.launcher.parameters or count_parameters(values)
+        parameters = experiment.launcher.parameters or 0
+        with contextlib.suppress(SettingError):  # only the sites may know; then a learner tells
+            parameters = parameters or count_parameters(values)
         print(json.dumps({PARAMETERS: parameters}), flush=True)
         if AFTER_STDIN in sys.argv:
             sys.stdin.read()
