@@ -10,15 +10,12 @@ from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dd_lightning.algorithm.checks import ImportPath, refuse
 from dd_lightning.errors import SettingError
-from dd_lightning.records.points import Point, flat_name, hparams_of
+from dd_lightning.records.points import Point, RunInfo, flat_name, hparams_of
 from dd_lightning.records.tape import finite
-
-if TYPE_CHECKING:
-    from dd_lightning.records.loggers import RunInfo
 
 TARGET = "_target_"
 PACKAGES = {"MLFlowLogger": "mlflow", "CometLogger": "comet_ml", "WandbLogger": "wandb"}

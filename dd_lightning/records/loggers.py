@@ -23,7 +23,7 @@ import time
 import uuid
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -37,13 +37,14 @@ from dd_lightning.records.bounded import drop_oldest
 from dd_lightning.records.follower import Follower
 from dd_lightning.records.lightning_logger import TARGET, LightningWriter, check_packages
 from dd_lightning.records.points import (
+    EXPERIMENT,
     Point,
     Points,
+    RunInfo,
     describe,
     flat_name,
     hparams_of,
     site_of,
-    tags_of,
 )
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.records.running_summary import saved_record
@@ -54,7 +55,6 @@ from dd_lightning.records.utilization import read_mfu
 log = logging.getLogger(__name__)
 
 STATES = "loggers"  # folder in the run's: what each logger needs to go on with the run
-EXPERIMENT = "dd_lightning"  # name of the experiment where none is given
 MOST_QUEUED = 10_000  # events that were given to `RunLog.event`
 LOOK_EVERY_S = 0.5  # at the tape and at the evaluator's file
 SAVE_EVERY_S = 10.0  # after a kill, the points of so many seconds may be written again
@@ -165,28 +165,6 @@ def archive_aim_run(folder: Path, loggers: Mapping[str, Mapping[str, Any]]) -> N
 
 
 # --- The thread of a logger -----------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class RunInfo:
-    """What a writer is told of the run before its first point."""
-
-    run_id: str
-    folder: Path
-    began_wall_s: float  # with it a run in virtual time gets plausible dates
-    config: Mapping[str, Any] = field(default_factory=dict)
-    settings: Mapping[str, Any] = field(default_factory=dict)  # of the logger itself
-
-    @property
-    def name(self) -> str:
-        """What the logger calls the run."""
-        return str(self.settings.get("name") or f"{self.folder.name} {self.run_id}")
-
-    @property
-    def tags(self) -> list[str]:
-        """By which runs that belong together are found."""
-        own = self.settings.get("experiment") or self.settings.get("project")
-        return tags_of(self.config, own or EXPERIMENT)
 
 
 class RunLog:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf
+from pathlib import Path
 from typing import Any
 
 from dd_lightning.records.bounded import drop_oldest
@@ -19,6 +20,7 @@ from dd_lightning.records.tape import Event, Observer, finite
 # What the steps of a curve count
 INNER_STEP, ROUND, SECOND, TOKENS = "inner_step", "round", "second", "tokens_merged"
 
+EXPERIMENT = "dd_lightning"  # name of the experiment where none is given
 LEAST_INTERVAL_S = 2.0
 MOST_CHECKPOINTS = 256  # whose evaluations can still be shown while the run lasts
 TOGETHER_S = 0.5  # the syncer writes the figures of all learners within this time
@@ -247,6 +249,28 @@ _DESCRIPTIONS = {
 
 
 # --- Settings and tags ----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RunInfo:
+    """What a writer is told of the run before its first point."""
+
+    run_id: str
+    folder: Path
+    began_wall_s: float  # with it a run in virtual time gets plausible dates
+    config: Mapping[str, Any] = field(default_factory=dict)
+    settings: Mapping[str, Any] = field(default_factory=dict)  # of the logger itself
+
+    @property
+    def name(self) -> str:
+        """What the logger calls the run."""
+        return str(self.settings.get("name") or f"{self.folder.name} {self.run_id}")
+
+    @property
+    def tags(self) -> list[str]:
+        """By which runs that belong together are found."""
+        own = self.settings.get("experiment") or self.settings.get("project")
+        return tags_of(self.config, own or EXPERIMENT)
 
 
 def hparams_of(config: Mapping[str, Any]) -> dict[str, Any]:
