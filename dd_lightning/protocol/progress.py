@@ -163,11 +163,13 @@ class RunProgress:
             return
         if member.learner in self._undone and self._is_going_back(member, message, now):
             return
-        if pace.lead is None or (run.config.part[0] and member.step - steps == member.join.step):
+        if pace.lead is None:
             others = (one for one in self._voters(now) if one is not member)
-            if member.learner not in self._not_back:
-                self._catch_up(member, pace.position, is_alone=not any(others))
-        pace.lead = pace.position if pace.lead is None else pace.lead + steps
+            pace.lead = self._catch_up(member, is_alone=not any(others))
+        else:
+            pace.lead += steps
+            if self._was_moved_ahead(member, before + steps):
+                run.survivors.jump(pace.position)
         if pace.position <= pace.lead + 3 * self.slack:
             self._not_back.pop(member.learner, None)
         if run.config.part[0] and member.learner not in self._not_back:
@@ -178,21 +180,29 @@ class RunProgress:
             if not run.pacer.is_active:
                 self.review(now)
 
-    def _catch_up(self, member: Member, position: int, is_alone: bool) -> None:
-        """Move the run to a learner that has trained through an outage, if its weights can be used.
+    def _catch_up(self, member: Member, is_alone: bool) -> int:
+        """Take a learner's first position, and return where its own steps would take the run.
 
-        Else the run stays at the step of its weights, and the learner's schedule goes back. A later
-        syncer of several has no such choice: the first one sets the steps.
+        The run jumps to a learner that has trained through an outage, if its weights can be used.
+        Else the run stays at the step of its weights, and the learner's schedule goes back. Several
+        syncers could not agree on that, so they always jump.
         """
-        run, held = self.run, list(enumerate(member.versions))
+        run, position = self.run, member.pace.position
         is_ahead = any(run.survivors.carries(member, one) for one in member.withheld)
-        is_usable = member.join.continues and any(run.lineage.admits(*one) for one in held)
-        if position > run.progress and (
-            is_ahead or (is_alone and (is_usable or run.config.part[0]))
-        ):
-            if run.merges or run.resumed:
-                run.survivors.jump(member, position)
-            run.progress = position
+        is_usable = any(run.lineage.admits(*one) for one in enumerate(member.versions))
+        is_outdated = member.join.continues and not (is_ahead or is_usable)
+        if is_outdated and self.follows(member) and run.config.part[1] == 1:
+            return min(position, run.progress)
+        if is_ahead or (is_alone and (member.join.continues or run.config.part[0])):
+            run.survivors.jump(position, member if member.join.continues else None)
+        return position
+
+    def _was_moved_ahead(self, member: Member, expected: int) -> bool:
+        """Return whether the first syncer has moved a learner far beyond its own steps."""
+        config = self.run.config
+        if not config.part[0] or config.budget_tokens or member.learner in self._not_back:
+            return False
+        return member.pace.position - expected > config.algorithm.sync_every
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""

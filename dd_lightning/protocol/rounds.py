@@ -665,7 +665,9 @@ class Rounds:
             self.deferred.discard(fragment)
             run.merges += 1
             self._merged_at[fragment] = round_.clock
-            self._extend_line(round_, merge, used)
+            most = max(run.lineage.length(one.header.base, one.header.steps) for one in used)
+            run.survivors.merged(fragment, most, round_.source)
+            run.lineage.merged(fragment, merge.version, round_.source, round_.clock)
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key
             run.reanchor.discard(fragment)
@@ -683,13 +685,6 @@ class Rounds:
         self._offer(round_, fragment)
         run.survivors.warn_of_loss(fragment)
         self.lost_work.book()
-
-    def _extend_line(self, round_: Round, merge: Merge, used: Sequence[Contribution]) -> None:
-        run, fragment, source = self.run, merge.fragment, round_.source
-        before = run.versions[fragment][1]
-        most = max(run.lineage.length(held.header.base, held.header.steps) for held in used)
-        run.survivors.merged(fragment, max(0, most - before), bool(source and source[1] > before))
-        run.lineage.merged(fragment, merge.version, source, round_.clock)
 
     def _count_lone_merges(self, used: Sequence[Contribution]) -> None:
         """A merge of one contribution moves the global weights to that learner's. Many of them at

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from dd_lightning.protocol.lineage import MOST_LAG, Lineage
 from dd_lightning.protocol.links import LinkedRun, Links
 from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import Version
 
 NEAR = 2  # learners in step with each other may differ by so many merges' worth of training
 MOST_MISSES = 4  # rounds in a row that wait in vain for a survivor, before it is given up
@@ -33,6 +34,8 @@ class RestartedRun(LinkedRun, Protocol):
 
     links: Links
     lineage: Lineage
+    merges: int
+    resumed: bool
 
     def warn_once(self, key: str, text: str) -> None: ...
 
@@ -75,27 +78,29 @@ class Survivors:
         """Note that a new process takes its position in the data from the checkpoint."""
         self._repeating[member.learner] = None
 
-    def jump(self, member: Member, reached: int) -> None:
-        """The run's step is about to jump to this learner's."""
-        run = self.run
-        for fragment, (_, newest) in enumerate(run.versions):
-            step = self._ahead.get(fragment, run.progress)
-            merges = (reached - step) // run.config.algorithm.sync_every
-            if self.carries(member, fragment):  # a slow machine makes fewer steps than the run
-                held = run.lineage.length(member.versions[fragment], _steps(member, fragment))
-                merges = min(merges, held - newest)
-            if merges >= NEAR:
-                gap = self._gaps.setdefault(fragment, Gap(step, reached, 0))
-                gap.reached, gap.merges = reached, gap.merges + merges
+    def jump(self, reached: int, holder: Member | None = None) -> None:
+        """Move the run on to this step. `holder` has trained up to it, if some learner has."""
+        run, lineage = self.run, self.run.lineage
+        for fragment, (_, newest) in enumerate(run.versions if run.merges or run.resumed else ()):
+            gap = self._gaps.get(fragment) or Gap(self._ahead.get(fragment, run.progress), 0, 0)
+            steps = reached - max(run.progress, gap.step)
+            merges = gap.merges + steps // run.config.algorithm.sync_every
+            if holder and lineage.admits(fragment, version := holder.versions[fragment]):
+                # a slow machine has made fewer steps, and rare rounds have made fewer merges
+                merges = min(merges, lineage.length(version, _steps(holder, fragment)) - newest)
+            if merges >= NEAR and merges > gap.merges:
+                self._gaps[fragment] = Gap(gap.step, reached, merges, gap.is_lost)
+        run.progress = max(run.progress, reached)
 
-    def merged(self, fragment: int, gained: int, has_recovered: bool) -> None:
-        """A merge has brought so many merges' worth of training beyond the version before it."""
+    def merged(self, fragment: int, length: int, source: Version | None) -> None:
+        """Weights of this `Lineage.length` are merged; `source` is as in `lineage.Next`."""
+        newest = self.run.versions[fragment][1]
         self._ahead.pop(fragment, None)
-        if (gap := self._gaps.get(fragment)) and (gained > 1 or not gap.is_lost):
-            gap.merges -= gained
-            if gap.merges <= NEAR and self._gaps.pop(fragment).is_lost and not self._lost:
+        if (gap := self._gaps.get(fragment)) and (source or not gap.is_lost):
+            gap.merges -= max(0, length - newest - 1)
+            if gap.merges <= NEAR + 1 and self._gaps.pop(fragment).is_lost and not self._lost:
                 self.run.note("the steps that the model lacked are recovered")
-        self._has_recovered |= has_recovered
+        self._has_recovered |= source is not None and source[1] > newest
         if self._has_recovered:
             for learner in self._repeating:
                 self.run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))

@@ -113,6 +113,24 @@ def test_a_machine_that_has_slept_and_wakes_alone_does_not_pull_the_model_back(b
     assert not churn.said(SAYS_LOSS) and not reanchors(churn)
 
 
+def test_steps_on_older_weights_neither_replace_the_checkpoint_nor_count_for_the_run():
+    churn = Churn([GOOD, GOOD], steps=200).run(20)
+    churn.cut_link(1, 150)
+    churn.run(70).stop_and_resume(90, 1000)
+    syncer = churn.run(180).syncers[0]
+    assert syncer.core.run.progress < 90 and not reanchors(churn)
+    first = churn.machines["1000"].own
+    assert min((one @ first).item() for one in syncer.theta) > 30
+
+
+def test_a_later_syncer_names_the_steps_that_a_sleeper_does_not_bring_back():
+    churn = Churn([GOOD, GOOD], syncers=2, steps=170).run(40)
+    churn.sleep(1, 90)
+    churn.run(120).restart_syncer(1, 5)
+    churn.replace_machine(0, 1000)
+    assert 60 < churn.run().check().named_loss < 130
+
+
 def test_a_checkpoint_during_a_recovery_is_not_due_or_says_that_it_is_mixed():
     churn = Churn([THIN], steps=300, checkpoint_every_s=30).run(40)
     churn.restart_syncer(0, 100)

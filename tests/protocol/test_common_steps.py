@@ -46,9 +46,9 @@ class Part(ScriptedCore):
             self.receive("0", msg.Progress(member.generation, step, TOKENS * step, **report))
             if step % H == 0:
                 run.merges += 1
-                gained = step // H - run.versions[0][1] if member.join.continues else 1
-                run.versions[0] = (run.epoch, run.versions[0][1] + gained)
-                run.survivors.merged(0, gained, False)
+                length = step // H if member.join.continues else run.versions[0][1] + 1
+                run.survivors.merged(0, length, None)
+                run.versions[0] = (run.epoch, length)
                 run.survivors.warn_of_loss(0)
                 member.account.merged[0] += H * TOKENS
             self.core.checkpoints.request_if_due(self.now)
@@ -67,6 +67,8 @@ class Part(ScriptedCore):
             start=old.start,
         )  # fmt: skip
         held = {"continues": True, "generation": 1, "versions": tuple(old.versions), "epoch": 1}
+        unsaved = step - self.core.run.progress
+        held["pending"] = ((unsaved, TOKENS * unsaved),)
         life = held | {"odometer": TOKENS * step} if survives else {"incarnation": "new"}
         self.join("0", first_run=self.first_run, step=step, **FOLLOWS, **life)
         return self
