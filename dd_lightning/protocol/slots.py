@@ -47,10 +47,10 @@ class DataSlots:
         """Give a learner without a slot its slot. Returns False if there is none for it now."""
         run, count = self.run, self.run.config.num_data_slots
         self._take_back(join)
-        if not join.continues:
+        if not _is_reading(join):
             self._free_one(range(count), join.learner, now, self._line_up(join, now))
         slot = self._choose(join)
-        if slot >= count and not join.continues:
+        if slot >= count and not _is_reading(join):
             self._free_one(range(count, count + MOST_SHARING), join.learner, now)
             slot = self._choose(join)
             is_limited = run.config.algorithm.max_learners is not None
@@ -126,7 +126,9 @@ class DataSlots:
         taken = set(self.run.slots.values())
         count = self.run.config.num_data_slots
         promised = self._promised_to_others(join.learner)
-        for slots in () if join.continues else (range(count), range(count, count + MOST_SHARING)):
+        for slots in (
+            () if _is_reading(join) else (range(count), range(count, count + MOST_SHARING))
+        ):
             if not (taken | promised).issuperset(slots):
                 taken |= promised.intersection(slots)
         wanted = join.data_slot
@@ -139,6 +141,11 @@ class DataSlots:
             if wanted not in taken:
                 return wanted
             # one that trains goes on reading that data, whatever it is told
-            if join.continues or taken.issuperset(range(count)):
+            if _is_reading(join) or taken.issuperset(range(count)):
                 choices = itertools.count(wanted, count)
         return next(slot for slot in choices if slot not in taken)
+
+
+def _is_reading(join: Join) -> bool:
+    """Return whether the process has chosen its data, which it does at its first admission."""
+    return join.continues or join.generation > 0

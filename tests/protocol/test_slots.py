@@ -19,3 +19,10 @@ def test_extra_learners_that_ask_together_get_different_slots(planned):
     for name, slot in reversed(told.items()):
         core.join(name, data_slot=slot)
         assert [one.data_slot for one in core.sent(name, msg.Welcome)] == [slot]
+
+
+def test_a_learner_that_an_earlier_start_has_admitted_keeps_its_data_and_is_named():
+    core = ScriptedCore(2).started("0")
+    core.join("7", generation=1, data_slot=0)  # it had not loaded the weights yet
+    assert core.sent("7", msg.Welcome)[-1].data_slot == 0
+    assert "repeats that of slot 0" in str(core.warnings)
