@@ -36,7 +36,7 @@ FRAGMENTS, TENSORS, COLUMNS = (
     8,
     1024,
 )  # of its stand-in: in all, in each fragment, of each tensor
-BOUNDARIES, WARM_UP = 7, 2
+BOUNDARIES, WARM_UP = 5, 2
 SMALL_WAIT = 0.02  # of a step
 
 
@@ -108,7 +108,7 @@ def check_folder(folder: Path, leads: bool) -> str:
 
 
 def check_boundary(device: torch.device, parameters: float | None, timeout_s: float) -> str:
-    """Time a learner's own code for one step boundary: a fragment is rebased, and another leaves.
+    """Time a learner's own code for one step boundary: a fragment is applied, and another leaves.
 
     The fragment has the size that `auto` gives such a model, and is sharded as by FSDP2.
     """
@@ -118,7 +118,7 @@ def check_boundary(device: torch.device, parameters: float | None, timeout_s: fl
     fragments = automatic.fragments_for(automatic.SHORT_RUN_STEPS, parameters, memory)
     module = _stand_in(parameters / fragments, device)
     if not dist.is_initialized():
-        seconds = _time_boundaries(ModelValues(module), device)
+        usual_s, late_s = _time_boundaries(ModelValues(module), device)
     else:
         group = Group(timedelta(seconds=timeout_s), SignalStop(), module)
         values = GroupValues(module, group)
@@ -128,11 +128,11 @@ def check_boundary(device: torch.device, parameters: float | None, timeout_s: fl
             group.follow(values.follow)
             return "rank 0 has timed it"
         with group.section(lambda: (0, 0)):
-            seconds = _time_boundaries(values, device)
+            usual_s, late_s = _time_boundaries(values, device)
     return (
         f"with {parameters:.3g} parameters in {fragments} fragments, all ranks wait "
-        f"{1000 * seconds:.1f} ms in each step. That is {SMALL_WAIT:.0%} of a step of "
-        f"{seconds / SMALL_WAIT:.2g} s"
+        f"{1000 * usual_s:.1f} ms in each step, which is {SMALL_WAIT:.0%} of a step of "
+        f"{usual_s / SMALL_WAIT:.2g} s; {1000 * late_s:.1f} ms where a late merge is rebased"
     )
 
 
@@ -149,22 +149,24 @@ def _stand_in(elements: float, device: torch.device) -> nn.Module:
     return nn.ParameterList(tensor.zeros(shape, device_mesh=mesh, placements=rows) for _ in count)
 
 
-def _time_boundaries(values: ModelValues, device: torch.device) -> float:
-    """Return the median seconds until the stream that trains can go on."""
+def _time_boundaries(values: ModelValues, device: torch.device) -> tuple[float, float]:
+    """Return the median seconds until training can go on: of an overwrite, and of a rebase."""
     names: Sequence[str] = [one.name for one in values.infos]
     values.place([names[index::FRAGMENTS] for index in range(FRAGMENTS)])
     values.after_step()
     merged, snapshot, seconds = values.read_whole(0), values.read(0), []
-    for _ in range(BOUNDARIES):
+    for rebases in [False] * BOUNDARIES + [True] * BOUNDARIES:
         came = values.staging.add(merged)
         if device.type != "cpu":
             torch.accelerator.synchronize(device)  # these copies run beside a step
         began_s = time.perf_counter()
         arrived = values.near(came)
-        values.write(0, rebased(values.own(0), values.near(snapshot), arrived))
+        if rebases:
+            arrived = rebased(values.own(0), values.near(snapshot), arrived)
+        values.write(0, arrived)
         del arrived
         snapshot = values.read(0)
         if device.type != "cpu":
             torch.accelerator.current_stream(device).synchronize()
         seconds.append(time.perf_counter() - began_s)
-    return median(seconds[WARM_UP:])
+    return median(seconds[WARM_UP:BOUNDARIES]), median(seconds[BOUNDARIES + WARM_UP :])

@@ -105,7 +105,7 @@ class ModelValues:
         self._as_written: dict[str, Tensor] = {}  # samples of frozen parameters that have come
         self._moved: dict[str, Late] = {}  # whether they differ from that, where it was asked
         self._has_looked = False
-        self._rebases = False  # a snapshot was needed on the device again
+        self._rebases = False  # the last apply has needed its snapshot on the device
         self._always_averaged: Callable[[str], bool] = lambda name: False
         self._masters, self._undo = MasterCopies((), ()), UndoCheck((), self._held, 0)
         kinds = dict.fromkeys(head_names(module), "head")
@@ -383,7 +383,7 @@ class ModelValues:
 
     def near(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         """These tensors on the module's device; in host memory where fragments move in pieces."""
-        self._rebases |= isinstance(tensors, Copies) and tensors.is_brief
+        self._rebases = isinstance(tensors, Copies) and tensors.is_brief
         return tensors if self._piece_size else self._on_device(tensors)
 
     def _on_device(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:

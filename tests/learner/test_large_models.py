@@ -73,6 +73,18 @@ def test_fragments_fit_the_gpu(name, gigabytes, steps, fragments, monkeypatch, c
     assert sum(1 << (one - 1).bit_length() for one in pinned) <= found["pinned_memory"]
 
 
+def test_a_rebase_is_charged_only_where_merges_come_late(capsys):
+    words = "--step-s=4 --steps=-1 learners=2 learner=fsdp2 learner.devices=8"
+    usual, overwrite, rebase = (
+        estimated(capsys, 8e9, f"{words} algorithm.apply={one}")["boundary_share"]
+        for one in ("auto", "overwrite", "rebase")
+    )
+    late = estimated(capsys, 8e9, f"{words} algorithm.sync_every=6 network=three_continents")
+    assert (
+        usual == overwrite < rebase == pytest.approx(late["boundary_share"] * late["steady_h"] / 24)
+    )
+
+
 def test_the_estimate_charges_the_wait_for_pieces(capsys):
     words = "--step-s=4 --steps=500 algorithm.apply=overwrite algorithm.fragments=12"
     found = estimated(capsys, 8.03e9, words)

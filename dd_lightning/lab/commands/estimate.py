@@ -83,7 +83,7 @@ def main(argv: list[str] | None = None) -> int:
         _show_launch(figures, question.unpriced())
     if plan is None or arguments.details:
         _show_details(run.found, figures, arguments.egress_price)
-    for sentence in run.found.advice:
+    for sentence in run.found.advice[bool(plan and plan.in_vain) :]:  # a plan begins with that
         print(f"advice: {sentence}")
     return 0
 

@@ -12,16 +12,19 @@ def show_plan(plan: Plan, parameters: int, budget: float) -> None:
     task = f"{_count(budget)} tokens with {_count(parameters)} parameters"
     if run is None or alone is None:
         print(f"A model of {_count(parameters)} parameters fits none of the sites.")
-    elif plan.days_to_equal_loss is None:
+    elif run is alone:
         print(f"{task}: {_cost(alone)} ({alone.sites[0]} alone).")
     else:
+        if plan.in_vain:
+            print(f"It is not worth it: {plan.in_vain}.")
+        print(f"{task}: {_cost(run)} ({', '.join(run.sites)}).")
+        print(f"The best single site is {alone.sites[0]}: {_cost(alone)}.")
+    if plan.days_to_equal_loss is not None:
         least, most = map(_duration, plan.days_to_equal_loss)
         print(
-            f"{task}: {_cost(run)} ({', '.join(run.sites)}).\n"
-            f"The best single site is {alone.sites[0]}: {_cost(alone)}.\n"
             f"Equal tokens are not equal loss. To reach that site's loss, expect {least} to {most}"
-            "\n(the range that our benchmark has measured, with a tiny GPT)."
         )
+        print("(the range that our benchmark has measured, with a tiny GPT).")
     _show_sites(plan)
     for row in plan.sites:
         if not row.fits:

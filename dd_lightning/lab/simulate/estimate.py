@@ -133,6 +133,7 @@ class Estimate:
     fragments: int = 0
     traffic_per_day: float = 0.0  # between regions, both ways; without a network, all of it
     in_pieces: bool = False  # on some learner's GPU
+    in_vain: str = ""  # why one site alone is expected to do as well; also the first `advice`
 
 
 def estimate_run(
@@ -201,13 +202,10 @@ def estimate_run(
     rounds = RoundTimes(config, ways, step_s, room, max(merge_s * part, host_s), merge_s + host_s)
     interval_s, in_flight, steady_h = rounds.interval_s, rounds.in_flight, rounds.steady_h
     # the share of each learner's time in which its ranks wait at boundaries
-    each_tensors = (tensors or USUAL_TENSORS) / fragments
+    per_s = fragments / steady_h / step_s  # rounds
     copying = [
-        _boundary_s(algorithm, parameters, each_tensors, device, one)
-        * fragments
-        / steady_h
-        / step_s
-        for one in machines
+        per_s * _boundary_s(algorithm, parameters, tensors, device, one, rounds.blends(way))
+        for one, way in zip(machines, rounds.ways, strict=True)
     ]
     paced_s = step_s * (1 + min(copying)) + rounds.stall_s
 
@@ -311,10 +309,11 @@ def estimate_run(
             "take algorithm.fragments=auto, with gpu_memory_gb set to that of the smallest GPU"
         )
     run_s = steps * (step_s + rounds.stall_s) if steps else math.inf
+    in_vain = ""
     if steps and not rounds.waits:
         every, turns = config.algorithm.sync_every, [way.up.share for way in rounds.ways]
-        if text := too_few_merges(steps / every, rounds.steady_h / every, turns):
-            advice.insert(0, text)
+        if in_vain := too_few_merges(steps / every, rounds.steady_h / every, turns):
+            advice.insert(0, in_vain)
     advice += _about_first_weights(rows, run_s, is_downloaded)
     advice += _about_learners(rounds, rows, config, step_s)
     if needed > memory:
@@ -356,6 +355,7 @@ def estimate_run(
         / paced_s
         * 86400,
         in_pieces=in_pieces,
+        in_vain=in_vain,
     )
 
 
@@ -373,14 +373,19 @@ def _moves_in_pieces(algorithm: AlgorithmConfig, parameters: float, on: Machine)
 
 
 def _boundary_s(
-    algorithm: AlgorithmConfig, parameters: float, tensors: float, device: str, on: Machine
+    algorithm: AlgorithmConfig,
+    parameters: float,
+    tensors: int | None,
+    device: str,
+    on: Machine,
+    blends: bool,
 ) -> float:
     """Return how long a learner's ranks wait for one round."""
     return boundary_s(
         parameters / algorithm.fragments,
-        tensors,
+        (tensors or USUAL_TENSORS) / algorithm.fragments,
         device,
-        algorithm.apply != "overwrite",
+        blends,
         device == "gpu" and _moves_in_pieces(algorithm, parameters, on),
         on.ranks,
         on.nodes,

@@ -28,6 +28,7 @@ from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
 from dd_lightning.protocol.link_plan import (
     FULL,
     MOST_LEAD,
+    PROMPT_SHARE,
     Allowance,
     allowance_for,
     cost,
@@ -184,6 +185,16 @@ class RoundTimes:
             LATENCY_STEPS * way.slowness + (arrival_s + self._work_s + way.down_s) / self._step_s
         )
         return min(steps, self._algorithm.overlap) if self.waits else steps
+
+    def blends(self, way: Way) -> bool:
+        """Return whether this learner usually rebases or mixes a merge, and does not overwrite."""
+        algorithm, latency = self._algorithm, self.latency_steps(way)
+        if algorithm.apply == "rebase":
+            return True
+        if way.needs_help:
+            return way.up.share < 1 or latency > PROMPT_SHARE * algorithm.sync_every
+        is_late = latency > LATE_SHARE * algorithm.sync_every
+        return algorithm.apply == "mix" or (algorithm.apply == AUTO and is_late)
 
     def is_left_out(self, way: Way) -> bool:
         """Return whether rounds close before this learner's uploads arrive."""

@@ -94,6 +94,7 @@ class Plan:
     alone: Outcome | None = None  # the fastest single site
     places: tuple[Outcome, ...] = ()  # with the syncer in each site's region, the best first
     days_to_equal_loss: tuple[float, float] | None = None  # as `alone` has, by `SPEED_UPS`
+    in_vain: str = ""  # why the links leave no gain; `SPEED_UPS` do not hold then
 
 
 def step_s_of(gpus: Gpus, parameters: float, step_tokens: float, utilization: float) -> float:
@@ -151,6 +152,8 @@ class Planner:
                 rows[index] = replace(row, without=self._best(others))
         places = self._places(sites)
         together, run = self._together(sites, self.syncer_region or str(places[0].syncer_region))
+        if in_vain := run.found.in_vain:
+            return Plan(tuple(rows), together, alone, places, None, in_vain), run
         least, most = loss_efficiency(len(sites))
         days = (together.days / most, together.days / least)
         return Plan(tuple(rows), together, alone, places, days), run

@@ -134,6 +134,6 @@ def test_estimate_and_run_take_an_own_network_file(tmp_path, capsys):
     assert main(["estimate", "--parameters=1e9", "--json", "learners=2", *words]) == 0
     assert [int(one["bits_up"]) for one in json.loads(capsys.readouterr().out)["learners"]] == [
         4,
-        1,
+        2,
     ]
     assert set(words) <= set(to_overrides([*words, "train.py"]))
