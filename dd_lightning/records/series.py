@@ -206,9 +206,9 @@ class Series(Observer):
             self.contributed[event["learner"]].append((event["t_s"], event["round"]))
 
     def on_lost(self, event: Event) -> None:
-        if event["cause"] in ("dead", "rollback", "unrecorded") and sum(self.elements):
-            share = self.elements[event["fragment"]] / sum(self.elements)
-            self.lost_in_faults += event["tokens"] * share
+        whole = sum(self.elements)
+        if event["cause"] in ("dead", "rollback", "unrecorded") and whole:
+            self.lost_in_faults += event["tokens"] * self.elements[event["fragment"]] / whole
 
     def on_link(self, event: Event) -> None:
         self.links[event["learner"]] = event
