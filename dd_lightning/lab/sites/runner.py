@@ -161,7 +161,8 @@ class SiteRunner:
         except OutageError as error:
             if not self._unsent.exists():
                 raise
-            raise OutageError(f"{str(error).rstrip('.')}. {advice}") from error
+            said = str(error) if str(error).endswith((".", "?")) else f"{error}."
+            raise OutageError(f"{said} {advice}") from error
         if self._rank == 0 and self._unsent.exists():
             self.say(f"is told to end. {advice}")
         return code

@@ -124,8 +124,7 @@ def test_every_command_of_the_page(home, sshd, tmp_path):  # noqa: F811
         shown = type_in(new, *status).ends_with(0)
         assert len(re.findall(r"^[01] +running +[\d,]+ +3 ", shown, re.MULTILINE)) == 2, shown
 
-        launcher.process.send_signal(signal.SIGHUP)
-        launcher.ends_with(-signal.SIGHUP)
+        launcher.process.kill()  # it alone, as by a closed terminal
         until(lambda: status_of(new / "run")["state"] == "moved")
         tokyo.until(lambda: "without its syncer" in tokyo.output.rpartition("a new file")[2])
         put(world / "end", "")
@@ -134,6 +133,7 @@ def test_every_command_of_the_page(home, sshd, tmp_path):  # noqa: F811
         until(lambda: not any(map(is_running, world.glob("*/outputs/*"))))
         assert len(list(world.glob("*/outputs/*/learners/*/unsent.pt"))) == 3
         launcher = type_in(new, *resume)
+        launcher.until(lambda: "site tokyo: copy" in launcher.output)
         advised = shlex.split(said.rpartition("hand it in with: ")[2])
         assert "has done its part" in start(world / "tokyo", *advised).ends_with(0)
         launcher.ends_with(0)
