@@ -60,7 +60,8 @@ class Lineage:
 
     def __init__(self, epoch: int, sync_every: int, versions: Sequence[Version]) -> None:
         self._epoch, self._sync_every = epoch, sync_every
-        self._lines = [_Line(one, *2 * [(0, max(0, one[1] - MOST_LAG))]) for one in versions]
+        before = [(0, max(0, number - MOST_LAG)) for _, number in versions]
+        self._lines = [_Line(new, old, old) for new, old in zip(versions, before, strict=True)]
 
     def admits(self, fragment: int, version: Version, merges_first: int = 0) -> bool:
         """Return whether weights on this version may enter an outer step, after so many others."""
