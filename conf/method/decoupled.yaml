@@ -1,5 +1,5 @@
 # @package _global_
-# This package's default algorithm, with AdamW and a tuned outer step.
+# This package's default algorithm, with AdamW.
 defaults:
 - override /algorithm: auto
 mode: simulate
@@ -8,8 +8,4 @@ task:
     optimizer:
       kind: adamw
       lr: 0.032
-algorithm:
-  outer:
-    lr: 0.67
-    momentum: 0.44
 # Tuned in 8 trials, of which the best had a loss of 3.495.

@@ -1,5 +1,5 @@
 # @package _global_
-# This package's default algorithm, with Muon and a tuned outer step.
+# This package's default algorithm, with Muon.
 defaults:
 - override /algorithm: auto
 mode: simulate
@@ -9,8 +9,4 @@ task:
       kind: muon
       lr: 0.064
       muon_momentum: 0.8
-algorithm:
-  outer:
-    lr: 0.45
-    momentum: 0.6
 # Tuned in 8 trials, of which the best had a loss of 3.232.

@@ -41,17 +41,16 @@ OPTIMIZER = "task.module.optimizer"
 def on_machines(method: str, machines: int) -> dict[str, object]:
     """Return the settings for so many machines.
 
-    Learners choose their outer step, as by default, instead of taking their method's tuned one.
     Data-parallel training is one process with the batch of all, so its all-reduce takes no time.
     """
     if method == LEARNERS:
-        return {"learners": machines, **dict.fromkeys(tuning.OUTER, "auto")}
+        return {"learners": machines}
     return {"learners": 1, "task.data.batch_size": BATCH_SIZE * machines}
 
 
 def tuned(method: str, trials: StoredRuns) -> tuning.Point | None:
     """Return the best inner rate and momentum on four machines; None if trials are missing."""
-    fixed = tuning.OUTER if method == LEARNERS else on_machines(method, TUNED_ON)
+    fixed = {} if method == LEARNERS else on_machines(method, TUNED_ON)
     found = tuning.trials_of(method, trials, tuning.Method(tuning.MUON, fixed))
     return found[0][1] if found else None
 

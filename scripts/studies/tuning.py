@@ -68,7 +68,7 @@ class Method:
     fixed: Overrides
 
 
-# The outer step starts at the one that `auto` takes here: the papers' suit far longer runs.
+# The rivals' outer step starts at one for a short run: the papers' suit far longer runs.
 OUTER = {OUTER_RATE: 0.67, OUTER_MOMENTUM: 0.44}
 ADAMW, MUON = {RATE: 0.008}, {RATE: 0.032, MUON_MOMENTUM: 0.8}
 _SAME_H: dict[str, object] = {"algorithm.sync_every": 12}
@@ -79,10 +79,10 @@ METHODS = {
     "one_machine_4x": Method(MUON, {}),
     "one_machine_8x": Method(MUON | {RATE: 0.016}, {}),
     "data_parallel_muon": Method(MUON, {}),
-    "decoupled_muon": Method(MUON | OUTER, {}),
+    "decoupled_muon": Method(MUON, {}),
     "muloco": Method(MUON | OUTER, _SAME_H | {"algorithm.codec": "int4"}),
     "data_parallel": Method(ADAMW, {}),
-    "decoupled": Method(ADAMW | OUTER, {}),
+    "decoupled": Method(ADAMW, {}),
     "paper": Method(ADAMW | OUTER, _STREAMED),
     "streaming": Method(ADAMW | OUTER, _STREAMED),
     "diloco": Method(ADAMW | OUTER, _SAME_H),
