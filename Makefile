@@ -122,8 +122,8 @@ install-%: environment
 	$(PIP_INSTALL) --editable '.[$*]'; \
 	echo "$$wanted" > $(VENV)/.installed-$*
 
-PYTHONS := $(if $(PYTHON),"$(PYTHON)",python3 python3.12 python3.11 python3.13 python)
-FITS := import sys; assert (3, 11) <= sys.version_info < (3, 14)
+PYTHONS := $(if $(PYTHON),"$(PYTHON)",python3 python3.12 python3.11 python3.13 python3.14 python)
+FITS := import sys; assert (3, 11) <= sys.version_info < (3, 15)
 HAS_PIP = $(BIN)/python -m pip --version
 
 # Keep an environment that works, unless PYTHON names another version. Otherwise make a new one.
@@ -137,7 +137,7 @@ environment:
 	for python in $(PYTHONS) ""; do \
 		"$$python" -c '$(FITS); import ensurepip' 2>/dev/null && break; \
 	done; \
-	test -n "$$python" || refuse "Found no Python 3.11, 3.12 or 3.13 with its venv module among:" \
+	test -n "$$python" || refuse "Found no Python from 3.11 to 3.14 with its venv module among:" \
 		$(PYTHONS)". Install one (Debian, Ubuntu: python3.X-venv), or give make PYTHON=ITS_PATH."; \
 	test $(VENV) = .venv -o -f $(VENV)/pyvenv.cfg -o -z "$$(ls -A $(VENV) 2>/dev/null)" || \
 		refuse "$(VENV) holds something other than a virtual environment: name another folder."; \

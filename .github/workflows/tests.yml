@@ -19,7 +19,7 @@ jobs:
       matrix:
         include:
           - {targets: demo test, python: "3.11"}
-          - {targets: demo test, python: "3.13"}
+          - {targets: demo test, python: "3.14"}
           - {targets: lint docs, python: "3.11"}
           - {targets: test-long, python: "3.11"}
     steps:

@@ -1,8 +1,12 @@
-"""Makes Hydra read YAML with `dd_lightning.yaml_files`, and masks secrets in Hydra's records."""
+"""Fits Hydra to our commands: its reader of YAML, its records' secrets, and its argument parser."""
 
 from __future__ import annotations
 
+import argparse
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import yaml
 from hydra._internal.core_plugins import file_config_source
@@ -59,3 +63,18 @@ def mask_hydra_records() -> None:
             if isinstance(masked, dict) and "hydra" in masked:  # the overrides, joined by commas
                 masked["hydra"]["job"].pop("override_dirname", None)
             write_atomically(file, OmegaConf.to_yaml(masked))
+
+
+@contextmanager
+def lazy_help_allowed() -> Iterator[None]:
+    """Turn off argparse's check of help texts, which came with Python 3.14.
+
+    One of Hydra 1.3's help texts is an object that becomes a text only when it is shown. The check
+    refuses it, so no function with `hydra.main` could start.
+    """
+    parser: Any = argparse.ArgumentParser
+    parser._check_help = lambda *_: None  # this hides the method of its base class
+    try:
+        yield
+    finally:
+        del parser._check_help

@@ -25,7 +25,7 @@ class Clone:
         self.folder = folder
         for name in ("Makefile", "pyproject.toml", "constraints.txt"):
             shutil.copy(ROOT / name, folder)
-        for name in ("python", "python3", "python3.11", "python3.12"):
+        for name in ("python", "python3", "python3.11", "python3.12", "python3.14"):
             self.program(f"bin/{name}", "exit 1")
         self.program("bin/python3.13", FIT.format("3.13"))
 
@@ -82,7 +82,7 @@ def test_a_broken_environment_or_one_of_another_python_is_replaced(clone):
 
 def test_a_refusal_is_one_line_and_deletes_nothing(clone):
     clone.make("install-kit")
-    assert "3.11, 3.12 or 3.13" in clone.make("demo", "PYTHON=python3", fails=True)
+    assert "from 3.11 to 3.14" in clone.make("demo", "PYTHON=python3", fails=True)
     assert "name another folder" in clone.make("demo", "VENV=bin", fails=True)
     assert clone.make("install-kit") == ""
     clone.program("bin/uname", "echo Darwin")

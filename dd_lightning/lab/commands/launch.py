@@ -27,7 +27,7 @@ from omegaconf.errors import (
 
 from dd_lightning.errors import ExitCode, OutageError, SettingError, wants_traceback
 from dd_lightning.extras import missing_extra
-from dd_lightning.lab.hydra_files import mask_hydra_records, use_our_yaml_reader
+from dd_lightning.lab.hydra_files import lazy_help_allowed, mask_hydra_records, use_our_yaml_reader
 from dd_lightning.lab.launch import (
     CONFIG,
     RUNNING,
@@ -101,7 +101,7 @@ def main(argv: list[str] | None = None) -> None:
     try:
         check_flags(sys.argv[1:])
         check_command_line(sys.argv[1:])
-        with errors_raised():
+        with errors_raised(), lazy_help_allowed():
             _job()
     except KeyboardInterrupt:
         close_fork_server()

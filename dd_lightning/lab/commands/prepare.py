@@ -19,7 +19,7 @@ from omegaconf import DictConfig
 
 from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.lab.commands.launch import WRONG_SETTINGS, PastHydra, errors_raised, one_line
-from dd_lightning.lab.hydra_files import use_our_yaml_reader
+from dd_lightning.lab.hydra_files import lazy_help_allowed, use_our_yaml_reader
 from dd_lightning.tasks.data import read_manifest
 
 
@@ -52,7 +52,7 @@ def main(argv: list[str]) -> None:
     sys.argv = ["dd-lightning prepare", *argv]
     use_our_yaml_reader()
     try:
-        with errors_raised():
+        with errors_raised(), lazy_help_allowed():
             _job()
     except (PastHydra, *WRONG_SETTINGS) as error:
         reason: BaseException = error
