@@ -46,7 +46,7 @@ def test_the_worked_study_runs_as_printed(tmp_path):
         runs = {name for (name,) in aim.execute("select name from run")}
     assert len(runs) == 8 and "sync_every=8 lan seed=1" in runs
     trained = stamps(sweep)
-    assert "Changing sync_every also changed algorithm.outer.lr" in call(report)
+    assert "also changed" not in call(report)  # the outer step does not depend on sync_every
     rows = list(csv.DictReader((sweep / "study.csv").read_text().splitlines()))
     assert [(row["runs"], float(row["tokens_mean"])) for row in rows] == [("2", 2 * 160 * 512)] * 4
     for group in read_study(runs_in(sweep)).groups:
