@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from dd_lightning.algorithm.checks import MERGE_RULES
 from dd_lightning.algorithm.outer import AUTO_MOMENTUM
 
 LR, MOMENTUM = "outer.lr", "outer.momentum"
@@ -20,7 +21,8 @@ MOST_MOMENTUM = 0.9  # the papers'
 HALF_MOMENTUM_MERGES = 42
 ASSUMED_MERGES = 60  # of each fragment, where the run's length is unknown
 ASSUMED_LEARNERS = 2
-AVERAGES = ("auto", "average", "whitened_average")  # merge rules that keep the average's length
+_AVERAGES = ("auto", "average", "whitened_average")  # merge rules that keep the average's length
+AVERAGES = (*_AVERAGES, *(str(MERGE_RULES[name]) for name in _AVERAGES))  # and their classes
 LR_OF_OWN_OPTIMIZER = 0.7  # the rule is about SGD's gain, and says nothing of other optimizers
 
 
@@ -59,7 +61,8 @@ def steps_along_average(algorithm: Mapping[str, Any]) -> bool:
     Other rules, such as `rda`, lengthen the update themselves. They get the smaller `gain_for`.
     """
     is_current = algorithm.get("auto_version") != 1 and "_target_" not in algorithm["outer"]
-    return is_current and algorithm.get("merge") in AVERAGES
+    merge = algorithm.get("merge")
+    return is_current and (merge.get("_target_") if isinstance(merge, dict) else merge) in AVERAGES
 
 
 def decide(

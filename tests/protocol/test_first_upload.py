@@ -90,3 +90,15 @@ def test_optimizer_state_comes_over_the_best_uplink_every_time():
     assert [(one["donor"], one["outcome"]) for one in fleet.events("donation")] == [
         ("1", "loaded")
     ] * 2
+
+
+def test_a_fragment_that_crawls_over_a_thin_link_is_not_asked_for_again():
+    core = ScriptedCore(learners=2, fragments=FRAGMENTS, sync_every=FRAGMENTS)
+    for learner in "01":  # fragments of 100 MB, which take 200 s at 4 Mbit/s
+        core.join(learner, tensors=tuple(TensorInfo(f"w{n}", (25_000_000,)) for n in range(12)))
+    for _ in range(60):
+        core.advance(5.0, beats=("0", "1"))
+    assert not core.sent("0", SendInitial) and not core.sent("1", SendInitial)
+    for _ in range(40):  # but one that was lost is
+        core.advance(5.0, beats=("0", "1"))
+    assert core.sent("0", SendInitial) or core.sent("1", SendInitial)

@@ -266,3 +266,9 @@ def test_the_account_is_exact_and_nothing_grows_while_links_change_and_machines_
         check_bounds(fleet)
     for rows in fleet.finish().values():
         assert all(row["processed"] == row["merged"] + row["lost"] for row in rows)
+
+
+def test_a_first_upload_that_takes_minutes_is_not_blamed_on_a_firewall():
+    specs = [Spec(steps=400, latency=0.02, transfer=100.0, down=0.1) for _ in range(2)]
+    fleet = LinkFleet(specs, algorithm={"preset": "auto"}, stands_for=10**9).run(130)
+    assert fleet.lives[0].steps > 100 and not any("firewall" in one for one in fleet.warnings)
