@@ -3,7 +3,7 @@ defaults:
   - paper
   - _self_
 preset: auto
-fragments: auto  # 12 in runs below 720 steps, and where the steps are not known; else 24
+fragments: auto  # 12 in runs below 720 steps, or if the steps are unknown; else 24; more if the GPU needs it
 sync_every: auto  # the same
 merge: auto  # the weighted average; whitened under Adam, in the widest strips that the syncer has time for
 apply: auto  # overwrite; rebase where that would lose more than H/5 steps

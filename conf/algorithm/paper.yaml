@@ -23,7 +23,7 @@ min_learners: null  # the first round waits for so many learners; null: K
 max_learners: null  # most learners at once, each with its own part of the data; null: `learners`
 on_lost_quorum: degrade  # fewer than K learners are left: degrade (K shrinks to them) | wait
 max_norm_ratio: 5  # the guard refuses updates so many times the usual size; null: off
-max_stale: 20  # a returning learner that missed more merges loads the global model at once
+max_stale: 20  # under codec=auto: the late work of a learner that has missed more merges is dropped
 clock: run  # what schedules and the end follow: run (its progress) | own (each learner's steps)
 peer_state: always  # whether a joiner takes a peer's optimizer state: always | never (it warms up instead) | auto (where that is quick)
 auto_version: 2  # what auto means for merge, outer and apply; 1: as until 0.5.0, whose runs keep it

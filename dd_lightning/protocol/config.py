@@ -135,7 +135,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     max_learners: int | None = None  # data slots; None: the planned learners, else 64
     on_lost_quorum: str = "degrade"
     max_norm_ratio: float | None = 5.0  # the guard; None: off
-    max_stale: int = 20  # merges behind after which a returning learner takes Θ at once
+    max_stale: int = 20  # codec=auto: merges behind after which a learner's late work is dropped
     clock: str = "run"  # what schedules and the end follow: the run's progress | own steps
     # whether a joiner takes a peer's optimizer state: always | never | auto (where that is quick)
     peer_state: str = "always"
