@@ -28,6 +28,8 @@ from dd_lightning.lab.report.study import markdown
 RESULTS = tuning.RESULTS.with_name("task_runs.jsonl")
 PAGE = RESULTS.with_name("tasks.md")
 PHOTOS, TEXTS = Path("data/fashion_mnist"), Path("data/fine_tuning")
+PAIRS, PAIR_COUNT, HELD_OUT = Path("data/fashion_pairs"), 5000, 400  # the last of each half
+GARMENTS = "top trouser pullover dress coat sandal shirt sneaker bag boot"  # by their labels
 PHOTO_COUNT, OLD_DOCUMENTS, LEAST_CHARACTERS = 20_000, 8, 500_000
 MACHINES, STEP_S, MODEL = 4, 0.25, "EleutherAI/pythia-14m"
 RATES = tuple(0.001 * 2.0**power for power in range(-7, 8))
@@ -44,6 +46,7 @@ class Task:
         rate: where its tuning begins.
         metrics: the label of each figure that the table shows, by its logged name.
         is_own: it is not one of `conf/task`, so each of its settings is added with a `+`.
+        held_out: the settings that name a half of the held-out data, as `{half}`.
     """
 
     settings: Overrides
@@ -52,13 +55,15 @@ class Task:
     metrics: Mapping[str, str] = field(default_factory=lambda: {"loss": "loss"})
     steps: int = 240
     is_own: bool = False
+    held_out: Mapping[str, str] = field(default_factory=lambda: {"validation_half": "{half}"})
 
     def run(self, arm: str, rate: float, seed: int) -> dict[str, object]:
         """Return a run's settings. Data-parallel training is one process with all batches."""
+        half = "tune" if seed == TUNING_SEED else "report"
         own = {
             "task.module.lr" if self.is_own else tuning.RATE: rate,
             "task.data.batch_size": self.batch_size * (MACHINES if arm == DATA_PARALLEL else 1),
-            "task.data.validation_half": "tune" if seed == TUNING_SEED else "report",
+            **{f"task.data.{name}": one.format(half=half) for name, one in self.held_out.items()},
             **self.settings,
         }
         if self.is_own:
@@ -97,7 +102,20 @@ def _fine_tuning(rate: float, **module: object) -> Task:
 _GPT, _VIT = (_below(f"module.{part}", width=32, depth=1, heads=2) for part in ("gpt", "vit"))
 _TEXT = _GPT | _below("data", source="sotu")
 _IMAGES = _VIT | _below("data", source="folder", path=PHOTOS, size=28, validation_samples=2048)
-_PAIRS = _GPT | _VIT | {"task": "vision_language"}
+_PAIRS = {"task.data.validation_samples": HELD_OUT, "task.module.optimizer.warmup_steps": 6}
+_CLIP = {
+    "task": "clip",
+    "task.data.train": PAIRS / "train-prompts.tar",
+    "task.module.model": "tiny",
+    "+task.module.config.vision_cfg": "{image_size:28,patch_size:14,width:32,layers:1}",
+    "+task.module.config.text_cfg": "{width:8,heads:1,layers:1}",
+}
+_VLM = {
+    "task": "vlm",
+    "task.data.train": PAIRS / "train-names.tar",
+    "+task.module.config.num_hidden_layers": 1,
+    **_below("module", image_size=24, caption_length=9),
+}
 TASKS = {
     "text": Task(_TEXT, 4, 0.016),
     "experts": Task(_TEXT | {"task": "text_moe"}, 4, 0.016),
@@ -107,8 +125,22 @@ TASKS = {
         0.008,
         {"loss": "loss", "accuracy": "accuracy"},
     ),
-    "contrastive": Task(_PAIRS, 8, 0.004, {"loss": "loss", "recall_at_5": "recall at 5"}),
-    "captions": Task(_PAIRS | {"task.module.objective": "caption"}, 4, 0.008),
+    "contrastive": Task(
+        _PAIRS | _CLIP,
+        16,
+        0.004,
+        {"zero_shot_accuracy": "zero-shot accuracy"},
+        steps=72,
+        held_out={"validation": f"{PAIRS}/{{half}}-prompts.tar", "zero_shot": f"{PAIRS}/{{half}}"},
+    ),
+    "captions": Task(
+        _PAIRS | _VLM,
+        8,
+        0.004,
+        {"caption_accuracy": "exactly right captions"},
+        steps=72,
+        held_out={"validation": f"{PAIRS}/{{half}}-names.tar"},
+    ),
     "fine_tuning": _fine_tuning(0.000125),
     "lora": _fine_tuning(0.002, lora_rank=8),
 }
@@ -173,6 +205,34 @@ def write_photos(source: Path, folder: Path) -> None:
         photo.save(folder / str(label) / f"{number}.png")
 
 
+def write_pairs(source: Path, folder: Path) -> None:
+    """Write Fashion-MNIST's photos with their garments' names as captions, bare and in prompts.
+
+    The held-out halves are of its test photos, and are also sorted into a folder for each class.
+    """
+    import webdataset
+    from open_clip import SIMPLE_IMAGENET_TEMPLATES as PROMPTS
+    from study_vlm import read_photos
+
+    if not source.is_dir():
+        raise SystemExit(f"{source} is no folder: install dataset-fashion-mnist, or give --photos.")
+    train, test = (
+        list(zip(*read_photos(source, split, count), strict=True))
+        for split, count in (("train", PAIR_COUNT), ("t10k", 2 * HELD_OUT))
+    )
+    for part, rows in {"train": train, "tune": test[:HELD_OUT], "report": test[HELD_OUT:]}.items():
+        names, prompts = (str(folder / f"{part}-{kind}.tar") for kind in ("names", "prompts"))
+        with webdataset.TarWriter(names) as bare, webdataset.TarWriter(prompts) as worded:
+            for number, (photo, label) in enumerate(rows):
+                name = GARMENTS.split()[label]
+                sample = {"__key__": str(number), "png": photo}
+                bare.write(sample | {"txt": name})
+                worded.write(sample | {"txt": PROMPTS[number % len(PROMPTS)](name)})
+                if part != "train":
+                    (folder / part / name).mkdir(parents=True, exist_ok=True)
+                    photo.save(folder / part / name / f"{number}.png")
+
+
 def write_texts(source: Path | None, folder: Path) -> None:
     """Write the text to fine-tune on, and State of the Union addresses as the old domain."""
     from fine_tuning_task import NEW_TEXT, OLD_TEXT
@@ -212,6 +272,8 @@ def main() -> None:
         prepare(TEXTS, write_texts, given.text)
     if not given.show and "images" in given.tasks:
         prepare(PHOTOS, write_photos, given.photos)
+    if not given.show and {"contrastive", "captions"} & set(given.tasks):
+        prepare(PAIRS, write_pairs, given.photos)
     runs = MetricRuns(given.folder / RESULTS.name, trains=not given.show)
     for mark, text in tables(runs, given.tasks, given.seeds).items():
         print(text)
