@@ -91,7 +91,7 @@ def decide(
     elif LR not in names and _is_below(outer.get("lr"), 1e6):  # it must not raise the gain
         momentum = min(momentum, max(0.0, 1 - outer["lr"] / gain_for(momentum, learners)))
     lr = gain_for(momentum, learners) * (1 - momentum)
-    found = {
+    found: dict[str, Any] = {
         "fragments": size,
         "sync_every": size,
         LR: LR_OF_OWN_OPTIMIZER if "_target_" in outer else float(f"{lr:.3g}"),
