@@ -1,6 +1,5 @@
 # CLIP or SigLIP, a model of open_clip, on your images with captions: docs/pretraining.md.
 name: clip  # in reports
-
 module:
   _target_: dd_lightning.tasks.models.CLIPModule
   model: ViT-B-32                # of open_clip.list_models(), tiny, hf-hub:NAME, an export's folder

@@ -11,7 +11,6 @@ import dataclasses
 import inspect
 import io
 import logging
-import pickle
 import random
 import shutil
 import uuid
@@ -19,7 +18,7 @@ import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from pickle import UnpicklingError
+from pickle import UnpicklingError, dump
 from typing import Any
 
 import numpy as np
@@ -136,7 +135,7 @@ def replaced(path: Path, leads: bool, broadcast: Callable[[str], str]) -> Iterat
         for index, part in table.storage_data.items()
     }
     with replacing(path / TABLE, fsync=True, before_rename=lambda: remove(path / META)) as file:
-        pickle.dump(table, file)
+        dump(table, file)  # as torch writes it
     (new / META).rename(path / META)
     for old in {*path.glob(f"{SHARDS}*"), *path.glob("*.distcp")} - {new}:
         remove(old)

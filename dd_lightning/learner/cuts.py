@@ -170,9 +170,10 @@ class ShardFiles:
                 write_whole(checkpoint, folder / META)
 
     def _broadcast(self, name: str) -> str:
-        names = [name]
-        dist.broadcast_object_list(names, 0, self._own)
-        return names[0]
+        """Return rank 0's name, which is as long as every rank's."""
+        letters = torch.tensor(list(name.encode()), dtype=torch.uint8, device="cpu")
+        dist.broadcast(letters, 0, self._own)
+        return bytes(letters.tolist()).decode()
 
 
 class CutRecorder(UncopiedCallback):

@@ -21,15 +21,11 @@ CHUNK_LOGITS = 2**24  # at least, so that a small vocabulary needs few chunks
 
 
 class Prediction(NamedTuple):
-    """The summed loss in nats, the number of its tokens, and the experts' balancing loss.
-
-    `mistakes_B`, if it was asked for, counts each sequence's labels that were not the likeliest.
-    """
+    """The summed loss in nats, the number of its tokens, and the experts' balancing loss."""
 
     total: Tensor
     tokens: Tensor
     balance: Tensor | None
-    mistakes_B: Tensor | None = None
 
 
 class HeadLoss:
@@ -52,7 +48,7 @@ class HeadLoss:
         labels_BL: Tensor,
         z_loss: float = 0.0,
         sparse: bool = False,
-        mistakes: bool = False,
+        mistakes: list[Tensor] | None = None,
         **inputs: Any,
     ) -> Prediction:
         """Run the network on `inputs`, and return its summed next-token loss.
@@ -62,7 +58,8 @@ class HeadLoss:
             z_loss: weight of the mean squared log of the softmax's normalizer.
             sparse: whether to skip positions that predict no label. Finding them synchronizes with
                 the device, so this helps only if there are many.
-            mistakes: whether to count them, which takes another pass through the head.
+            mistakes: a list that gets a tensor with each sequence's number of labels that were not
+                the likeliest. Counting them takes another pass through the head.
         """
         targets_N = F.pad(labels_BL[:, 1:], (0, 1), value=IGNORED).flatten()
         counts_N = targets_N != IGNORED
@@ -70,17 +67,16 @@ class HeadLoss:
         targets_N, count = targets_N[chosen], counts_N.sum()
         z_weight = z_loss * count / max(1, len(targets_N))
         head, hidden = network.get_output_embeddings(), []
-        counted: list[Tensor | None] = []
 
         def rows(values: Tensor) -> Tensor:
             return values[:, -labels_BL.shape[1] :].flatten(0, 1)[chosen]
 
-        def count_mistakes(logits: Iterable[Tensor]) -> Tensor | None:
-            if not mistakes:
-                return None
+        def count_mistakes(logits: Iterable[Tensor]) -> None:
+            if mistakes is None:
+                return
             wrong = torch.zeros_like(counts_N)
             wrong[chosen] = torch.cat([chunk.argmax(-1) for chunk in logits]) != targets_N
-            return (wrong & counts_N).view_as(labels_BL).sum(1)
+            mistakes[:] = [(wrong & counts_N).view_as(labels_BL).sum(1)]
 
         def take_hidden(_: nn.Module, args: tuple[Tensor]) -> Tensor:
             hidden.append(args[0])
@@ -94,8 +90,8 @@ class HeadLoss:
                 output["loss"] = _ChunkedLoss.apply(
                     *tensors, *_factor_and_cap(network), torch.is_grad_enabled()
                 )
-                chunks = tensors[0].split(_chunk_size(head.weight)) if mistakes else ()
-                counted.append(count_mistakes(F.linear(one, *tensors[1:3]) for one in chunks))
+                chunks = tensors[0].split(_chunk_size(head.weight)) if mistakes is not None else ()
+                count_mistakes(F.linear(one, *tensors[1:3]) for one in chunks)
 
         if self._is_chunked is None and type(head) is not nn.Linear:
             self._check(network, None)
@@ -107,13 +103,14 @@ class HeadLoss:
             ):
                 output = network(**inputs, use_cache=False)
             if self._is_chunked:
-                return Prediction(output["loss"], count, output.get("aux_loss"), *counted)
+                return Prediction(output["loss"], count, output.get("aux_loss"))
         output = network(**inputs, use_cache=False)
         logits_NV = rows(output.logits).float()
         total = F.cross_entropy(logits_NV, targets_N, reduction="sum")
         if z_loss:
             total = total + z_weight * logits_NV.logsumexp(-1).square().sum()
-        return Prediction(total, count, output.get("aux_loss"), count_mistakes([logits_NV]))
+        count_mistakes([logits_NV])
+        return Prediction(total, count, output.get("aux_loss"))
 
     def _check(self, network: Any, logits: Tensor | None) -> None:
         """Enable the chunked loss only if it post-processes logits exactly as the network does.

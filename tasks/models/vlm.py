@@ -206,7 +206,7 @@ class VLMModule(PretrainingModule):
             return torch.cat([prefix, ids.clamp(min=0)], dim=1), labels, batch["pixel_values"]
         return self._with_blank_image(ids, labels) if images is None else (ids, labels, images)
 
-    def _predict(self, batch: Batch, mistakes: bool = False) -> Prediction:
+    def _predict(self, batch: Batch, mistakes: list[Tensor] | None = None) -> Prediction:
         # padding needs no mask: it comes last, and attention is causal
         ids, labels, images = self._sequences(batch)
         inputs = {"input_ids": ids, "pixel_values": images}
@@ -233,8 +233,9 @@ class VLMModule(PretrainingModule):
         return total / count.clamp(min=1)
 
     def measure(self, batch: Batch) -> Sums:
-        total, count, _, mistakes_B = self._predict(batch, mistakes=True)
-        assert mistakes_B is not None
+        mistakes: list[Tensor] = []
+        total, count, _ = self._predict(batch, mistakes)
+        (mistakes_B,) = mistakes
         samples = len(batch["input_ids"])  # without the row of a blank image
         return {
             "val_loss": (total, count),

@@ -23,6 +23,7 @@ class SlowCore:
         self.run = types.SimpleNamespace(
             merges=0, initialized=False, sessions={"s": ("0", 1)}, layout=None
         )
+        self.run.start = types.SimpleNamespace(has_mirror=False)
         self.run.live = [types.SimpleNamespace(reported_s=clock[0])]
         self.checkpoints = types.SimpleNamespace(
             request_if_due=lambda now: None, saw_write=lambda left, now: None
