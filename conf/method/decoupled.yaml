@@ -8,4 +8,4 @@ task:
     optimizer:
       kind: adamw
       lr: 0.032
-# Tuned in 8 trials, of which the best had a loss of 3.495.
+# Tuned in 4 trials, of which the best had a loss of 3.514.

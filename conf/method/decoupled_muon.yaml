@@ -9,4 +9,4 @@ task:
       kind: muon
       lr: 0.064
       muon_momentum: 0.8
-# Tuned in 8 trials, of which the best had a loss of 3.232.
+# Tuned in 5 trials, of which the best had a loss of 3.221.
