@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterable
 from enum import IntEnum
 
 from dd_lightning.extras import missing_extra
@@ -64,3 +65,10 @@ def report_error(error: BaseException, prefix: str = "") -> ExitCode:
         raise error
     print(prefix + " ".join((said or str(error)).split()), file=sys.stderr, flush=True)
     return ExitCode.FAILED if said is None else ExitCode.WRONG_SETTING
+
+
+def some_names(names: Iterable[str], most: int = 8) -> str:
+    """Format the first `most` names in sorted order, and say how many more there are."""
+    ordered = sorted(names)
+    more = f" and {len(ordered) - most} more" if len(ordered) > most else ""
+    return ", ".join(ordered[:most]) + more

@@ -8,8 +8,9 @@ uploads. `docs/state.md` has the table.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
+from dd_lightning.errors import some_names as some_names
 from dd_lightning.protocol.messages import Extra
 from dd_lightning.protocol.run_state import SyncerPlugin
 
@@ -52,13 +53,6 @@ _HAPPENS = {
     Fate.GONE: "the model no longer has them, and an export leaves them out",
 }
 _EXPECTED = (Why.COUNTER, Why.SETTING)  # nobody needs a warning of these
-
-
-def some_names(names: Iterable[str], most: int = 8) -> str:
-    """Format the first `most` names in sorted order, and say how many more there are."""
-    ordered = sorted(names)
-    more = f" and {len(ordered) - most} more" if len(ordered) > most else ""
-    return ", ".join(ordered[:most]) + more
 
 
 class FateReport(SyncerPlugin):

@@ -17,7 +17,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
-from dd_lightning.protocol.fates import some_names
+from dd_lightning.errors import some_names
 from dd_lightning.records.site_reports import kind_of
 from dd_lightning.records.summary import format_bytes
 from dd_lightning.records.tape import finite

@@ -21,9 +21,9 @@ from hydra.core.override_parser.types import Quote, QuotedString
 from rich.console import Console
 from rich.live import Live
 
+from dd_lightning.errors import some_names
 from dd_lightning.lab.chaos import NewRows
 from dd_lightning.lab.launch.starter import CONFIG
-from dd_lightning.protocol.fates import some_names
 from dd_lightning.records import (
     EVALUATIONS,
     PAGE,
