@@ -61,8 +61,9 @@ THIN = """run --folder thin --network home network.links.default.loss=0
 network.links.default.up_mbit_s=300 +network.links.home_1-cloud.up_mbit_s=1
 +network.links.home_1-cloud.down_mbit_s=1.8 algorithm.fragments=2 algorithm.sync_every=8
 algorithm.min_learners=2 checkpoint.every_s=2 checkpoint.keep=1 checkpoint.history=0"""
+# Each of the two syncers merges once in 2 s, and saves only what is new.
 SHARDS = """syncer --run-dir shards learners=2 max_steps=120 algorithm.fragments=2
-algorithm.sync_every=8 algorithm.min_learners=2 checkpoint_every_s=1"""
+algorithm.sync_every=8 algorithm.min_learners=2 checkpoint_every_s=2"""
 STUDY = f"""launch -m {TINY} hydra.sweep.dir=study mode=simulate algorithm=auto trainer.max_steps=64
 simulate.parameters=1e8 simulate.step_s=0.5 simulate.syncer_cores=64 evaluate.points=2 network=home
 network.links.default.loss=0 network.links.default.up_mbit_s=1e4

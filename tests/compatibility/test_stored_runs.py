@@ -358,6 +358,8 @@ def test_a_study_is_reported_with_the_numbers_of_the_release(release, capsys):
     table.unlink()
     assert main(["report", "study", "--json"]) == 0
     now = json.loads(capsys.readouterr().out)
+    assert then["study"].pop("answer") and now["study"]["answer"]  # a sentence, which may change
+    assert set(then["study"].pop("measures")) <= set(now["study"]["measures"])
     assert len(then["runs"]) == 4 and then["study"] and within(then, now)
     assert set(columns) <= set(next(csv.reader(table.read_text().splitlines())))
 
