@@ -1,7 +1,7 @@
 """Decides who gets each new version of a fragment, and in which form.
 
 Learners with good downlinks all hold the *main copy* of the global weights. Learners with thin ones
-form at most three groups. Each group shares a *coarse copy*, which follows the main copy by changes
+form at most four groups. Each group shares a *coarse copy*, which follows the main copy by changes
 of fewer bits, and perhaps only in some rounds. So the syncer's memory depends on the number of
 groups, and not on the number of learners. Where the members of a group hold different copies, one
 keyframe brings them together. `transport/copies.py` has the tensors.

@@ -1,9 +1,9 @@
 """The rule of `algorithm.codec=auto`: a learner's traffic fits its link.
 
-Each direction of a link gets the most bits that it can carry in every round: 4 or 2. A link that
-cannot carry 2 bits takes part in a share of the rounds, which costs less loss than 1 bit does. Only
-a link whose 2-bit upload would miss its round gets 1 bit. These are pure functions of times, so the
-protocol (`links.py`) and `dd-lightning estimate` follow the same rule.
+Each direction of a link gets the most bits that it can carry in every round: 4, 2 or 1. A link that
+cannot even carry 1 bit takes part in a share of the rounds. If all links are thin, rounds become
+rarer instead. These are pure functions of times, so the protocol (`links.py`) and
+`dd-lightning estimate` follow the same rule.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fractions import Fraction
 from typing import NamedTuple
 
 FULL_BITS = 4
-THIN_BITS = 2
+THIN_BITS = 2  # if all links are thin; 1 bit in twice as many rounds gives a higher loss
 WHOLE_BITS = 32  # of weights that travel as they are
 SCALE_BITS = 0.125  # for each element: a row of 256 has a scale of 32 bits
 MOST_USE = 0.95  # the share of a link's time that an allowance may take
@@ -65,11 +65,8 @@ class Allowance(NamedTuple):
 
 FULL = Allowance()
 _SHARES = (1.0, 5 / 6, 3 / 4, 2 / 3, 3 / 5, 1 / 2, 2 / 5)
-LADDER = (
-    FULL,
-    *(Allowance(THIN_BITS, share) for share in (*_SHARES, 1 / 3, 1 / 4, 1 / 5, 1 / 6, 1 / 8)),
-    *(Allowance(1, 1 / rounds) for rounds in (5, 6, 8, 10, 12, 16, 24, 32)),
-)
+_RARE_SHARES = tuple(1 / rounds for rounds in (3, 4, 5, 6, 8, 10, 12, 16, 24, 32))
+LADDER = (FULL, Allowance(2), *(Allowance(1, share) for share in _SHARES + _RARE_SHARES))
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +116,7 @@ def round_interval_s(planned_s: float, links_s: Iterable[float], quorum: int = 1
         links_s: for each learner, `full_s` of the slower direction of its link.
     """
     full_s = max(sorted(links_s)[:quorum], default=0.0)
-    if allowance_for(full_s, planned_s).share == 1:
+    if allowance_for(full_s, planned_s).bits >= THIN_BITS:
         return planned_s
     return 1.01 * cost(THIN_BITS) * full_s / RETURN_USE
 

@@ -122,7 +122,7 @@ def test_each_syncer_whitens_its_own_matrices_under_adam(syncers):
     run_threads(lambda: learner(0), lambda: learner(1))
     for one in both:
         first = one.events("merge")[0]  # later ones may find this machine too busy
-        assert "adaptive strips=1 " in first["rule"] and len(first["contributors"]) == 2
+        assert "average strips=1 " in first["rule"] and len(first["contributors"]) == 2
     module.load_state_dict(both[0].parameters() | both[1].parameters())
     assert loss(module) < loss(Wide(width=16)) / 2
 

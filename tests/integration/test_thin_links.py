@@ -27,10 +27,8 @@ def rows_of(folder, event):
 
 def test_thin_links_are_merged_and_the_run_is_replayed_bit_for_bit(simulate, capsys):
     folder, summary = simulate(*RUN.split(), "trainer.max_steps=96")
-    links = {row["learner"]: row for row in rows_of(folder, "link")}
-    assert {(row["up_bits"], row["down_bits"]) for row in links.values()} == {(2, 2)}
-    assert links["1"]["up_share"] < 1 == links["1"]["down_share"]
-    assert links["2"]["down_share"] < 1 == links["2"]["up_share"]
+    chosen = {row["learner"]: (row["up_bits"], row["down_bits"]) for row in rows_of(folder, "link")}
+    assert chosen == {"1": (1, 2), "2": (2, 1)}
     assert all(
         one["tokens_merged"] > 0.55 * one["tokens"] for one in summary["per_learner"].values()
     )

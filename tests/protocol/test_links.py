@@ -94,8 +94,8 @@ def test_good_links_are_merged_exactly_as_under_int4():
     ("link", "up", "down"),
     [
         ((1.5, 0.1), Allowance(2), FULL),
-        ((0.1, 3.0), FULL, Allowance(2, 3 / 5)),
-        ((6.0, 6.0), Allowance(2, 1 / 4), Allowance(2, 1 / 4)),
+        ((0.1, 3.0), FULL, Allowance(1)),
+        ((6.0, 6.0), Allowance(1, 1 / 2), Allowance(1, 1 / 2)),
     ],
 )
 def test_a_thin_link_is_merged_on_time_and_holds_up_nobody(link, up, down, monkeypatch):
@@ -105,7 +105,7 @@ def test_a_thin_link_is_merged_on_time_and_holds_up_nobody(link, up, down, monke
     assert any(f"sends {up.bits} bit" in note for note in fleet.core.run.notes)
     assert fleet.share_merged("1") > 0.7 and fleet.share_merged("0") > 0.85
     assert not late_since(fleet, 60)
-    assert ["3 of 15 merges" in one for one in fleet.warnings] == [True] * (up.share < 1)
+    assert ["7 of 15 merges" in one for one in fleet.warnings] == [True] * (up.share < 1)
     assert fleet.now < 187 and fleet.core.run.merges > 170 and fleet.lives[0].together
 
 
@@ -153,7 +153,7 @@ def test_a_link_that_recovers_gets_the_main_copy_again():
     fleet = fleet_of(GOOD, GOOD, steps=150)
     change_link(fleet, 20, "1", 3.0, 3.0)
     change_link(fleet, 80, "1", 0.2, 0.2)
-    assert link_of(fleet.run(79), "1").down.allowance == Allowance(2, 3 / 5)
+    assert link_of(fleet.run(79), "1").down.allowance == Allowance(1)
     assert not link_of(fleet.run(), "1").part.takes_turns and not link_of(fleet, "1").part.kept
     assert fleet.lives[1].together and fleet.share_merged("1") > 0.75
 
@@ -164,8 +164,8 @@ def test_thin_downlinks_share_one_copy_and_never_get_a_fragment_whole_again():
         change_link(fleet, 9 * learner, str(learner), 0.1, 2.0 + learner / 10)
     fleet.run(110)
     assert [len(one.copies.values) for one in fleet.walks.values()] == [1] * 4
-    assert {codec for at_s, _, codec in fleet.downloads if at_s > 1} == {"int4", "keyframe", "int2"}
-    assert {codec for at_s, who, codec in fleet.downloads if at_s > 90 and who != "0"} == {"int2"}
+    assert {codec for at_s, _, codec in fleet.downloads if at_s > 1} == {"int4", "keyframe", "int1"}
+    assert {codec for at_s, who, codec in fleet.downloads if at_s > 90 and who != "0"} == {"int1"}
 
 
 @pytest.mark.parametrize(("was_measured", "most"), [(True, 9), (False, 4)])
@@ -236,7 +236,7 @@ def test_a_restarted_syncer_does_not_wait_for_a_thin_uplink():
     fleet.at(42, lambda _: fleet.kill_syncer(2))
     merges = fleet.run().events("merge")
     assert max(row["t_s"] for row in merges if row["reanchor"]) < 75
-    assert sum("1" in row["contributors"] for row in merges if row["epoch"] == 2) > 20
+    assert sum("1" in row["contributors"] for row in merges if row["epoch"] == 2) > 30
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=slow) for n in range(2, 60))])

@@ -28,7 +28,7 @@ def estimated(links, overrides="", steps=None, **network):
 def test_each_direction_gets_the_bits_and_turns_that_fit():
     found, _ = estimated([FAST, (0.6 * NEED, 2 * NEED), (0.15 * NEED, 0.3 * NEED)])
     plans = [(one.bits_up, one.turns_up, one.bits_down) for one in found.learners]
-    assert plans == [(4.125, 1, 4.125), (2.125, 1, 4.125), (2.125, 0.25, 2.125)]
+    assert plans == [(4.125, 1, 4.125), (2.125, 1, 4.125), (1.125, 0.5, 1.125)]
     # a prompt result overwrites at most a third of the steps
     assert all(one.merged_share >= 2 / 3 and one.link_share < 1 for one in found.learners)
 
@@ -134,6 +134,6 @@ def test_estimate_and_run_take_an_own_network_file(tmp_path, capsys):
     assert main(["estimate", "--parameters=1e9", "--json", "learners=2", *words]) == 0
     assert [int(one["bits_up"]) for one in json.loads(capsys.readouterr().out)["learners"]] == [
         4,
-        2,
+        1,
     ]
     assert set(words) <= set(to_overrides([*words, "train.py"]))
