@@ -134,7 +134,7 @@ class CausalLMModule(PretrainingModule):
 
     def loss(self, batch: Batch) -> Tensor:
         options = {"output_router_logits": True} if self._balance else {}
-        total, count, balance, _ = self._predict(batch, z_loss=self._z_loss, **options)
+        total, count, balance = self._predict(batch, z_loss=self._z_loss, **options)
         loss = total / count.clamp(min=1)
         if self._balance and balance is not None:  # Llama 4 has only the weight
             loss = loss + self._balance * balance
