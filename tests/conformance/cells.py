@@ -13,7 +13,7 @@ from tests.conformance import modules as m
 from tests.conformance import observing as o
 from tests.conformance.feature import Feature
 from tests.conformance.group_runs import GROUPS
-from tests.conformance.scenarios import SCENARIOS, Scenario
+from tests.conformance.scenarios import SCENARIOS
 from tests.trainers import Regression
 
 INNER = ("auto", "single_device", "ddp", "ddp_spawn", "fsdp", "fsdp2")
@@ -153,7 +153,7 @@ FEATURES = [
     ),
     Feature(
         "compile_inside",
-        "`torch.compile` of a part of it",
+        "`torch.compile` of a submodule",
         m.CompiledInside,
         verify=named_as_without,
     ),
@@ -299,19 +299,19 @@ def parameters(rows):
 
 
 def table() -> str:
-    """The table of `docs/lightning.md`: rows, columns, and notes on the cells left out."""
-    notes: list[str] = []
-
-    def cell(row: Feature | Scenario, inner: str) -> str:
-        reason = LEFT_OUT.get((row.name, inner))
-        if reason is None:
-            return "yes"
-        if reason not in notes:
-            notes.append(reason)
-        return f"no [{notes.index(reason) + 1}]"
-
-    lines = ["| feature | " + " | ".join(INNER) + " |", "|---" * (1 + len(INNER)) + "|"]
+    """For `docs/lightning.md`: the rows that work everywhere, and a table of the cells left out."""
+    everywhere, exceptions = [], []
     for row in (*FEATURES, *SCENARIOS):
-        lines.append(f"| {row.title} | " + " | ".join(cell(row, inner) for inner in INNER) + " |")
-    lines += [f"\n[{number}] {reason}" for number, reason in enumerate(notes, 1)]
-    return "\n".join(lines)
+        left_out: dict[str, list[str]] = {}
+        for inner in INNER:
+            if reason := LEFT_OUT.get((row.name, inner)):
+                left_out.setdefault(reason, []).append(f"`{inner}`")
+        if not left_out:
+            everywhere.append(f"- {row.title}")
+        for reason, inners in left_out.items():
+            exceptions.append(f"| {row.title} | {', '.join(inners)} | {reason} |")
+
+    columns = ", ".join(f"`{inner}`" for inner in INNER)
+    lines = [f"These work under every inner strategy ({columns}):", "", *everywhere, ""]
+    lines += ["These work with exceptions:", "", "| feature | except under | why |"]
+    return "\n".join([*lines, "|---|---|---|", *exceptions])
