@@ -64,7 +64,6 @@ ELSEWHERE = {
     "dd-lightning status": HOST + "test_operator_commands",
     "dd-lightning checkpoint": HOST + "test_operator_commands",
     "dd-lightning run": "run as printed by test_readme",
-    "dd-lightning run --folder projects/": "wants a program of others, which is not kept here",
     "dd-lightning export": "run by test_readme",
     "dd-lightning report runs/": "its folder comes from a sweep of minutes; others by test_studies",
     "torchrun": HOST + "tests/conformance/test_group_starts.py",
@@ -100,7 +99,7 @@ HERE = {name: command for name, command in PRINTED.items() if runs_here(command)
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """Where the commands run; a trace of failures lies there, as in docs/failures.md."""
+    """Where the commands run; a trace of failures lies there, as in docs/experiments.md."""
     folder = tmp_path_factory.mktemp("printed")
     (folder / "failures.csv").write_text("time,component,seconds_down\n3600,7,600\n90000,12,60\n")
     return folder
