@@ -1,4 +1,4 @@
-"""Save the syncer and all learners of a running run at one moment (a cut), and print its id.
+"""Save the syncer and all learners at one moment, as a distributed checkpoint, and print its id.
 
 Example:
   dd-lightning checkpoint runs/a
@@ -18,7 +18,7 @@ def main(argv: list[str]) -> int:
     """Print the cut's id and files; exit code 1 with the reason on stderr when there is none."""
     parser = OneLineParser(prog="dd-lightning checkpoint", description=__doc__)
     add_arguments(parser, TIMEOUT_S)
-    parser.add_argument("--json", action="store_true", help="one JSON object: the cut's manifest")
+    parser.add_argument("--json", action="store_true", help="print its manifest as one JSON object")
     arguments = parser.parse_args(argv)
     with Asker(arguments.target, arguments.timeout, arguments.key) as asker:
         done = asker.ask_or_tell("checkpoint")
@@ -27,7 +27,7 @@ def main(argv: list[str]) -> int:
     if arguments.json:
         print(json.dumps(done, indent=1))
         return 0
-    print(f"cut {done['cut']}")
+    print(f"checkpoint {done['cut']}")
     for file in done.get("files", ()):
         print(f"  {file}")
     return 0

@@ -127,7 +127,8 @@ class Adapter:
         """Refuse the syncers' request for this learner's part of a consistent cut."""
         for syncer in syncers:
             syncer.cuts.refuse(
-                f"its loop ({self.name}) writes its own checkpoints; cuts need Lightning's Trainer"
+                f"its loop ({self.name}) writes its own checkpoints; "
+                "distributed ones need Lightning's Trainer"
             )
 
     def must_exit(self) -> bool:

@@ -156,9 +156,9 @@ class Attachment:
             self._core.attach(welcome)
             if part is not None:
                 warnings.warn(
-                    f"the checkpoint is this learner's part of cut {part['id']}, but the run was "
-                    "not restored from that cut: it joins as from any checkpoint, and takes the "
-                    "global weights. To restore the whole, start the syncer with "
+                    f"this is the learner's part of distributed checkpoint {part['id']}, but the "
+                    "run was not restored from that: it joins as from any checkpoint, and takes "
+                    "the global weights. To restore the whole, start the syncer with "
                     f"--resume --cut {part['id']}.",
                     stacklevel=2,
                 )

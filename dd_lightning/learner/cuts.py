@@ -36,8 +36,10 @@ from dd_lightning.protocol import CutTaken
 
 log = logging.getLogger(__name__)
 
-NEEDS_FOLDER = "A learner's part of a cut is written to a file system."
-NEEDS_FSDP2 = "its parameters are sharded otherwise than by FSDP2, of which no cut is taken yet"
+NEEDS_FOLDER = "A learner's part of a distributed checkpoint is written to a file system."
+NEEDS_FSDP2 = (
+    "its parameters are sharded otherwise than by FSDP2, which a distributed checkpoint needs"
+)
 
 Place = tuple[Any, ...]  # of a tensor in memory
 
@@ -248,7 +250,7 @@ class CutRecorder(UncopiedCallback):
             write(put_together(tree, copies.finish()), path)
             taken = CutTaken(generation=0, cut=cut, file=str(path))
         except Exception as error:  # told to who asked: the cut fails, training goes on
-            log.warning("cut %s could not be written: %r", cut, error)
+            log.warning("distributed checkpoint %s could not be written: %r", cut, error)
             taken = CutTaken(generation=0, cut=cut, error=f"{type(error).__name__}: {error}"[:1000])
         for syncer in self._session.syncers:
             syncer.cuts.say_taken(taken)

@@ -257,7 +257,7 @@ class Cuts(SyncerPlugin):
         if not objection and at_clock is not None:
             objection = self._ends_before(at_clock)
         if objection:
-            raise ValueError(f"no cut can be taken now: {objection}")
+            raise ValueError(f"no distributed checkpoint can be taken now: {objection}")
         self.number = number or self.number + 1
         cut = f"c{self.number}"
         steps_to_go = 0
@@ -667,8 +667,8 @@ class CutRestore(SyncerPlugin):
         missing = ", ".join(sorted(self._awaited))
         self.run.warn_once(
             "whole",
-            f"learner {missing} of cut {self._state['cut']['id']} did not come back within "
-            "timeouts.reanchor: the run goes on without, and what it held is lost",
+            f"learner {missing} of distributed checkpoint {self._state['cut']['id']} did not "
+            "come back within timeouts.reanchor: the run goes on without, and what it held is lost",
         )
         self._awaited.clear()
         for round_ in list(self.run.book.open.values()):

@@ -62,7 +62,7 @@ class Faults(Observer):
         signs = self._signs.get(target, [])
         is_before_signs = not signs or at_s - SKEW_S < signs[0][0]
         if target != SYNCER and is_before_signs and at_s - SKEW_S <= self._dropped_s:
-            return ["what followed is on the tape"]
+            return ["what followed is in the event log"]
         others = (
             one["t_s"]
             for one in self._planned

@@ -213,7 +213,7 @@ def _open_round(one: Mapping[str, Any]) -> str:
     else:
         phase = f"grace {one['grace_left_s']:.2f} s left"
     came, asked = (", ".join(one[name]) or "nobody" for name in ("contributed", "roster"))
-    kind = " (re-anchor)" if one["reanchor"] else ""
+    kind = " (recovery merge)" if one["reanchor"] else ""
     return _fill(ROUND, one, kind=kind, came=came, asked=asked, phase=phase)
 
 

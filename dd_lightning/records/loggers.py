@@ -318,7 +318,9 @@ class RunLog:
                 self._tape.state.of(event)
                 self.dropped += is_new
             if now_s >= self._give_up_s:
-                log.warning("logger %s is behind the tape; a resumed run catches up", self.name)
+                log.warning(
+                    "logger %s is behind the event log; a resumed run catches up", self.name
+                )
                 return
             if now_s - self._saved_s >= SAVE_EVERY_S:
                 self._write_new_evaluations(writer)

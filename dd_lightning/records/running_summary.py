@@ -159,10 +159,10 @@ class RunningSummary:
                 has_warned = False
             except (OSError, TapeError) as error:  # a full disk, or a part is still being fetched
                 if not has_warned:
-                    log.warning("the tape is not summarized and compressed for now: %s", error)
+                    log.warning("the event log is not summarized and compressed for now: %s", error)
                 has_warned = True
             except Exception as error:  # the record may be half updated, and must not be saved
-                log.warning("the tape is no longer summarized and compressed: %r", error)
+                log.warning("the event log is no longer summarized and compressed: %r", error)
                 return
             self._stopped.wait(EVERY_S)
 

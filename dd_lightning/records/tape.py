@@ -131,10 +131,10 @@ class TapeWriter:
             TapeError: the disk is full, and too many events wait.
         """
         if event not in FIELDS:
-            raise ValueError(f"tape event {event!r} is unknown; allowed: {', '.join(FIELDS)}")
+            raise ValueError(f"the event {event!r} is unknown; allowed: {', '.join(FIELDS)}")
         missing = [name for name in FIELDS[event] if name not in fields]
         if missing:
-            raise ValueError(f"tape event {event!r} lacks {', '.join(missing)}")
+            raise ValueError(f"the event {event!r} lacks {', '.join(missing)}")
         record = {"event": event, "t_s": round(t_s, 6), **clean(without_secrets(fields))}
         row = json.dumps(record, separators=(",", ":"), allow_nan=False).encode() + b"\n"
         if crash_points.is_next("tape.half_row"):
@@ -145,7 +145,7 @@ class TapeWriter:
             raise TapeError(
                 f"{self.path} cannot be written ({self.error}), and {self.num_waiting} rows wait "
                 f"for it, more than {MOST_WAITING_BYTES} bytes: the run ends here rather "
-                "than with a hole in its tape. Free space, then resume it."
+                "than with a hole in its event log. Free space, then resume it."
             )
 
     def flush(self) -> bool:
@@ -173,7 +173,7 @@ class TapeWriter:
             OSError: the disk refuses, or events wait: a checkpoint must not be ahead of the tape.
         """
         if self.error is not None:
-            raise OSError(self.error.errno, f"rows of the tape wait: {self.error.strerror}")
+            raise OSError(self.error.errno, f"rows of the event log wait: {self.error.strerror}")
         with self._syncing:
             os.fsync(self._file.fileno())
 
@@ -324,12 +324,12 @@ def parse_event(line: bytes, path: str | os.PathLike[str], number: int) -> dict[
     record = _parse(line, path, number)
     if not isinstance(record, dict) or "event" not in record or "t_s" not in record:
         raise TapeError(
-            f"{path}, line {number} is no event of a tape: it lacks event or t_s. Give the "
+            f"{path}, line {number} is no row of an event log: it lacks event or t_s. Give the "
             "tape.jsonl of a run."
         )
     if record["event"] == "run" and record.get("schema", 0) > SCHEMA:
         raise TapeError(
-            f"{path} has tape schema {record['schema']}; this version reads up to {SCHEMA}. "
+            f"{path} has event log schema {record['schema']}; this version reads up to {SCHEMA}. "
             "Read it with the dd_lightning that wrote it."
         )
     return record

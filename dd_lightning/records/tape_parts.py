@@ -132,7 +132,7 @@ def _read_parts(tape: Path, offset: int, end: int) -> Iterator[bytes]:
         if (path := parts.pop(begin, None)) is None:
             raise TapeError(
                 f"{parts_folder(tape)} lacks the file {begin:015d}-*.jsonl.gz, which holds older "
-                f"rows of the tape. Put it back; that folder belongs beside {tape.name}."
+                f"rows of the event log. Put it back; that folder belongs beside {tape.name}."
             )
         try:
             lines = gzip.decompress(path.read_bytes())  # whole, so that its checksum comes first

@@ -343,11 +343,15 @@ def read_manifest(folder: Path, cut: str) -> dict[str, Any]:
     try:
         manifest = json.loads(path.read_text()) if path.is_file() else {}
     except ValueError as error:
-        raise SettingError(f"{path} is damaged ({error}); choose another cut.") from error
+        raise SettingError(
+            f"{path} is damaged ({error}); choose another distributed checkpoint."
+        ) from error
     if not manifest.get("complete") or not (folder / cut_file(cut)).is_file():
         there = ", ".join(complete_cuts(folder)) or "none is there"
         fix = "`dd-lightning checkpoint RUN` takes one of a running run."
-        raise refuse("--cut", cut, f"the id of a complete cut of this run ({there})", fix)
+        raise refuse(
+            "--cut", cut, f"the id of a complete distributed checkpoint of this run ({there})", fix
+        )
     return manifest
 
 

@@ -521,7 +521,7 @@ class SyncerServer:
         try:
             note_last_cut(self._folder, max(number, self._cuts.number + 1))
         except OSError as error:
-            raise ValueError(f"no cut can be taken now: {error}") from error
+            raise ValueError(f"no distributed checkpoint can be taken now: {error}") from error
         return self._cuts.request(now, number)
 
     def _roll_back(self, query: Query) -> dict[str, Any]:
@@ -545,12 +545,12 @@ class SyncerServer:
         except OSError as error:
             self._cut_failed(action.cut, f"its list of files was not written: {error}")
             return
-        log.info("cut %s is complete", action.cut)
+        log.info("distributed checkpoint %s is complete", action.cut)
         self._core.checkpoints.request_copy()
         self._operators.cut_ended(action.cut, manifest)
 
     def _cut_failed(self, cut: str, reason: str) -> None:
-        log.warning("cut %s failed: %s", cut, reason)
+        log.warning("distributed checkpoint %s failed: %s", cut, reason)
         with contextlib.suppress(OSError):
             (self._folder / cut_file(cut)).unlink()
         self._operators.cut_ended(cut, {}, reason)

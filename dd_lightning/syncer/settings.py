@@ -344,14 +344,18 @@ def _parser() -> argparse.ArgumentParser:
     add("--resume", action="store_true", help="go on from the newest whole checkpoint")
     auto = "resume if the folder or the mirror holds a run, else start one: for schedulers"
     add("--auto-resume", action="store_true", help=auto)
-    mirror = "keep a copy of checkpoints and tape there (s3://BUCKET/RUN, a folder); resume from it"
+    mirror = "copy checkpoints and event log there (s3://BUCKET/RUN, a folder); resume from it"
     add("--mirror", metavar="URL", help=mirror)
     rebuild = "with --resume, where no checkpoint is left: take weights and settings from learners"
     add("--from-learners", action="store_true", help=rebuild)
     add("--metrics", metavar="HOST:PORT", help="serve Prometheus' /metrics, and /healthz")
     stay = "wait for more learners when all have left, until Ctrl-C or `dd-lightning stop`"
     add("--stay", action="store_true", help=stay)
-    add("--cut", metavar="ID", help="with --resume: restore the whole run from this cut instead")
+    add(
+        "--cut",
+        metavar="ID",
+        help="with --resume: restore the run from this distributed checkpoint",
+    )
     add(
         "--logger",
         action="append",

@@ -72,7 +72,11 @@ def test_a_run_outlives_a_full_disk(tmp_path, disk) -> None:
             thread.start()
         until(lambda: any((disk / "syncer").glob("step-1-[1-9]*.ckpt")))
         filler = fill(disk)
-        until(lambda: "no checkpoint: " in log.read_text() and "the tape cannot" in log.read_text())
+        until(
+            lambda: (
+                "no checkpoint: " in log.read_text() and "the event log cannot" in log.read_text()
+            )
+        )
         assert syncer.process.is_alive()
         filler.unlink()
         for thread in threads:

@@ -154,7 +154,7 @@ def test_a_cut_is_refused_in_words(syncer):
         cuts = learner.session.syncers[0].cuts
         cuts.heard(TakeCut(generation=1, cut="c1"))
         train(learner, model, optimizer)
-    assert "cuts need Lightning's Trainer" in cuts._taken.error
+    assert "distributed ones need Lightning's Trainer" in cuts._taken.error
 
 
 def test_a_checkpoint_may_be_loaded_after_entering_and_brings_back_the_random_states(syncer):

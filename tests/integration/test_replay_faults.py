@@ -320,7 +320,7 @@ def test_a_tape_whose_restart_went_back_to_no_state_of_the_run_is_refused(
         return event
 
     assert main(["replay", str(doctored(restarted, tmp_path, change))]) == 2
-    assert "at which the tape's merges never were" in capsys.readouterr().err
+    assert "at which the event log's merges never were" in capsys.readouterr().err
 
 
 def test_what_is_not_replayed_is_refused_by_name(capsys, restarted, tmp_path):
@@ -346,7 +346,7 @@ def test_what_is_not_replayed_is_refused_by_name(capsys, restarted, tmp_path):
 
     for number, (change, text) in enumerate(
         [(poisoned, "overwrote parameters of learner 1"), (grouped, "a group of 2 ranks"),
-         (cut, "from the cut cut-7"), (baseline, "algorithm=data_parallel")]
+         (cut, "from distributed checkpoint cut-7"), (baseline, "algorithm=data_parallel")]
     ):  # fmt: skip
         to = tmp_path / str(number)
         to.mkdir()

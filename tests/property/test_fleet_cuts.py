@@ -30,7 +30,7 @@ def cut_at(fleet: Fleet, time: float, said: Counter[str]) -> None:
             said["asked"] += 1
         except ValueError as error:
             said["refused"] += 1
-            assert "no cut can be taken now" in str(error)
+            assert "no distributed checkpoint can be taken now" in str(error)
         fleet.at(now + 7.0, ask)
 
     fleet.at(time, ask)

@@ -50,8 +50,11 @@ def test_every_help_has_an_example_whose_flags_it_explains(name, capsys, monkeyp
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["replay", "none.jsonl"], "tape is 'none.jsonl'; allowed: a tape.jsonl, or a run folder."),
-        (["replay"], "dd-lightning replay: the following arguments are required: tape; see "),
+        (
+            ["replay", "none.jsonl"],
+            "the event log is 'none.jsonl'; allowed: a tape.jsonl, or a run folder.",
+        ),
+        (["replay"], "dd-lightning replay: the following arguments are required: EVENT_LOG; see "),
         (["replay", "t", "--quorum", "x"], "dd-lightning replay: argument --quorum: invalid int"),
         (["report"], "dd-lightning report: the following arguments are required: folder; see "),
         (["status", "--what"], "dd-lightning status: "),
@@ -68,13 +71,13 @@ def test_wrong_arguments_are_one_line_and_exit_code_2(arguments, said, capsys):
 
 
 FOREIGN = [
-    ("", "the tape has no `run` row"),
-    ('{"event":"run"', "the tape has no `run` row"),  # torn in its first line
-    ('{"event":"merge"}\n', "line 1 is no event of a tape: it lacks event or t_s"),
-    ("[1,2]\n", "line 1 is no event of a tape"),
+    ("", "the event log has no `run` row"),
+    ('{"event":"run"', "the event log has no `run` row"),  # torn in its first line
+    ('{"event":"merge"}\n', "line 1 is no row of an event log: it lacks event or t_s"),
+    ("[1,2]\n", "line 1 is no row of an event log"),
     ("\x00\n", "line 1 is not JSON"),
-    ('{"event":"merge","t_s":0}\n', "the tape has a row that lacks 'epoch'"),
-    ('{"event":"join","t_s":0}\n', "the tape has a row that lacks 'incarnation'"),
+    ('{"event":"merge","t_s":0}\n', "the event log has a row that lacks 'epoch'"),
+    ('{"event":"join","t_s":0}\n', "the event log has a row that lacks 'incarnation'"),
     (
         '{"event":"run","t_s":0,"config":{"task":{}}}\n{"event":"layout","t_s":0}\n',
         "mode is missing",

@@ -335,7 +335,7 @@ def test_warnings_are_counted_and_cut() -> None:
     series = Series()
     series.warnings.update({f"w{index}": 1 + index for index in range(60)})
     page = render_run(summarize([]), series)
-    assert "w1 (2 times)" in page and "10 more are on the tape" in page
+    assert "w1 (2 times)" in page and "10 more are in the event log" in page
 
 
 def test_the_page_shows_training_loss_agreement_and_data_with_names_as_text(tmp_path: Path) -> None:

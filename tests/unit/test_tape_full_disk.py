@@ -39,7 +39,7 @@ def test_rows_wait_in_order_and_a_half_row_is_completed(tape, disk) -> None:
         tape.write("warning", number, text=f"{number} {TEXT}")
     assert tape.path.stat().st_size == 200 and tape.num_waiting == 4
     assert texts(tape) == [f"0 {TEXT}"]  # a reader meanwhile sees whole rows only
-    with pytest.raises(OSError, match="rows of the tape wait"):
+    with pytest.raises(OSError, match="rows of the event log wait"):
         tape.sync()
     disk(None)
     assert tape.flush()

@@ -1,8 +1,8 @@
 """Compute a run again from its event log, and check that every merge is the same, bit for bit.
 
-Contributors and the steps of snapshots and applies are the tape's; every gradient, counter, weight
+Contributors and the steps of snapshots and applies are the log's; every gradient, counter, weight
 and merge is computed anew and compared, up to the first difference. Exit code: 0 equal, 1 not, 2
-the tape cannot be replayed, as one of an earlier version whose arithmetic has changed.
+the log cannot be replayed, as one of an earlier version whose arithmetic has changed.
 
 With --merge, --outer, --quorum or --set it also answers "what if": the
 same arrivals at the same steps under another merge rule, outer optimizer or quorum, reported
@@ -37,8 +37,8 @@ from dd_lightning.yaml_files import read_stored
 
 TAPE = "tape.jsonl"
 EARLIER = (
-    "this tape is of an earlier version, dd-lightning {0}, whose arithmetic this one does not "
-    "repeat bit for bit; replay it with the commit of {0} that wrote it."
+    "this event log is of an earlier version, dd-lightning {0}, whose arithmetic this one does "
+    "not repeat bit for bit; replay it with the commit of {0} that wrote it."
 )
 
 
@@ -48,11 +48,11 @@ def main(argv: list[str] | None = None) -> int:
     tape = arguments.tape / TAPE if arguments.tape.is_dir() else arguments.tape
     if not tape.is_file():
         raise SettingError(
-            f"tape is {str(arguments.tape)!r}; allowed: a tape.jsonl, or a run folder."
+            f"the event log is {str(arguments.tape)!r}; allowed: a tape.jsonl, or a run folder."
         )
     if parts_in(tape.parent) > 1:
         raise SettingError(
-            f"{tape} covers one part of the model; allowed: the tape of a run with one syncer."
+            f"{tape} covers one part of the model; allowed: the event log of a run with one syncer."
         )
     sets = [read_set(text) for text in arguments.set]
     sets += [(MERGE, arguments.merge)] if arguments.merge else []
@@ -95,8 +95,8 @@ def _replay(tape: Path, sets: list[tuple[str, Any]]) -> dict[str, Any]:
         settings = check_settings(_with_folders(script.config, tape.parent / "config.yaml"))
     except KeyError as error:
         raise SettingError(
-            f"the tape's configuration has no {error}: it is of another version; replay it with "
-            "the dd_lightning that wrote it."
+            f"the event log's configuration has no {error}: it is of another version; replay it "
+            "with the dd_lightning that wrote it."
         ) from error
     other = what_if_settings(settings, sets) if sets else None
     # sums depend on the number of threads: as many as the learners had
@@ -159,11 +159,13 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog="Kept in a what-if: when each contribution arrived, at which step each snapshot was "
         "taken and\neach version applied. Another quorum takes those that had arrived when the "
-        "N-th did, plus the\ngrace that the round spent; re-anchors and last rounds stay as they "
-        "were. Not replayed, and\nrefused by name: groups of ranks, runs resumed from a "
-        "cut, learners that diverged.",
+        "N-th did, plus the\ngrace that the round spent; recovery merges and last rounds stay as "
+        "they were. Not replayed,\nand refused by name: groups of ranks, runs resumed from a "
+        "distributed checkpoint, diverged learners.",
     )
-    parser.add_argument("tape", type=Path, help="a tape.jsonl, or the run folder that has it")
+    parser.add_argument(
+        "tape", metavar="EVENT_LOG", type=Path, help="a tape.jsonl, or the run folder that has it"
+    )
     parser.add_argument("--json", action="store_true", help="one line of JSON, with every round")
     parser.add_argument("--merge", metavar="RULE", help=f"what if: {' | '.join(MERGE_RULES)}")
     parser.add_argument(

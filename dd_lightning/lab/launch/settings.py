@@ -142,10 +142,10 @@ class Launcher(Struct, frozen=True, kw_only=True):
                 "cluster's engine; allowed: with launcher=slurm or launcher=ray."
             )
         if not self.is_local and self.resume not in (None, LAST):
-            fix = "To go back to a cut, start the run's processes yourself (docs/operating.md)."
+            fix = "For a distributed checkpoint, start the processes yourself (docs/operating.md)."
             raise refuse("launcher.resume", self.resume, "null or last on a cluster", fix)
         if self.resume is not None and not self.resume.isidentifier():
-            allowed = "null, last, or the id of a cut, as c1 (`dd-lightning checkpoint` says it)"
+            allowed = "null, last, or an id that `dd-lightning checkpoint` has printed, as c1"
             raise refuse("launcher.resume", self.resume, allowed)
 
 

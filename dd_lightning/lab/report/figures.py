@@ -69,7 +69,7 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
         time_axis(axes)
     axes.set_ylabel("validation loss")
     if not points:
-        draw_empty(axes, "no evaluation on the tape")
+        draw_empty(axes, "no evaluation in the event log")
         return figure
     xs, ys = zip(*points, strict=True)
     drawn = sorted(points if against_tokens else [*points, *_breaks(series)], key=itemgetter(0))
@@ -112,7 +112,7 @@ def draw_train_loss(series: Series) -> Figure:
     time_axis(axes)
     axes.set_ylabel("training loss (mean of 20 steps)")
     if not series.train_losses:
-        draw_empty(axes, "no training loss on the tape")
+        draw_empty(axes, "no training loss in the event log")
         return figure
     lanes, lines = series.lanes(), []
     names = [name for name in lanes if name in series.train_losses] or list(series.train_losses)
@@ -204,7 +204,7 @@ def draw_bytes(series: Series) -> Figure:
     axes.set_ylabel("bytes per second")
     axes.yaxis.set_major_formatter(engineering("B/s"))
     if not series.transfers:
-        draw_empty(axes, "no bytes on the tape")
+        draw_empty(axes, "no bytes in the event log")
         return figure
     edges, up, down = series.byte_rates()
     axes.stairs(up, edges, color=style.BLUE, linewidth=2.5, label="all learners, up")
@@ -223,7 +223,7 @@ def draw_contributors(series: Series, num_learners: int) -> Figure:
     time_axis(axes)
     axes.set_ylabel("contributors of a merge")
     if not series.contributors:
-        draw_empty(axes, "no merge on the tape")
+        draw_empty(axes, "no merge in the event log")
         return figure
     times, counts = zip(*series.contributors, strict=True)
     thin = series.contributors.stride
@@ -385,7 +385,7 @@ def draw_tokens(tokens: Tokens, summary: Mapping[str, Any]) -> Figure:
     figure, (axes,) = new_figure(height=_rows_height(len(learners)) + 1.5)
     axes.set_xlabel("% of tokens processed")
     if not learners:
-        draw_empty(axes, "no tokens on the tape")
+        draw_empty(axes, "no tokens in the event log")
         return figure
     parts = [token_parts(name, one, tokens) for name, one in learners.items()]
     places, bottoms = range(len(learners)), [0.0] * len(learners)

@@ -391,7 +391,7 @@ def _list(title: str, texts: Sequence[str], most: int, not_kept: int = 0) -> dic
     if not texts:
         return {}
     left = len(texts) + not_kept - most
-    note = f"{left} more are on the tape." if left > 0 else ""
+    note = f"{left} more are in the event log." if left > 0 else ""
     return {"title": title, "texts": texts[:most], "note": note}
 
 

@@ -167,7 +167,7 @@ class ReplayComm(Comm):
     def begin_step(self) -> None:
         """A step begins. Raises Differs where something was to be applied before it."""
         if self._applies and self._applies[0].step <= self._life.step:
-            raise self._misapplied(self._applies[0], "on the tape, but it is not merged by then")
+            raise self._misapplied(self._applies[0], "in the event log, but is not merged by then")
         self._coming, self._idle = self._life.step + 1, 0
 
     def _take(self, contribution: Contribution) -> None:
@@ -244,7 +244,9 @@ class ReplayComm(Comm):
                 return None
             self._reloading = list(self._reloads[step])
             done = len(self._script.reloads) - len(self._reloads)
-            return self._deliver(Verdict(0, 0, 0, 0, "as on the tape", reload=True, reloads=done))
+            return self._deliver(
+                Verdict(0, 0, 0, 0, "as in the event log", reload=True, reloads=done)
+            )
         if self._reloading and (found := self._syncer.fragment(self._script, self._reloading[-1])):
             self._reloading.pop()
             return self._deliver(*found)
@@ -285,7 +287,7 @@ class ReplayComm(Comm):
         source = self._life.inner_state
         if source is None:
             self._awaits_state = False
-            return self._deliver(StateOver(generation=0, transfer=0, reason="as on the tape"))
+            return self._deliver(StateOver(generation=0, transfer=0, reason="as in the event log"))
         chunk, data = source.take()
         self._awaits_state = not source.over
         return self._deliver(chunk, data)
@@ -309,7 +311,7 @@ class ReplayComm(Comm):
         finish_at = self._script.told_to_finish_at
         if finish_at is not None and finish_at <= self._coming and not self._told_to_finish:
             self._told_to_finish = True
-            return self._deliver(FinishNow(generation=0, reason="as on the tape"))
+            return self._deliver(FinishNow(generation=0, reason="as in the event log"))
         if self._finishing and not self._asked and not self._released:
             self._released = True
             return self._deliver(Released(generation=0))
@@ -498,7 +500,7 @@ class Replay:
 
     def _merge(self, step: MergeStep) -> None:
         for learner in step.missing:
-            what = "a contributor without a contribution on the tape"
+            what = "a contributor without a contribution in the event log"
             raise Differs(what, step.key, step.fragment, learner)
         taken = []
         for taped in step.contributions:
@@ -596,7 +598,7 @@ class Replay:
                 return life.checkpoint_file(row["state_step"])
         raise CannotReplay(
             f"learner {script.learner} went on from a checkpoint of step {row['state_step']}, "
-            "which no earlier life on the tape has saved"
+            "which no earlier life in the event log has saved"
         )
 
     def _inner_state(self, script: LifeScript) -> StateSource:

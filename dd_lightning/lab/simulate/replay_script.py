@@ -137,8 +137,8 @@ class Script:
             self._read(list(events))
         except KeyError as error:  # of a row, or of a learner or life that no row introduced
             raise CannotReplay(
-                f"the tape has a row that lacks {error}, or names what no earlier row introduced: "
-                "it is not as this version writes it"
+                f"the event log has a row that lacks {error}, or names what no earlier row "
+                "introduced: it is not as this version writes it"
             ) from error
 
     def lives_before(self, life: LifeScript) -> list[LifeScript]:
@@ -161,9 +161,9 @@ class Script:
             if handler := getattr(self, f"_on_{event['event']}", None):
                 handler(event)
         if not self.config:
-            raise CannotReplay("the tape has no `run` row with the run's configuration")
+            raise CannotReplay("the event log has no `run` row with the run's configuration")
         if not self.layout:
-            raise CannotReplay("the tape has no layout: no learner had joined")
+            raise CannotReplay("the event log has no layout: no learner had joined")
         for life in self.lives.values():
             life.applies.sort(key=lambda apply: (apply.step, apply.version))
             self._mark_save(life)
@@ -175,13 +175,13 @@ class Script:
         self.config["algorithm"] = IF_NOT_STORED | config.get("algorithm", {})
         if "task" not in config:
             raise CannotReplay(
-                "the tape is of a syncer that was started alone: it does not know the learners' "
-                "model and data. Replay runs of `dd-lightning launch`."
+                "the event log is of a syncer that was started alone: it does not know the "
+                "learners' model and data. Replay runs of `dd-lightning launch`."
             )
         if config.get("algorithm", {}).get("preset") == "data_parallel":
             raise CannotReplay(
                 "the run is of algorithm=data_parallel, the simulated baseline, which has no "
-                "contributions to replay: run it again, the same seed gives the same tape"
+                "contributions to replay: run it again, the same seed gives the same event log"
             )
 
     def _on_layout(self, event: Event) -> None:
@@ -190,7 +190,7 @@ class Script:
     def _on_syncer_start(self, event: Event) -> None:
         if event["restored_from"]:
             raise CannotReplay(
-                f"the run was resumed from the cut {event['restored_from']}; only "
+                f"the run was resumed from distributed checkpoint {event['restored_from']}; only "
                 "restarts from ordinary checkpoints are replayed in this version"
             )
         merges = tuple(number for _, number in event["versions"])
@@ -207,8 +207,8 @@ class Script:
             return
         if "step" not in event:
             raise CannotReplay(
-                f"the chaos plan overwrote parameters of learner {event['target']} (poison), and a "
-                "tape from before 0.3.0 does not say at which step"
+                f"the chaos plan overwrote parameters of learner {event['target']} (poison), and "
+                "an event log from before 0.3.0 does not say at which step"
             )
         own = [one for one in self.lives.values() if one.learner == event["target"]]
         [one for one in own if one.joins[0].row["t_s"] <= event["fired"]][-1].poisons.append(event)
@@ -229,8 +229,8 @@ class Script:
             )
         if event["former"]:
             raise CannotReplay(
-                f"learner {learner} was restored from its part of a cut; only restarts from "
-                "ordinary checkpoints are replayed in this version"
+                f"learner {learner} was restored from its part of a distributed checkpoint; only "
+                "restarts from ordinary checkpoints are replayed in this version"
             )
         life = self.lives.setdefault(name, LifeScript(learner, name))
         life.joins.append(TapedJoin(self._epoch, event["step"], event))
@@ -245,8 +245,8 @@ class Script:
             return
         if donor is None:
             raise CannotReplay(
-                f"learner {life.learner} took its inner optimizer state from a peer, but the tape "
-                "does not say from which"
+                f"learner {life.learner} took its inner optimizer state from a peer, but the "
+                "event log does not say from which"
             )
         life.donor = donor.incarnation
         donor.donates.add(event["state_step"])
@@ -263,7 +263,7 @@ class Script:
             if key in self._by_generation:
                 return self._by_generation[key]
         raise CannotReplay(
-            f"learner {event['learner']}, generation {event['generation']}: no join on the tape"
+            f"learner {event['learner']}, generation {event['generation']}: no join is logged"
         )
 
     def _on_apply(self, event: Event) -> None:
@@ -316,7 +316,7 @@ class Script:
         if event["verdict"] == "non-finite" and not self._has_reloads:
             raise CannotReplay(
                 f"learner {event['learner']} diverged (a contribution was not finite) and may "
-                "have been told to reload the global weights, which a tape before 0.3.0 lacks"
+                "have been told to reload the global weights, which an event log before 0.3.0 lacks"
             )
         if event["verdict"] not in ("accepted", "late"):
             return

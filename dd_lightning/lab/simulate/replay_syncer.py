@@ -223,7 +223,7 @@ class ReplaySyncer:
         if restart.merges not in self._kept:
             raise CannotReplay(
                 f"epoch {restart.epoch} went on from a checkpoint with merges {restart.merges}, "
-                "at which the tape's merges never were"
+                "at which the event log's merges never were"
             )
         values, optimizer, merged = self._kept[restart.merges]
         self._epoch = restart.epoch
@@ -249,7 +249,7 @@ class ReplaySyncer:
         layout = build_layout(tensors, self.config.algorithm)
         if layout.fingerprint != self._fingerprint:
             raise CannotReplay(
-                f"the model has layout {layout.fingerprint}, the tape's run had "
+                f"the model has layout {layout.fingerprint}, the event log's run had "
                 f"{self._fingerprint}: another version of the task or of its data"
             )
         self._layout = layout

@@ -50,7 +50,7 @@ def read_set(text: str) -> tuple[str, Any]:
         raise SettingError(f"--set is {text!r}; allowed: KEY=VALUE, KEY one of {ALLOWED}.")
     if key not in (MERGE, WEIGHTS, QUORUM) and not key.startswith(f"{OUTER}."):
         raise SettingError(
-            f"--set is {text!r}; allowed keys: {ALLOWED}. Learners do what they did on the tape, "
+            f"--set is {text!r}; allowed keys: {ALLOWED}. Learners do what they did in the run, "
             "so only what the syncer makes of their contributions can be changed."
         )
     return key, parse_yaml(value, key)
@@ -234,7 +234,7 @@ def run_what_if(
     played = WhatIf(script, other, folder / "what_if", quorum)
     outcome = played.play()
     if outcome.first_difference is not None:
-        raise CannotReplay(f"this what-if leaves the tape: {outcome.first_difference['what']}")
+        raise CannotReplay(f"this what-if leaves the event log: {outcome.first_difference['what']}")
     evaluator = Evaluator(settings.values, folder)
     losses = {
         side: evaluator.evaluate_theta(one.theta, side, initial=False, final=True)["loss"]
