@@ -52,7 +52,7 @@ def build_once(
             partial.rename(folder)
         finally:
             shutil.rmtree(partial, ignore_errors=True)  # nothing left there after the rename
-        log.info("prepared %s in %.1f s", folder, time.monotonic() - started)
+        log.debug("prepared %s in %.1f s", folder, time.monotonic() - started)
     return folder
 
 

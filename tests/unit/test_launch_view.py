@@ -95,6 +95,16 @@ def test_what_holds_for_sixteen_learners_is_said_once(tmp_path, capsys):
     assert others.startswith("likewise 1, ") and "and 11 more" in others and len(others) <= 100
 
 
+@pytest.mark.parametrize("width", [80, 200])
+def test_a_terminal_folds_a_long_warning_once(tmp_path, width):
+    out = io.StringIO()
+    with TableView(tmp_path, Console(file=out, width=width)):
+        write(tmp_path, STATUS | {"warnings": ["dd-lightning " * 20]})
+    lines = [line for line in out.getvalue().splitlines() if "dd-" in line]
+    assert max(map(len, lines)) <= min(width, 100) and "".join(lines).count("dd-lightning") == 20
+    assert all(line.startswith("  dd-") for line in lines[1:])
+
+
 def test_nothing_is_shown_before_there_is_a_status(tmp_path, capsys):
     with open_view(tmp_path) as view:  # pytest's stdout is no terminal
         view.refresh()

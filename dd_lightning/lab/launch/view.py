@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
-from textwrap import shorten
+from textwrap import fill, shorten
 from typing import Any, NamedTuple, Self
 
 import msgspec
@@ -132,6 +132,11 @@ def last_line(folder: Path, status: str, planned: Sequence[str] = ()) -> str:
     if absent and "forgotten" not in summary:  # the names of those are not kept
         line += f"; never came: {', '.join(absent)}"
     return line
+
+
+def folded(text: str, width: int) -> str:
+    """Break a message into lines, but never inside a path or a setting."""
+    return fill(text, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
 
 
 class StatusFile:
@@ -285,7 +290,11 @@ class View:
             return
         self._end_wave(kind)
         self._waves[kind] = _Wave(prefix + text, [name], time.monotonic() + WAVE_S)
-        self.say(prefix + text)
+        self.say(self._folded(prefix + text))
+
+    def _folded(self, text: str) -> str:
+        """In a log a warning stays one line, so that grep finds all of it."""
+        return text if text.startswith(WARNING) else folded(text, LINE_WIDTH)
 
     def _end_wave(self, kind: str) -> None:
         if (wave := self._waves.pop(kind, None)) and wave.names[1:]:
@@ -321,6 +330,9 @@ class TableView(View):
     def say(self, text: str) -> None:
         with contextlib.suppress(OSError):
             self._live.console.print(text, markup=False, highlight=False)
+
+    def _folded(self, text: str) -> str:
+        return folded(text, min(LINE_WIDTH, self._live.console.width))
 
     def _show(self, status: dict[str, Any]) -> None:
         is_short = not SHOWS_DETAILS.get()  # its warnings stand above it already
