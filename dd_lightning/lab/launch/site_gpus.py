@@ -40,6 +40,6 @@ def read_gpus(text: str, memory_gb: float | None = None) -> Gpus:
     kind = found[1].upper()
     tflops, usual_gb = KINDS.get(kind, (None, None))
     if (memory_gb := memory_gb or usual_gb) is None:
-        fix = "For another kind, give the site's gpu_memory_gb too."
+        fix = "For another kind, give the site's gpu_memory_gb too, and its step_s for `estimate`."
         raise refuse("gpus", text, f"the kinds {' | '.join(KINDS)}", fix)
     return Gpus(kind, int(found[2]), memory_gb, tflops)
