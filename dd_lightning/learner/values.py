@@ -59,12 +59,11 @@ from dd_lightning.learner.transfers import (
     copy_into,
     in_pieces,
 )
-from dd_lightning.protocol import TensorInfo, Why, checksum, some_names
+from dd_lightning.protocol import TensorInfo, Why, some_names
 from dd_lightning.transport import as_real
 
 log = logging.getLogger(__name__)
 
-SAMPLE = 16  # elements of a frozen parameter that are compared
 _FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 _NOW = "+"  # before a name: the module's tensor as it is now, whatever the layout says of it
 _QUEUE_NAME = re.compile(r"queue[^.]*$|[._]bank$|^bank$")
@@ -183,18 +182,6 @@ class ModelValues:
                 module_name = first if first in self._tensors else ""
                 infos.append(TensorInfo(name, tuple(buffer.shape), "buffer", module_name))
         return infos
-
-    def frozen_digests(self) -> tuple[str, str]:
-        """Of the names of frozen parameters, and of the first values of each."""
-        frozen = {
-            name: tensor.detach().reshape(-1)[:SAMPLE].to("cpu", torch.bfloat16)
-            for name, tensor in sorted(self._tensors.items())
-            if not tensor.requires_grad and not is_sharded(tensor)
-        }
-        if not frozen:
-            return "", ""
-        values = torch.cat([*frozen.values()]).view(torch.int16).numpy()
-        return checksum(" ".join(frozen).encode()), checksum(values.tobytes())
 
     @property
     def unfrozen(self) -> list[str]:

@@ -50,7 +50,6 @@ def learner_role(learner: str) -> str:
 
 FINISHED_CODE = ExitCode.FINISHED
 KILLED_CODE = -signal.SIGKILL
-WRONG_SETTING_CODE = ExitCode.WRONG_SETTING
 LEFT_CODE = ExitCode.INTERRUPTED
 LEFT_CODES = (LEFT_CODE, -signal.SIGTERM, -signal.SIGINT)  # the signals: before it had begun
 MOVED_CODE = ExitCode.MOVED

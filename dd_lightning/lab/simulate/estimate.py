@@ -29,7 +29,6 @@ from dd_lightning.lab.simulate.estimate_links import (
 from dd_lightning.lab.simulate.stand_in import element_bytes
 from dd_lightning.learner.machine import (
     DEFAULT_GPU_MEMORY_BYTES,
-    DEVICE_S,
     MOST_CODEC_THREADS,
     NCCL_BYTES,
     boundary_s,
@@ -60,7 +59,6 @@ IN_TIME_SHARE = 1 / 6  # of H: a latency that rounds wait for, and that loses li
 ENCODE_S, DECODE_S = 0.25, 0.25
 TOP_K_S = 6.0  # to encode by the codec topk
 PINNING_S = 0.12  # to copy a download into pinned memory
-COPY_BYTES_S = {device: 1e9 / seconds for device, seconds in DEVICE_S.items()}
 DEFAULT_MEMORY_BYTES = 64e9
 
 
@@ -161,7 +159,7 @@ def estimate_run(
         steps: of each learner, so that the run's first download and last rounds count. None: a run
             without end.
         memory: of the syncer's machine.
-        device: where learners train, a key of `COPY_BYTES_S`.
+        device: where learners train, "cpu" or "gpu".
         syncers: that share the model.
         tensors: of the model, where they are known.
         measure: times the merge of one fragment, in place of our constants.

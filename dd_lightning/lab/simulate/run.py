@@ -170,8 +170,6 @@ class VirtualHost:
         """Whether somebody is still to join or leave."""
         return bool(self._moves)
 
-    syncer_waits_in_vain = False
-
     def evaluate(self) -> None:
         """Evaluate the last checkpoint."""
         self._evaluate(final=True)
