@@ -19,14 +19,15 @@ from pathlib import Path
 from typing import Self
 
 import psutil
-import pytest
+
+from tests.apt_packages import unpack_packages
 
 PACKAGES = (
     *("libhwloc15", "liblua5.1-0", "libmunge2", "munge"),
     *("slurm-client", "slurm-wlm-basic-plugins", "slurmctld", "slurmd"),
 )
 CACHE = Path.home() / ".cache" / "dd-lightning" / "slurm"
-START_S, END_S, APT_S = 60.0, 10.0, 300.0
+START_S, END_S = 60.0, 10.0
 CONFIG = """\
 ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
@@ -70,21 +71,14 @@ def unpack() -> Path:
     """The root of Slurm's files; fetched by apt where they are not there yet."""
     if (CACHE / "usr").exists():
         return CACHE
-    if shutil.which("apt-get") is None:
-        pytest.skip("Slurm's packages are fetched by apt-get")
     CACHE.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CACHE.parent) as scratch:
-        fetch = ["apt-get", "download", "-q", *PACKAGES]
-        if subprocess.run(fetch, cwd=scratch, capture_output=True, timeout=APT_S).returncode:
-            subprocess.run(["apt-get", "update", "-q"], check=True, timeout=APT_S)
-            subprocess.run(fetch, cwd=scratch, check=True, timeout=APT_S)
         root = Path(scratch) / "root"
-        for package in Path(scratch).glob("*.deb"):
-            subprocess.run(["dpkg", "-x", package, root], check=True, timeout=APT_S)
-        for name in ("slurmctld", "slurmd", "slurmstepd"):
-            link = root / "usr" / "sbin" / name
+        unpack_packages(PACKAGES, root)
+        for program in list(root.glob("usr/sbin/*-wlm")):  # where installing would make the link
+            link = program.with_name(program.name.removesuffix("-wlm"))
             link.unlink(missing_ok=True)
-            link.symlink_to(f"{name}-wlm")
+            link.symlink_to(program.name)
         root.rename(CACHE)
     return CACHE
 

@@ -19,6 +19,7 @@ import yaml
 
 from dd_lightning.cli import main
 from dd_lightning.records import Account, read_account, read_tape
+from tests.apt_packages import unpack_packages
 from tests.netns.namespaces import ip, unavailable
 from tests.pages import EXAMPLES
 from tests.sites import BIN, commands, status_of
@@ -57,12 +58,7 @@ def debian(tmp_path_factory):
     if reason := unavailable():
         pytest.skip(reason)
     root = tmp_path_factory.mktemp("debian")
-    fetch = ["apt-get", "download", "-q", *PACKAGES]
-    if subprocess.run(fetch, cwd=root, capture_output=True, timeout=300).returncode:
-        subprocess.run(["apt-get", "update", "-q"], check=True, timeout=300)
-        subprocess.run(fetch, cwd=root, check=True, timeout=300)
-    for package in root.glob("*.deb"):
-        subprocess.run(["dpkg", "-x", package, root], check=True)
+    unpack_packages(PACKAGES, root)
     return root
 
 
