@@ -1,5 +1,6 @@
 """What each release offered is still there: names, their parameters, flags, Hydra's keys."""
 
+import contextvars
 import copy
 import dataclasses
 import importlib
@@ -13,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from dd_lightning.cli import main
 from dd_lightning.records.tape import FIELDS
 from tests.compatibility import surface
 from tests.pages import DOCS
@@ -79,6 +81,12 @@ def test_flags_are_accepted(release):
         for flag in set(flags.split()) - set(surface.flags(command))
     }
     assert lost == set()
+
+
+def test_launch_accepts_its_own_flag_beside_hydras(monkeypatch, capsys):
+    monkeypatch.setattr("sys.argv", [])
+    assert contextvars.copy_context().run(main, ["launch", "--details", "--cfg", "job"]) == 0
+    assert "learners:" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -304,6 +304,17 @@ def assert_keeps_its_fields(then, now):
     assert now["merges"] > then["merges"] and now["tokens_merged"] > then["tokens_merged"]
 
 
+def newest_fields(run, combine):
+    """The fields of the status, and the combined ones of each kind of row since the last start."""
+    rows = list(read_tape(run / "tape.jsonl"))
+    rows = rows[rows.index(events(run, "syncer_start")[-1]) :]
+    found = {("status", key) for key in json.loads((run / "syncer/status.json").read_text())}
+    for kind in ("syncer_start", "join", "contribution", "merge", "apply", "checkpoint"):
+        keys = combine(*(set(row) for row in rows if row["event"] == kind))
+        found |= {(kind, key) for key in keys}
+    return found
+
+
 @since_0_4
 def test_a_run_with_a_thin_site_resumes(release, tmp_path):
     def merges_of_the_thin_site():
@@ -328,6 +339,7 @@ def test_a_run_with_a_thin_site_resumes(release, tmp_path):
 @pytest.mark.parametrize("from_cut", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_two_syncers_resume(release, start, from_cut):
     then = {part: state_of(part) for part in Path("shards").glob("shard-*")}
+    fields = {part: newest_fields(part, set.intersection) for part in then}
     resume = [*release["commands"]["shards"], "--resume", *["--cut", "c1"] * from_cut]
     processes = [start("dd_lightning.cli", *resume, "--shard", one) for one in ("0/2", "1/2")]
     listening = [syncer.stdout.readline() for syncer in processes]
@@ -342,6 +354,7 @@ def test_two_syncers_resume(release, start, from_cut):
     for part, state in then.items():
         assert_went_on(part, {"c", "d"})
         assert_keeps_its_fields(state, state_of(part))
+        assert fields[part] - newest_fields(part, set.union) == set()
 
 
 @since_0_4
