@@ -59,6 +59,8 @@ class Attachment(DecodingLife):
 
     def deliver(self, message, payload, now):
         super().deliver(message, payload, now)
+        if isinstance(message, msg.Released):
+            self.machine.lost_steps = max(self.machine.lost_steps, message.lost_steps)
         if isinstance(message, msg.Welcome):
             self.rollbacks = message.rollbacks
             if self.machine.slot is None:
@@ -75,7 +77,7 @@ class Machine:
         self.churn, self.name, self.spec, self.parts = churn, name, spec, []
         self.slot, self.batch, self.rollbacks = None, 0, None
         self.is_training = self.is_reloading = False
-        self.wakes_s = 0.0
+        self.wakes_s, self.lost_steps = 0.0, 0
         self.fall = 0.0  # the most steps that an apply has taken from its weights
 
     @property

@@ -48,7 +48,7 @@ from dd_lightning.protocol import (
     restore_cut,
 )
 from dd_lightning.protocol.last_download import DownloadingLink, take_exact
-from dd_lightning.protocol.messages import RUN_STOPPED, Clock, ClockTaken, Version
+from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST, Clock, ClockTaken, Version
 from dd_lightning.protocol.progress import Follower
 from dd_lightning.transport import encode_values
 
@@ -196,6 +196,8 @@ class Attachment:
                 self.lacking = self.lacking or dict(enumerate(message.lacks))
             if message.stopped:
                 log.warning("%s (%s)", RUN_STOPPED, self.finish_reason or "no reason is known")
+            if message.lost_steps:
+                log.warning("%s: about %d steps came too late", WORK_LOST, message.lost_steps)
             reach("learner.released")
         else:
             return False
@@ -311,7 +313,7 @@ class Attachment:
         """After the last step: nothing more is read from the module. The syncer books the loss."""
         self._has_given_up = True
         for state in self.core.fragments:
-            state.steps = state.tokens = 0
+            state.steps, state.tokens, state.last_merged = 0, 0, None
 
     @property
     def knows_theta(self) -> bool:

@@ -60,7 +60,11 @@ def save_unsent(file: Path, syncers: Mapping[Attachment, Welcome], reason: str) 
             "start_step": one.start_step,
             "guard": (one.core.reloads, one.core.rate_factor),
             "buffers": sorted(one.values.buffers),
-            "values": [dict(one.values.read(index)) for index in range(one.core.num_fragments)],
+            "merged": [state.last_merged for state in one.core.fragments],
+            "values": [
+                {**one.values.read(index), **one.core.unwritten(index)}
+                for index in range(one.core.num_fragments)
+            ],
         }
         for one, welcome in syncers.items()
     ]
@@ -128,6 +132,8 @@ def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Att
     assert delivery is not None and isinstance(delivery.message, Welcome)
     syncer.welcomed(delivery.message, delivery.payload)
     syncer.core.reloads, syncer.core.rate_factor = part["guard"]
+    for state, key in zip(syncer.core.fragments, part["merged"], strict=True):
+        state.last_merged = key
     syncer.core.finish()
     comm.start()
     return syncer

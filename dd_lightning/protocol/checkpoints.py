@@ -120,7 +120,8 @@ class Checkpoints:
         if common is not None:
             self._due_s = self._due_s or now + self.every_s
             common_step = common.passed(self.every_s, now)
-            is_due = common_step is not None or now >= self._due_s + (OVERDUE - 1) * self.every_s
+            overdue_s = self._due_s + (OVERDUE - 1) * common.interval_s(self.every_s)
+            is_due = common_step is not None or now >= overdue_s
             is_due = is_due and self._has_news and common.snapshot_at is None
         # During a recovery a checkpoint would mix two ages, and the learners hold what it lacks.
         if run.survivors.is_recovering or self.write.in_flight or self._is_snapshot_wanted:

@@ -74,9 +74,15 @@ class CommonSteps(SyncerPlugin):
         """`SavedStep.tolerance` of a checkpoint that is written between two common steps."""
         return max(self.run.config.algorithm.sync_every, int(ORDER_SPREAD_S * self._steps_per_s))
 
+    def interval_s(self, every_s: float) -> float:
+        """Return at least the time of two merges, since only a new merge is saved."""
+        steps = 2 * self.run.clock.value / max(1, self.run.merges)
+        return max(every_s, steps / (self._steps_per_s or math.inf))
+
     def stride(self, every_s: float) -> int:
-        """Return the power of two that is nearest to the run's steps in this time."""
-        return 1 << round(math.log2(min(max(1.0, every_s * self._steps_per_s), 2.0**62)))
+        """Return the power of two that is nearest to the run's steps in this interval."""
+        steps = self.interval_s(every_s) * self._steps_per_s
+        return 1 << round(math.log2(min(max(1.0, steps), 2.0**62)))
 
     def passed(self, every_s: float, now: float) -> int | None:
         """Return the common step that the run has passed since the last call, if it has."""

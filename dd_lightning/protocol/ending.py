@@ -25,6 +25,7 @@ from dd_lightning.protocol.messages import (
     BY_ITSELF,
     HELD,
     Contributed,
+    ContributionHeader,
     FinishNow,
     Nothing,
     Pull,
@@ -37,6 +38,8 @@ from dd_lightning.protocol.room import is_small
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
+
+USUAL_TURNS = 4  # a learner may lose the work of so many of its turns at a run's end
 
 
 class RunEnding:
@@ -165,11 +168,11 @@ class RunEnding:
         )
 
     @staticmethod
-    def came(member: Member, fragment: int, now: float) -> None:
+    def came(member: Member, header: ContributionHeader, now: float) -> None:
         """A contribution has come. For a finished learner `timeouts.flush` begins anew."""
-        final = member.finals.get(fragment)
+        final = member.finals.get(header.fragment)
         if final is not None and (member.has_waited or not final.has_come):
-            final.has_come, member.handed_in_s = True, now
+            final.has_come, member.handed_in_s = header.final, now
 
     @staticmethod
     def _offer_withheld(member: Member) -> None:
@@ -347,7 +350,20 @@ class RunEnding:
                 safe = member.has_final_weights = self._has_all_versions(member)
             if safe or flushed:
                 member.released = True
+                self._name_lost_work(member)
                 self.say_released(member)
+
+    def _name_lost_work(self, member: Member) -> None:
+        """Warn if some fragment lacks more of the learner's last steps than is usual."""
+        run, steps = self.run, max(map(member.unmerged_steps, member.finals), default=0)
+        turn = run.config.algorithm.sync_every / run.links.of(member).up.allowance.share
+        if steps > USUAL_TURNS * turn * run.links.stretch:
+            member.lost_steps = steps
+            run.warn_once(
+                f"lost work {member.learner}",
+                f"the last {steps} steps of learner {member.learner} are missing in some or all "
+                "fragments: they came too late, or not within timeouts.flush",
+            )
 
     def _can_get_final_weights(self, member: Member) -> bool:
         downloads = self.rounds.downloads
@@ -364,7 +380,8 @@ class RunEnding:
 
     def say_released(self, member: Member) -> None:
         """Tell the learner that it may go."""
-        released = Released(generation=member.generation, together=member.has_final_weights)
+        together, lost = member.has_final_weights, member.lost_steps
+        released = Released(generation=member.generation, together=together, lost_steps=lost)
         if member.finals and not (released.together or self._can_get_final_weights(member)):
             released = replace(released, lacks=tuple(self.run.versions))
         self.run.say(member.session, released)

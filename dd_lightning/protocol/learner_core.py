@@ -114,6 +114,7 @@ class FragmentState:
     times: int = 0  # that it was sent since we were admitted
     lost: int = -1  # after so many times it had not arrived; -1: not known
     merged_round: RoundKey | None = None  # the round that merged it, until the next apply
+    last_merged: RoundKey | None = None  # the same, and after it
     applied_round: RoundKey = NO_ROUND  # the round that made `version`
     closed: RoundKey = NO_ROUND  # rounds up to this one are closed, as far as we know
     base: Tensors | None = None  # to rebase: the global values that later work builds on
@@ -150,7 +151,7 @@ class FragmentState:
         self.base = merged.reference
         if merged.anchor is not None:  # else it went as values, and what is owed still is
             self.owed = merged.left_out
-        self.last_sent, self.merged_round = None, merged.header.key
+        self.last_sent, self.merged_round, self.last_merged = None, merged_upto, merged_upto
 
     @property
     def is_lost(self) -> bool:
@@ -419,9 +420,19 @@ class LearnerCore:
             self.step,
             self.odometer,
             tuple(state.version for state in self.fragments) if keeps else (),
-            tuple((state.steps, state.tokens) for state in self.fragments),
+            tuple((one.steps, one.tokens or int(self._may_repeat(one))) for one in self.fragments),
             data_position,
         )
+
+    def _may_repeat(self, state: FragmentState) -> bool:
+        """Whether our last work is merged. A crash may undo that merge, and no later work would
+        bring it back. So a join keeps one token open, to hand in the weights with once more."""
+        return self.finishing and state.last_merged is not None and not state.has_work
+
+    def unwritten(self, index: int) -> Tensors:
+        """Return the weights that we hold of a fragment, if they are not in the module."""
+        state = self.fragments[index]
+        return {} if state.has_work or state.merged_round else self.came_last.get(index, {})
 
     def state_dict(self) -> dict[str, Any]:
         """Plain values for the learner's checkpoint; another process goes on from `step` alone."""
@@ -659,6 +670,11 @@ class LearnerCore:
             assert pending is not None
             pull = pending.pull
             state.settle(pull.merged_upto, self.step, self.odometer)
+            is_undone = state.version[0] < pull.epoch and pull.merged_upto != state.last_merged
+            if is_undone and self._may_repeat(state):
+                if came := self.unwritten(index):
+                    self.values.write(index, self.values.near(came))
+                state.steps, state.tokens = self.algorithm.sync_every, 1
             if state.is_ahead_of(pull) and state.held_back:
                 state.last_sent = state.awaited = None  # this round takes its work instead
             last = state.last_sent

@@ -94,7 +94,7 @@ class Final:
     pull: Pull | None = None  # the question that stands
     asked_s: float = 0.0
     waits: bool = False  # for a place in the learner's `Room`
-    has_come: bool = False  # a contribution, whether it was merged or not
+    has_come: bool = False  # the answer to a final pull, whether it was merged or not
     needs_values: bool = False  # a difference has come whose base is not kept
     done: bool = False  # it holds nothing of it any more
     was_dropped: bool = False  # it was asked for, and then not waited for
@@ -184,6 +184,7 @@ class Member:
     released: bool = False
     stats_s: float = 0.0
     has_final_weights: bool = False  # when it was released
+    lost_steps: int = 0  # as in `Released`
     bound: str = ""  # what ends its loop, as in `Join`
     pace: Pace = field(default_factory=Pace)
     # its healing
@@ -198,6 +199,18 @@ class Member:
     def live(self) -> bool:
         """Not gone and not lost."""
         return self.state in LIVE
+
+    def work(self, fragment: int) -> tuple[int, int]:
+        """Return the steps and tokens that were unmerged at its join, plus all since."""
+        join = self.join
+        steps, tokens = join.pending[fragment] if fragment < len(join.pending) else (0, 0)
+        return steps + self.step - join.step, tokens + self.account.odometer - join.odometer
+
+    def unmerged_steps(self, fragment: int) -> int:
+        """Return how many of those steps came after its last merged contribution."""
+        steps, tokens = self.work(fragment)
+        unmerged = self.account.odometer - self.account.ends[fragment]
+        return min(steps, steps * unmerged // max(1, tokens))
 
     @property
     def has_handed_in(self) -> bool:

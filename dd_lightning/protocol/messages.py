@@ -602,14 +602,16 @@ class Stay(OfGeneration):
 
 
 RUN_STOPPED = "the run was stopped at its syncer"  # a learner logs this, and `join` looks for it
+WORK_LOST = "its last work is not in the model"  # likewise
 
 
 class Released(OfGeneration):
-    """Everything handed in is merged and on disk: the learner may go."""
+    """The learner may go: its work is merged and on disk, or is not waited for any more."""
 
     together: bool = False  # the run is over, and the learner has its final weights
     stopped: bool = False  # the run was stopped before its end, and can be resumed
     lacks: tuple[Version, ...] = ()  # the fragments' versions, if it has only approximations
+    lost_steps: int = 0  # its last ones, which some fragment lacks; 0 if they are only a few
 
 
 class Pong(OfGeneration):

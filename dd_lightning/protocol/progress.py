@@ -193,8 +193,9 @@ class RunProgress:
         is_outdated = member.join.continues and not (is_ahead or is_usable)
         if is_outdated and self.follows(member) and run.config.part[1] == 1:
             return min(position, run.progress)
-        if is_ahead or (is_alone and (member.join.continues or run.config.part[0])):
-            run.survivors.jump(position, member if member.join.continues else None)
+        if is_ahead or is_alone:
+            holder = member if member.join.continues else None
+            run.survivors.jump(position if holder or run.config.part[0] else run.progress, holder)
         return position
 
     def _was_moved_ahead(self, member: Member, expected: int) -> bool:

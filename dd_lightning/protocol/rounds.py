@@ -666,7 +666,8 @@ class Rounds:
             run.merges += 1
             self._merged_at[fragment] = round_.clock
             most = max(run.lineage.length(one.header.base, one.header.steps) for one in used)
-            run.survivors.merged(fragment, most, round_.source)
+            age = min(run.members[one.learner].step - one.header.step for one in used)
+            run.survivors.merged(fragment, most, round_.source, max(0, age))
             run.lineage.merged(fragment, merge.version, round_.source, round_.clock)
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key

@@ -676,7 +676,8 @@ class RunState:
         timeouts = self.config.timeouts
         short = [name for name in which if getattr(timeouts, name) < least_s]
         if short:
-            timeouts = structs.replace(timeouts, **dict.fromkeys(short, least_s))
+            longer = dict.fromkeys(short, least_s)  # only the operator's `resume` bounds `queue`
+            timeouts = structs.replace(timeouts, queue=timeouts.queue_s, **longer)
             self.config = structs.replace(self.config, timeouts=timeouts)
             names = ", ".join(f"timeouts.{name}" for name in short)
             self.note(f"raised to {least_s:.0f} s for a model of this size: {names}")

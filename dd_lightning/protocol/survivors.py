@@ -57,7 +57,7 @@ class Survivors:
         self.run = run
         self._gaps: dict[int, Gap] = {}
         self._saved_step = 0  # of the checkpoint
-        self._ahead: dict[int, int] = {}  # steps of a mixed checkpoint's fragments, until a merge
+        self._ahead: dict[int, int] = {}  # steps of recovered fragments, until their next merge
         self._repeating: dict[str, None] = run.by_learner({})  # whose data may repeat
         self._has_recovered = False  # merges that the checkpoint lacks
 
@@ -65,7 +65,7 @@ class Survivors:
         """Return whether the learner's weights are to replace the global fragment."""
         if fragment not in member.withheld or member.given_up >= MOST_MISSES:
             return False
-        return self.run.lineage.leads(fragment, member.versions[fragment], _steps(member, fragment))
+        return self.run.lineage.leads(fragment, member.versions[fragment], member.work(fragment)[0])
 
     def is_needed(self, member: Member, fragment: int, members: Sequence[Member]) -> bool:
         """Return whether the learner carries training that no much faster links could upload."""
@@ -82,20 +82,26 @@ class Survivors:
         """Move the run on to this step. `holder` has trained up to it, if some learner has."""
         run, lineage = self.run, self.run.lineage
         for fragment, (_, newest) in enumerate(run.versions if run.merges or run.resumed else ()):
-            gap = self._gaps.get(fragment) or Gap(self._ahead.get(fragment, run.progress), 0, 0)
-            steps = reached - max(run.progress, gap.step)
+            step = self._ahead.get(fragment, run.progress)
+            gap = self._gaps.get(fragment) or Gap(step, step, 0)
+            steps = reached - (step if gap.is_lost else gap.reached)
             merges = gap.merges + steps // run.config.algorithm.sync_every
             if holder and lineage.admits(fragment, version := holder.versions[fragment]):
                 # a slow machine has made fewer steps, and rare rounds have made fewer merges
-                merges = min(merges, lineage.length(version, _steps(holder, fragment)) - newest)
+                merges = min(merges, lineage.length(version, holder.work(fragment)[0]) - newest)
             if merges >= NEAR and merges > gap.merges:
                 self._gaps[fragment] = Gap(gap.step, reached, merges, gap.is_lost)
         run.progress = max(run.progress, reached)
 
-    def merged(self, fragment: int, length: int, source: Version | None) -> None:
-        """Weights of this `Lineage.length` are merged; `source` is as in `lineage.Next`."""
+    def merged(self, fragment: int, length: int, source: Version | None, age: int = 0) -> None:
+        """Weights of this `Lineage.length` are merged, which were copied `age` steps ago.
+
+        `source` is as in `lineage.Next`.
+        """
         newest = self.run.versions[fragment][1]
         self._ahead.pop(fragment, None)
+        if source is not None:
+            self._ahead[fragment] = max(0, self.run.progress - age)
         if (gap := self._gaps.get(fragment)) and (source or not gap.is_lost):
             gap.merges -= max(0, length - newest - 1)
             if gap.merges <= NEAR + 1 and self._gaps.pop(fragment).is_lost and not self._lost:
@@ -111,7 +117,8 @@ class Survivors:
         run, gap = self.run, self._gaps.get(fragment)
         if gap and (is_final or not any(self.carries(one, fragment) for one in run.live)):
             gap.is_lost = True
-            text = LACKS.format(step=gap.step, reached=gap.reached)
+            step = min(one.step for one in self._gaps.values() if one.reached == gap.reached)
+            text = LACKS.format(step=step, reached=gap.reached)
             run.warn_once(text, text)
 
     @property
@@ -120,8 +127,10 @@ class Survivors:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether some fragment still waits for the steps that the run has jumped over."""
-        return any(not gap.is_lost for gap in self._gaps.values())
+        """Whether some fragment still waits for steps: of the outage, or of a slow recovery."""
+        behind = self.run.progress - min(self._ahead.values(), default=self.run.progress)
+        is_slow = behind > (NEAR + 1) * self.run.config.algorithm.sync_every
+        return is_slow or any(not gap.is_lost for gap in self._gaps.values())
 
     def label(self) -> dict[str, Any]:
         """Return what a checkpoint says of its weights if they are not all of the run's step."""
@@ -141,9 +150,3 @@ class Survivors:
         self._gaps = {p: Gap(a, b, merges, True) for p, a, b, merges in state.get("gaps", ())}
         self._ahead = dict(enumerate(state.get("fragment_steps", ())))
         self._saved_step = self.run.progress
-
-
-def _steps(member: Member, fragment: int) -> int:
-    """Return the learner's steps since it has last applied the fragment before its join."""
-    pending, waited = member.join.pending, member.step - member.join.step
-    return waited + (pending[fragment][0] if fragment < len(pending) else 0)

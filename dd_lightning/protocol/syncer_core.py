@@ -371,7 +371,7 @@ class SyncerCore:
         self.advice.contributed(member, message)
         self.fates.heard(message.payload.extra)
         self.stalls.uploaded(member)
-        self.ending.came(member, message.fragment, now)
+        self.ending.came(member, message, now)
         self.rounds.contribute(member, Contribution(message, payload), now)
 
     def _contributed(self, member: Member, message: Contributed, _: Any, now: float) -> None:

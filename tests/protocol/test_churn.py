@@ -147,6 +147,66 @@ def test_living_learners_rebuild_a_part_whose_folder_is_lost():
     assert min(churn.run().check().syncers[1].worth) > 0.75 * 140 and not churn.said(SAYS_LOSS)
 
 
+def test_a_run_of_a_large_model_waits_for_machines_that_all_sleep():
+    churn = Churn([GOOD], steps=60, parameters=8 * 10**9).run(20)
+    assert churn.said(["timeouts.resume"])
+    churn.sleep(0, 3600)
+    churn.run().check()
+
+
+def test_uploads_that_the_last_step_has_made_late_do_not_use_up_the_wait(monkeypatch):
+    """Whole fragments of 47 s each are under way at the end, and have to be sent again."""
+    monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
+    churn = drawn_churn(55).run().check()
+    assert min(churn.syncers[0].worth) > 0.9 * 400 and not churn.machines["1000"].lost_steps
+
+
+@pytest.mark.parametrize("merged", [5, 10])
+def test_a_crash_between_the_last_merges_and_their_checkpoint_loses_nothing(merged):
+    churn = Churn([0.3, 0.3], steps=120).run(100)
+    syncer = churn.syncers[0]
+    churn.slow_down_disk(0, 5)
+    while sum(row["last"] for row in syncer.events("merge")) < merged:
+        assert not churn.run(churn.heap[0][0]).is_over
+    churn.run(churn.now + 0.5).restart_syncer(0, 5)
+    assert min(churn.run().check().syncers[0].worth) > 100 and not syncer.warnings
+
+
+@pytest.mark.parametrize("dies_s", [180, 218, None])
+def test_the_steps_during_a_slow_recovery_are_saved_or_named(dies_s):
+    churn = Churn([THIN], steps=260).run(40)
+    churn.restart_syncer(0, 30)
+    if dies_s:
+        churn.run(dies_s).change_link(0, GOOD)
+        churn.replace_machine(0, 1)
+    assert bool(churn.run().check().named_loss) == bool(dies_s)
+
+
+@pytest.mark.parametrize(("cut_s", "is_told"), [(30, True), (110, False)])
+def test_a_learner_that_misses_the_last_merge_is_told_if_it_has_lost_much(cut_s, is_told):
+    churn = Churn([GOOD, GOOD], steps=120).run(cut_s)
+    churn.slow_down_disk(0, 40)
+    churn.cut_link(1, 140 - cut_s)
+    first, second = churn.run().check().machines.values()
+    assert churn.said(["learner 1001 was paused or disconnected"]) and not first.lost_steps
+    assert 90 <= second.lost_steps <= 105 if is_told else not second.lost_steps
+    assert bool(churn.said(["steps of learner 1001 are missing"])) == is_told
+
+
+def test_a_thin_link_that_the_last_merge_goes_without_has_not_failed():
+    churn = Churn([GOOD, GOOD], steps=200).run(20)
+    churn.change_link(1, 10.0)
+    assert churn.run().check().said(["does not wait for the thin link"])
+    assert not churn.machines["1001"].lost_steps
+
+
+@pytest.mark.parametrize("syncers", [2, 3])
+def test_syncers_that_may_save_more_often_than_they_merge_save_at_common_steps(syncers):
+    churn = Churn([GOOD], syncers, steps=120, checkpoint_every_s=0.5).run(90)
+    saved = [{one["state"]["progress"] for one in each.saves[-3:]} for each in churn.syncers]
+    assert len(set.intersection(*saved)) >= 2
+
+
 def play(seed, monkeypatch, **size):
     if seed % 2:  # as in a large run
         monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)

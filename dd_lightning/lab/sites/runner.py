@@ -44,7 +44,7 @@ from dd_lightning.lab.sites.site_file import (
 )
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import SyncerConfig
-from dd_lightning.protocol.messages import RUN_STOPPED
+from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST
 from dd_lightning.records.overview import TimeLeft, merged_share, share_done, site_line
 from dd_lightning.records.site_reports import STALE, SiteReport
 from dd_lightning.scheduler import UNSENT, is_started_again
@@ -100,6 +100,7 @@ class SiteRunner:
         self._unsent = self._own / "unsent.pt"
         self._rank, self._ranks = rank_in_job() or (0, 1)
         self._is_run_stopped = False  # at home, as the learner has logged
+        self._lost_work = ""  # the warning of its last start, if there is one
 
     @property
     def _experiment(self) -> Experiment:
@@ -196,6 +197,8 @@ class SiteRunner:
             raise (SettingError if code == ExitCode.WRONG_SETTING else OutageError)(reason)
         if code == ExitCode.FINISHED and self._rank == 0:
             self._refuse_stale_file()
+            if self._lost_work:  # no restart can bring it back
+                raise SettingError(f"{self._lost_work}. To train as many again, extend the run.")
             share = merged_share(self._uplink.status, self.file.name)
             kept = "" if share is None else f", and {share:.0%} of its tokens were merged"
             self.say(f"has done its part{kept}. The model is on the syncer's machine")
@@ -309,7 +312,7 @@ class SiteRunner:
 
     def _watch(self, command: Sequence[str], environment: dict[str, str]) -> tuple[int, str]:
         log = self._own / (f"learner-{self._rank}.log" if self._rank else "learner.log")
-        lines, self._is_run_stopped = NewLines(log), False
+        lines, self._is_run_stopped, self._lost_work = NewLines(log), False, ""
         child = Child("its learner", command, log, self._environment() | environment)
         try:
             with self._reporting():
@@ -339,6 +342,8 @@ class SiteRunner:
     def _show(self, output: str) -> None:
         _print(output)
         self._is_run_stopped |= RUN_STOPPED in output
+        if found := re.search(f"{WORK_LOST}.*", output):
+            self._lost_work = found[0]
         for warning in WARNING.findall(output):
             self._uplink.warn(warning)
 
