@@ -51,6 +51,7 @@ class Attachment(DecodingLife):
     def make_link(self, join, now):
         self.machine = self.fleet.churn.machines[self.name]
         self.machine.parts.append(self)
+        self.may_fail = True  # for one reason only: see `kill`
         index, count = self.fleet.config.part
         self.toy = Steps(self, self.fleet.config.algorithm.fragments // count)
         slot = self.machine.slot if index else None
@@ -68,6 +69,15 @@ class Attachment(DecodingLife):
 
     def boundary(self, now, stepped):
         self.machine.boundary(now, stepped)
+
+    def kill(self, now):
+        """A machine that the run has forgotten is started anew, as its refusal asks."""
+        churn, reason, self.failed = self.fleet.churn, self.failed, ""
+        if reason:
+            assert "other machines have taken its place" in reason, reason
+            (site,) = (site for site, one in churn.sites.items() if one is self.machine)
+            churn.replace_machine(site, 1)
+        super().kill(now)
 
 
 class Machine:

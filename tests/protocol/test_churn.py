@@ -76,6 +76,14 @@ def test_replaced_machines_are_forgotten_also_across_a_restart():
     assert "1000" not in churn.run().check().syncers[0].core.state()["generations"]
 
 
+def test_a_sleeper_that_was_forgotten_is_refused_and_trains_again_as_a_new_machine():
+    churn = Churn([GOOD, GOOD], steps=120).run(10)
+    churn.sleep(0, 80)
+    for at_s in (40, 55, 70):
+        churn.run(at_s).replace_machine(1, 1)
+    assert churn.run().check().sites[0].name != "1000" and churn.sites[0].is_training
+
+
 def test_a_crash_does_not_repeat_the_last_rollback():
     churn = Churn([GOOD], steps=150).run(30)
     churn.roll_back(30)
