@@ -73,10 +73,14 @@ def connection_of(fd: int) -> socket.socket:
     connection, even if ZeroMQ closes its own meanwhile. Raises OSError."""
     copy = os.dup(fd)
     try:
-        return socket.socket(fileno=copy)
+        found = socket.socket(fileno=copy)
     except OSError:  # by now the descriptor is no socket's
         os.close(copy)
         raise
+    if found.family not in (socket.AF_INET, socket.AF_INET6):
+        found.close()
+        raise OSError(f"descriptor {fd} is no TCP connection any more")
+    return found
 
 
 def tcp_info(fd: int) -> TcpInfo | None:
