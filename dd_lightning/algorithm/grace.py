@@ -98,6 +98,11 @@ class Lateness:
             return None
         return self.mean.value + 3.0 * (self.deviation.value or 0.0)
 
+    def bound_within(self, cap: float) -> float | None:
+        """Return `bound`, but at most `cap` for a member that is on average no later than that."""
+        bound = self.bound
+        return bound if bound is None or (self.mean.value or 0.0) > cap else min(bound, cap)
+
 
 def lateness_window(bounds: Iterable[float | None], cap: float) -> float:
     """ℓ: the largest bound that does not exceed `cap`; a member without a sample counts as cap."""

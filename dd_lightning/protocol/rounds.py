@@ -94,6 +94,7 @@ class Rounds:
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
         bits = {one.learner: participation.upload_bits(run, one, fragment) for one in asked}
         round_.bits = {learner: count for learner, count in bits.items() if count}
+        round_.unmeasured = {m.learner for m in asked if run.links.of(m).up.full_s is None}
         round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
             if (at_s := asked_at(run, member, answers_s)) <= now:
@@ -550,10 +551,12 @@ class Rounds:
             run.grace.quorum.add(now - round_.opened_s)
         steps = [member.steps.value for member in contributors]
         fastest = min((value for value in steps if value is not None), default=None)
-        bounds = [run.members[learner].lateness.bound for learner in round_.unanswered]
+        step_s = median_step(run.training)
+        cap_s = run.grace.cap_steps * (step_s or 0.0)
+        bounds = [run.members[one].lateness.bound_within(cap_s) for one in round_.unanswered]
         if slow_ones(run, [run.members[one] for one in round_.unanswered if one in round_.bits]):
             bounds.append(run.links.step_s)  # a head start is exact only to a step
-        window = run.grace.window(fastest, median_step(run.training), bounds)
+        window = run.grace.window(fastest, step_s, bounds)
         round_.grace_s = 0.0 if round_.reanchor else window
 
     def _close(self, round_: Round, now: float) -> None:

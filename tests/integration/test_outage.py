@@ -41,6 +41,7 @@ class Run:
         self.proxy = ProxyThread(self.folder, NAMES, {"rtt_ms": 1e3 * RTT_S, "mbit_s": 100})
         stack.callback(self.proxy.close)
         self.trainers = Trainers(self.proxy, NAMES, STEP_S)
+        stack.callback(self.trainers.finish)  # after a failure they would train beside later tests
         self._started = self.syncer.started_s()
 
     def of(self, kind: str, learner: str | None = None) -> list[dict[str, Any]]:
@@ -84,17 +85,18 @@ def run(tmp_path):
 @pytest.mark.parametrize("seconds", [5.0, pytest.param(20.0, marks=pytest.mark.slow)])
 def test_two_learners_are_cut_off_and_nothing_of_their_work_is_lost(run, seconds) -> None:
     retransmitted_s = tcp_tries_again(seconds) - seconds
-    before = {name: run.trainers.steps(name) for name in CUT}
+    before = {name: run.trainers.steps(name) for name in NAMES}
     generations = {name: len(run.of("join", name)) for name in NAMES}
     began, back = run.cut(seconds)
+    whole = 0.6 * (run.trainers.steps("2") - before["2"])  # beside the one that was not cut off
     for name in CUT:  # they trained on
-        assert run.trainers.steps(name) - before[name] > 0.3 * seconds / STEP_S
+        assert run.trainers.steps(name) - before[name] > whole > 0
     assert any(began + 1 < merge["t_s"] < back for merge in run.of("merge")), "nobody waited"
     firsts = {name: run.first_after(name, back) for name in CUT}
     after_s = [first["t_s"] - back for first in firsts.values()]
     assert max(after_s) < 0.7 * retransmitted_s
     for name, first in firsts.items():
-        assert first["steps"] > 0.3 * seconds / STEP_S
+        assert first["steps"] > whole
         again = run.of("join", name)[generations[name] :]
         assert [(one["cause"], one["continues"]) for one in again] == [("re-attach", True)]
         lost = run.of("dead", name)[-1]
@@ -111,14 +113,13 @@ def test_two_learners_are_cut_off_and_nothing_of_their_work_is_lost(run, seconds
         for row in ledger["fragments"]:
             assert row["processed"] == row["merged"] + row["lost"] + row["pending"]
     for name in CUT:
-        what_was_trained_in_the_outage_is_accounted(run, name, generations[name] + 1, seconds)
+        what_was_trained_in_the_outage_is_accounted(run, name, generations[name] + 1, whole)
 
 
 def what_was_trained_in_the_outage_is_accounted(
-    run: Run, learner: str, generation: int, seconds: float
+    run: Run, learner: str, generation: int, whole: float
 ) -> None:
     """It is merged; a fragment whose contribution missed the grace window has it as `absent`."""
-    whole = 0.3 * seconds / STEP_S
     since = [one for one in run.of("contribution", learner) if one["generation"] == generation]
     held = [one for one in since if one["steps"] > whole]
     merged = {one["fragment"] for one in held if one["verdict"] == "accepted"}

@@ -271,3 +271,26 @@ def test_a_first_upload_that_takes_minutes_is_not_blamed_on_a_firewall():
     specs = [Spec(steps=400, latency=0.02, transfer=100.0, down=0.1) for _ in range(2)]
     fleet = LinkFleet(specs, algorithm={"preset": "auto"}, stands_for=10**9).run(130)
     assert fleet.lives[0].steps > 100 and not any("firewall" in one for one in fleet.warnings)
+
+
+@pytest.mark.parametrize("helped", [{"step_s": 2.0}, {"transfer": 1.5}], ids=["slow", "thin"])
+def test_a_learner_with_a_head_start_is_merged_while_the_others_are_silent(helped):
+    specs = [Spec(steps=72, latency=0.02, **own) for own in ({}, {}, helped)]
+    fleet = LinkFleet(specs, algorithm={"preset": "auto", "fragments": 12, "sync_every": 12})
+    for name in "01":
+        fleet.at(40, lambda _, name=name: fleet.cut(name, 20, silent=True))
+    fleet.run().finish()
+    alone = [row for row in fleet.events("merge") if row["contributors"] == ["2"]]
+    assert alone and alone[0]["quorum_s"] + alone[0]["grace_s"] < 6  # steps
+
+
+@pytest.mark.parametrize(
+    ("size", "round_trip_steps"), [(12, 0.45), (12, 0.95), (24, 1.4), (24, 2.9)]
+)
+def test_no_distance_falls_between_the_grace_window_and_a_head_start(size, round_trip_steps):
+    latencies = (0.01, 0.01, 0.01, round_trip_steps / 2)
+    specs = [Spec(steps=144, latency=one, jitter=0.3) for one in latencies]
+    fleet = LinkFleet(specs, algorithm={"preset": "auto", "fragments": size, "sync_every": size})
+    fleet.run().finish()
+    merges = [row for row in fleet.events("merge") if 24 < row["t_s"] < 130]
+    assert sum("3" in row["contributors"] for row in merges) > 0.85 * len(merges)
