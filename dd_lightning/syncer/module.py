@@ -58,7 +58,7 @@ from dd_lightning.protocol.guard import Guard
 from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.protocol.merge_choice import rule_of
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
-from dd_lightning.syncer.own_work import fit_own_work
+from dd_lightning.syncer.own_work import fit_own_work, start_of_work
 from dd_lightning.theta import FORMAT, STATE_KEY, stored_extra
 from dd_lightning.transport import PayloadCodec, Published, Steps, encode_values, merge_extra
 from dd_lightning.transport.copies import Copies
@@ -280,7 +280,7 @@ class Merger:
         candidates, rejected = [], {}
         for one in job.contributions:
             unfrozen = one.header.payload.unfrozen
-            moves = self._moves(job.fragment, one, held, [*parameters, *unfrozen])
+            moves = self._moves(job, one, held, [*parameters, *unfrozen])
             if moves is None:
                 rejected[one.learner] = UNKNOWN_BASE
             else:
@@ -305,16 +305,19 @@ class Merger:
 
     def _moves(
         self,
-        fragment: int,
+        job: Merge,
         contribution: Contribution,
         held: Mapping[str, Tensor],
         names: Sequence[str],
     ) -> dict[str, Move] | None:
         """v of each of these; None: a delta whose base is not kept."""
         header, values = contribution.header, contribution.values
-        # the same objects, if it is the newest: v is then bitwise the learner's own difference
-        is_newest = header.bits or header.base == self.published[fragment].version
-        base = held if is_newest else self.published[fragment].at(header.base)
+        newest = self.published[job.fragment]
+        if header.bits or header.base == newest.version:
+            # with the same objects, v is bitwise the learner's own difference
+            base = {**held, **start_of_work(contribution, newest, job, self._algorithm)}
+        else:
+            base = newest.at(header.base)
         is_delta = header.payload.kind == "delta"
         if is_delta and (base is None or any(name not in base for name in names)):
             return None

@@ -16,12 +16,33 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm import contribution_weight
-from dd_lightning.algorithm.sums import Scaled
-from dd_lightning.protocol import AlgorithmConfig, Merge
+from dd_lightning.algorithm.sums import Scaled, Source, WeightedSum, as_source
+from dd_lightning.protocol import AlgorithmConfig, Contribution, Merge
 from dd_lightning.syncer.candidates import Candidate
+from dd_lightning.transport import Published
 
 KEPT_SQUARE = {1: 0.64, 2: 0.88, 4: 1.0}  # of normal numbers' squared length, by the bits
 MOST_LENGTH = 1.5  # times the longest upload of a learner that needs no help
+
+
+def start_of_work(
+    upload: Contribution, newest: Published, job: Merge, algorithm: AlgorithmConfig
+) -> dict[str, Source]:
+    """Return the tensors that an upload is added to, where they are not the newest version's.
+
+    A coarse copy lacks a part of the last merges, which later downloads bring. If rounds are rare,
+    its learners meanwhile make much of that progress again, and it would enter the model twice. So
+    only half of the copy's error is kept, as for an upload in so few bits.
+    """
+    copy, header = newest.copies.held.get(upload.learner), upload.header
+    is_long = job.stretch > 1 and algorithm.auto_version > 1
+    if not (is_long and copy and header.bits and header.base == newest.version):
+        return {}
+    main = newest.values
+    return {
+        name: WeightedSum([as_source(main[name]), as_source(coarse)], [0.5, 0.5])
+        for name, coarse in newest.codec.tensors(copy).items()
+    }
 
 
 def fit_own_work(

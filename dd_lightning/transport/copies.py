@@ -27,11 +27,13 @@ class Copies:
     Attributes:
         changes: what leads to each coarse copy of this version, by its name. A copy without an
             entry can only be sent whole.
+        held: this version's coarse copies, by the learners who get them.
     """
 
     values: Mapping[CopyId, Encoded] = field(default_factory=dict)
     distances: Mapping[CopyId, Distances] = field(default_factory=dict)
     changes: Mapping[str, Encoded] = field(default_factory=dict)
+    held: Mapping[str, Encoded] = field(default_factory=dict)
 
     def next(
         self,
@@ -79,7 +81,9 @@ class Copies:
                 distances = {copy: _further(one, apart) for copy, one in distances.items()}
             else:
                 distances[number, order.name] = apart
-        return Copies(values, distances, changes)
+        coarse = (one for one in plan.copies if one.name != MAIN)
+        held = {learner: values[number, one.name] for one in coarse for learner in one.learners}
+        return Copies(values, distances, changes, held)
 
 
 def _further(distances: Distances, moved: Distances) -> dict[str, np.ndarray]:

@@ -6,7 +6,7 @@ import pytest
 import torch
 from msgspec import structs
 
-from dd_lightning.protocol.actions import WarmUp
+from dd_lightning.protocol.actions import MAIN, CoarseCopy, DownloadPlan, WarmUp
 from tests.syncer_jobs import config_of, contribution, job, module_of
 
 pytestmark = pytest.mark.unit
@@ -51,3 +51,34 @@ def test_the_warm_up_lowers_a_thin_links_weight_and_shortens_the_update():
     uploads = (1.0, 4, 0, 30), (-1.0, 4, 4, 30), (1.0, 4, 4, 30)
     move = move_of_merge(*uploads, warm_up=WarmUp(("1",), weight=0.25, gain=0.9))
     assert move == pytest.approx(0.9 * 1.75 / 2.25)
+
+
+@pytest.mark.parametrize(
+    ("stretch", "auto_version", "learner", "taken_back"),
+    [(8.0, 2, "thin", 0.5), (1.0, 2, "thin", 0), (8.0, 1, "thin", 0), (8.0, 2, "other", 0)],
+)
+def test_half_of_what_a_coarse_copy_lacks_is_given_up_if_rounds_are_rare(
+    stretch, auto_version, learner, taken_back
+):
+    config = config_of(
+        codec="auto", merge="average", max_norm_ratio=None, auto_version=auto_version
+    )
+    module = module_of(config, versions=[(1, 30)] * 2)
+    theta = {n: t.detach() for n, t in module.merger.theta.fragment(0).items() if t.requires_grad}
+
+    def merge(base, make, **of_job):
+        deltas = {name: make(one) for name, one in theta.items()}
+        one = contribution(learner, 0, deltas, base=(1, base), kind="delta")
+        one = replace(one, header=structs.replace(one.header, steps=4, bits=4))
+        given = replace(job(0, (1, base + 1), one), **of_job)
+        return module.merger.merge(given, module.configure_optimizers()).published
+
+    torch.manual_seed(0)
+    plan = DownloadPlan((CoarseCopy("int2", 2, ((30, MAIN),), ("thin",)),), traced=((30, MAIN),))
+    newest = merge(30, torch.randn_like, downloads=plan)
+    coarse = newest.codec.tensors(newest.copy("int2"))
+    lacking = {name: newest.values[name] - coarse[name] for name in theta}
+    expected = {name: one - taken_back * lacking[name] for name, one in theta.items()}
+    merge(31, torch.zeros_like, stretch=stretch)
+    assert max(one.abs().max() for one in lacking.values()) > 0.1
+    torch.testing.assert_close(theta, expected)
