@@ -16,13 +16,24 @@ from msgspec import structs
 from torch import Tensor
 
 from dd_lightning.algorithm import contribution_weight
-from dd_lightning.algorithm.sums import Scaled, Source, WeightedSum, as_source
+from dd_lightning.algorithm.sums import Scaled, Source, pieces
 from dd_lightning.protocol import AlgorithmConfig, Contribution, Merge
 from dd_lightning.syncer.candidates import Candidate
 from dd_lightning.transport import Published
 
 KEPT_SQUARE = {1: 0.64, 2: 0.88, 4: 1.0}  # of normal numbers' squared length, by the bits
 MOST_LENGTH = 1.5  # times the longest upload of a learner that needs no help
+
+
+class _Halfway:
+    """The mean of two tensors, computed piece by piece."""
+
+    def __init__(self, one: Tensor, other: Tensor) -> None:
+        self.shape, self.dtype = one.shape, one.dtype
+        self._one, self._other = pieces(one), pieces(other)
+
+    def put(self, index: int, out: Tensor) -> None:
+        torch.lerp(self._one[index], self._other[index], 0.5, out=out)
 
 
 def start_of_work(
@@ -40,8 +51,7 @@ def start_of_work(
         return {}
     main = newest.values
     return {
-        name: WeightedSum([as_source(main[name]), as_source(coarse)], [0.5, 0.5])
-        for name, coarse in newest.codec.tensors(copy).items()
+        name: _Halfway(main[name], coarse) for name, coarse in newest.codec.tensors(copy).items()
     }
 
 

@@ -70,11 +70,13 @@ def test_half_of_what_a_coarse_copy_lacks_is_given_up_if_rounds_are_rare(
         deltas = {name: make(one) for name, one in theta.items()}
         one = contribution(learner, 0, deltas, base=(1, base), kind="delta")
         one = replace(one, header=structs.replace(one.header, steps=4, bits=4))
-        given = replace(job(0, (1, base + 1), one), **of_job)
+        three = [replace(one, learner=f"{learner} {number}") for number in range(3)]
+        given = replace(job(0, (1, base + 1), *three), **of_job)
         return module.merger.merge(given, module.configure_optimizers()).published
 
     torch.manual_seed(0)
-    plan = DownloadPlan((CoarseCopy("int2", 2, ((30, MAIN),), ("thin",)),), traced=((30, MAIN),))
+    copy = CoarseCopy("int2", 2, ((30, MAIN),), ("thin 0", "thin 1", "thin 2"))
+    plan = DownloadPlan((copy,), traced=((30, MAIN),))
     newest = merge(30, torch.randn_like, downloads=plan)
     coarse = newest.codec.tensors(newest.copy("int2"))
     lacking = {name: newest.values[name] - coarse[name] for name in theta}
