@@ -7,6 +7,7 @@ serves slow machines, and the thin and long links of `participation.py`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from dd_lightning.protocol.link_plan import MOST_LEAD
@@ -52,6 +53,17 @@ def answers_at(run: RunState, members: Sequence[Member], now: float) -> float:
 def asked_at(run: RunState, member: Member, answers_s: float) -> float:
     """Return when a pull has to leave, to be answered within the step before `answers_s`."""
     return answers_s - _step_s(member) - _travel_s(run, member)
+
+
+def longest_answer_s(run: RunState, members: Sequence[Member]) -> float:
+    """Return how long these learners may take to answer a pull, with the longest grace window.
+
+    Nothing is known of an uplink that is not measured yet, so only the round's timeout bounds it.
+    """
+    if any(run.links.of(one).up.full_s is None for one in members):
+        return math.inf
+    usual_s = max(_step_s(one) + _travel_s(run, one) for one in members)
+    return usual_s + run.config.algorithm.grace_cap_steps * run.links.step_s
 
 
 def _lead_s(run: RunState, member: Member) -> float:

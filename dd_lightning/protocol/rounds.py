@@ -17,7 +17,13 @@ from dd_lightning.protocol import participation
 from dd_lightning.protocol.actions import DownloadPlan, Merge, MergeResult
 from dd_lightning.protocol.downloads import Downloads
 from dd_lightning.protocol.guard import DEFERRED, FAULTS, NOT_FINITE, Finding
-from dd_lightning.protocol.head_start import answers_at, asked_at, head_start_s, slow_ones
+from dd_lightning.protocol.head_start import (
+    answers_at,
+    asked_at,
+    head_start_s,
+    longest_answer_s,
+    slow_ones,
+)
 from dd_lightning.protocol.kept_versions import KeptVersions
 from dd_lightning.protocol.layout import first_transfer_s
 from dd_lightning.protocol.lineage import Next
@@ -94,7 +100,8 @@ class Rounds:
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
         bits = {one.learner: participation.upload_bits(run, one, fragment) for one in asked}
         round_.bits = {learner: count for learner, count in bits.items() if count}
-        round_.unmeasured = {m.learner for m in asked if run.links.of(m).up.full_s is None}
+        if round_.bits and (others := [one for one in asked if not bits[one.learner]]):
+            round_.others_by_s = answers_s + longest_answer_s(run, others)
         round_.grace_from_s = answers_s if answers_s > now else None
         for member in asked:
             if (at_s := asked_at(run, member, answers_s)) <= now:
@@ -823,6 +830,8 @@ class Rounds:
                     self.send_pull(round_, member)
             if round_.grace_from_s is not None and now >= round_.grace_from_s:
                 round_.grace_from_s = None
+            if round_.others_by_s is not None and now >= round_.others_by_s:
+                round_.others_by_s = None
             self.close_if_ready(round_, now)
             deadline = round_.deadline
             if round_.closed_s is None and deadline is not None and now >= deadline:
@@ -881,6 +890,8 @@ class Rounds:
                 times.append(round_.deadline)
             if round_.grace_from_s is not None:
                 times.append(round_.grace_from_s)
+            if round_.others_by_s is not None and round_.quorum_s is None:
+                times.append(round_.others_by_s)
             for learner, asked in round_.unanswered.items():
                 member = run.members[learner]
                 times.append(self._waits_until(round_, learner))

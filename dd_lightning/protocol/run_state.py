@@ -97,7 +97,7 @@ class Round:
     clock: int = 0  # the run's, when it opened
     struck: dict[str, SentPull] = field(default_factory=dict)  # sent, but no longer waited for
     source: Version | None = None  # of a closed one, as in `lineage.Next`
-    unmeasured: set[str] = field(default_factory=set)  # whose uplink may need a head start too
+    others_by_s: float | None = None  # until then, uploads in `bits` make no quorum by themselves
 
     @property
     def key(self) -> RoundKey:
@@ -131,8 +131,8 @@ class Round:
         if self.awaiting:
             return False
         waits = self.reanchor or self.grace_from_s is not None
-        if self.bits and self.contributions.keys() <= self.bits.keys():  # they had a head start
-            waits = waits or any(one in self.unanswered for one in self.unmeasured - {*self.bits})
+        if self.others_by_s is not None and self.contributions.keys() <= self.bits.keys():
+            waits = waits or not self.unanswered.keys() <= self.bits.keys()
         return self.complete or (not waits and len(self.contributions) >= self.quorum)
 
     @property

@@ -281,7 +281,7 @@ def test_a_learner_with_a_head_start_is_merged_while_the_others_are_silent(helpe
         fleet.at(40, lambda _, name=name: fleet.cut(name, 20, silent=True))
     fleet.run().finish()
     alone = [row for row in fleet.events("merge") if row["contributors"] == ["2"]]
-    assert alone and alone[0]["quorum_s"] + alone[0]["grace_s"] < 6  # steps
+    assert alone and alone[0]["quorum_s"] + alone[0]["grace_s"] < 8  # they count as lost after 10
 
 
 @pytest.mark.parametrize(
