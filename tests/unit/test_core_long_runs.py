@@ -71,9 +71,10 @@ def test_the_last_learners_of_a_large_model_get_the_time_to_read_their_checkpoin
     core.core.disconnected("1", core.now)
     core.advance(120, ("0",), stepping=True)
     core.core.disconnected("0", core.now)
-    core.advance(core.core.run.whole_state_s - 1)
+    core.advance(core.core.run.whole_state_s + 1)
     assert core.done is None
-    core.advance(2)
+    core.now += 24 * 3600  # timeouts.queue, as for a small model
+    core.advance(1)
     assert core.done is not None
 
 

@@ -69,7 +69,7 @@ def test_the_setting_is_checked():
     assert (settings.resume, settings.cut) == ("last", None)
     assert check_settings(resolved("launcher.resume=c3")).cut == "c3"
     assert check_settings(resolved()).resume is None
-    with pytest.raises(ValueError, match=r"launcher\.resume is 'c-7'; allowed: null, last, or the"):
+    with pytest.raises(ValueError, match=r"launcher\.resume is 'c-7'; allowed: null, last, or an"):
         check_settings(resolved("launcher.resume=c-7"))
 
 
