@@ -4,6 +4,9 @@ An outer gradient is the way downhill that the learners have found. If the outer
 further than they did, and their next outer gradient points against its momentum, then it has moved
 them uphill, and they spend their steps on walking back. Either sign alone is harmless: long steps
 pay off on a long slope, and learners that have converged reverse often.
+
+The default outer step is not judged. It shows both signs in long runs at their best inner rate,
+and a shorter step does not lower their loss.
 """
 
 from __future__ import annotations
@@ -32,6 +35,9 @@ class Overshoot:
     def merged(self, cosine: float, length: float) -> None:
         """Count one merge; the arguments are what `algorithm.measure_step` returns."""
         run, recent = self.run, self._recent
+        outer = run.config.algorithm.outer
+        if outer.get("momentum") == AUTO and outer["lr"] <= 1:
+            return
         window = max(LEAST_MERGES, CYCLES * len(run.versions))
         recent.append((cosine, length))
         if len(recent) < window:

@@ -32,6 +32,14 @@ def test_a_step_that_overshoots_is_named_with_the_rate_that_would_do():
     assert warnings_of(0.18, 0.9, progress=0.5) == []
 
 
+@pytest.mark.parametrize(("lr", "warns"), [(1.0, False), (2.0, True)])
+def test_the_default_step_is_healthy_with_the_figures_of_a_tuned_long_run(lr, warns):
+    core = ScriptedCore(4, outer={"lr": lr, "momentum": "auto"}).core
+    for _ in range(100):
+        core.rounds.overshoot.merged(-0.09, 1.5 * lr)
+    assert bool(core.run.warned) == warns
+
+
 def test_long_steps_on_a_long_slope_are_healthy():
     assert warnings_of(0.7, 0.9, progress=0.001) == []
 
