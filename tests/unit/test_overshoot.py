@@ -34,7 +34,7 @@ def test_a_step_that_overshoots_is_named_with_the_rate_that_would_do():
 
 @pytest.mark.parametrize(("lr", "warns"), [(1.0, False), (2.0, True)])
 def test_the_default_step_is_healthy_with_the_figures_of_a_tuned_long_run(lr, warns):
-    core = ScriptedCore(4, outer={"lr": lr, "momentum": "auto"}).core
+    core = ScriptedCore(4, preset="auto", outer={"lr": lr}).core
     for _ in range(100):
         core.rounds.overshoot.merged(-0.09, 1.5 * lr)
     assert bool(core.run.warned) == warns
