@@ -18,6 +18,7 @@ from torch import Tensor
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.algorithm.sums import Scaled, Source, pieces
 from dd_lightning.protocol import AlgorithmConfig, Contribution, Merge
+from dd_lightning.protocol.messages import ContributionHeader
 from dd_lightning.syncer.candidates import Candidate
 from dd_lightning.transport import Published
 
@@ -46,6 +47,7 @@ def start_of_work(
     only half of the copy's error is kept, as for an upload in so few bits.
     """
     copy, header = newest.copies.held.get(upload.learner), upload.header
+    assert isinstance(header, ContributionHeader)
     is_long = job.stretch > 1 and algorithm.auto_version > 1
     if not (is_long and copy and header.bits and header.base == newest.version):
         return {}
