@@ -12,4 +12,5 @@ task:
       kind: muon
       lr: 0.064
       muon_momentum: 0.8
-# Tuned in 5 trials, of which the best had a loss of 3.287.
+      weight_decay: 0.025
+# Tuned in 5 trials, of which the best had a loss of 3.240.

@@ -10,6 +10,7 @@ task:
   module:
     optimizer:
       kind: muon
-      lr: 0.016
+      lr: 0.032
       muon_momentum: 0.8
-# Tuned in 7 trials, of which the best had a loss of 3.123.
+      weight_decay: 0.025
+# Tuned in 5 trials, of which the best had a loss of 3.066.

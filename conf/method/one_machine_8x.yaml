@@ -12,4 +12,5 @@ task:
       kind: muon
       lr: 0.008
       muon_momentum: 0.95
-# Tuned in 7 trials, of which the best had a loss of 2.987.
+      weight_decay: 0.025
+# Tuned in 7 trials, of which the best had a loss of 2.996.

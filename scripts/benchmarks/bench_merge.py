@@ -177,9 +177,11 @@ class LearnerSide:
 def bench_whitened(learners: int, threads: int) -> None:
     """Print the rate of whole merges, from bytes to bytes, and the cores that they keep busy."""
     square, model_s = torch.randn(ROWS, ROWS), 0.0
-    SyncerSide(ROWS * 64, learners, "int4", threads, "adaptive").merge()  # loads the kernels
+    SyncerSide(
+        ROWS * 64, learners, "int4", threads, "whitened_average"
+    ).merge()  # loads the kernels
     for columns, count in LLAMA_7B.items():
-        side = SyncerSide(ROWS * columns, learners, "int4", threads, "adaptive")
+        side = SyncerSide(ROWS * columns, learners, "int4", threads, "whitened_average")
         turns = [
             (cpu_seconds(side.merge, 1), cpu_seconds(lambda: square @ square, 1)) for _ in range(2)
         ]
@@ -230,7 +232,9 @@ def bench_billion(learners: int, threads: int, fragments: int, all_strips: Seque
         side.merge("rda_rows")  # loads the kernels, and touches the momentum's memory
         for strips, n in times:
             tile = cost.tile(strips or 1)
-            choice = Choice(strips, tile, has_bf16_products() and tile >= LEAST_BF16_TILE)
+            choice = Choice(
+                strips, tile, has_bf16_products() and tile >= LEAST_BF16_TILE, "average"
+            )
             times[strips, n] += merge_times(side, choice, n)
             rates.append(2 * len(square) ** 3 / cpu_seconds(lambda: square @ square, 1))
         del side

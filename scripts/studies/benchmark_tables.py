@@ -16,13 +16,14 @@ from dd_lightning.lab.report.study_text import is_tie
 
 HOME = Path(__file__).resolve().parents[2]
 PAGE, METHODS = HOME / "docs" / "benchmark.md", HOME / "conf" / "method"
+RESULTS_PAGE = tuning.RESULTS.with_name("README.md")
 GOOD, ONE_MACHINE, OURS = "good_links", "one_machine", "decoupled_muon"
 NOT_RUN = "not run"
 
 
 def by_method(file: Path) -> dict[str, dict[str, pd.DataFrame]]:
     """Return each method's runs by condition."""
-    runs = with_speed_up(pd.read_csv(file), file)
+    runs = with_speed_up(pd.read_csv(file), one_machine_in(file))
     return {
         method: dict(list(runs[runs.method == method].groupby("condition", sort=False)))
         for method in tuning.METHODS
@@ -30,12 +31,18 @@ def by_method(file: Path) -> dict[str, dict[str, pd.DataFrame]]:
     }
 
 
-def with_speed_up(runs: pd.DataFrame, file: Path) -> pd.DataFrame:
-    """Add each run's `speed_up` over the benchmark's one machine, or a bound `above` or `below`."""
-    stored, rows = pd.read_csv(file), []
+def one_machine_in(file: Path) -> pd.DataFrame:
+    """Return the benchmark's stored runs of one machine, of all lengths."""
+    stored = pd.read_csv(file)
+    return stored[stored.method.str.startswith(ONE_MACHINE)]
+
+
+def with_speed_up(runs: pd.DataFrame, one_machine: pd.DataFrame) -> pd.DataFrame:
+    """Add each run's `speed_up` over one machine of its seed, or a bound `above` or `below`."""
+    rows = []
     for run in runs.to_dict("records"):
         loss, seconds = run["validation_loss"], run["training_seconds"]
-        alone = stored[stored.method.str.startswith(ONE_MACHINE) & (stored.seed == run["seed"])]
+        alone = one_machine[one_machine.seed == run["seed"]]
         times, losses = alone.training_seconds, alone.validation_loss
         run["speed_up"] = (seconds_for(loss, zip(times, losses, strict=True)) or math.nan) / seconds
         run["above"] = times.max() / seconds if loss < losses.min() else math.nan
@@ -48,7 +55,8 @@ def speed_up_cell(runs: pd.DataFrame) -> str:
     """Return the mean with the worst and best seed, or what is known of each seed."""
     known, few = runs.speed_up, {1: " (one seed)", 2: " (two seeds)"}.get(len(runs), "")
     if len(runs) > 1 and known.notna().all():
-        return f"{known.mean():.1f} ({known.min():.1f} to {known.max():.1f}){few}"
+        form = ".1f" if known.min() >= 0.1 else ".2f"
+        return f"{known.mean():{form}} ({known.min():{form}} to {known.max():{form}}){few}"
     each = [
         f"{word}{value:.1f}"
         for word, values in (("below ", runs.below), ("", known), ("above ", runs.above))

@@ -17,30 +17,28 @@ from unittest.mock import patch
 
 import pandas as pd
 import tuning
-from benchmark_tables import GOOD, NOT_RUN, loss_cell, write_into
+from benchmark_tables import GOOD, NOT_RUN, RESULTS_PAGE, loss_cell, write_into
 from stored_runs import Overrides, StoredRuns, TimedRuns
-from study_merges import adaptive
 from study_rates import parser_of
 from tuning import RATE
 
 from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("heuristic_runs.jsonl")
-PAGE, SEEDS = RESULTS.with_name("heuristics.md"), (21, 22, 23)
-MORE_SEEDS = (24, 25, 26)  # for a heuristic that gains with some seeds and loses with others
+PAGE, SEEDS = RESULTS_PAGE, (21, 22, 23)
 WITHOUT = "without"  # among a stored run's arguments: the heuristic that was patched out
 TASK: Overrides = {
     "experiment": "benchmark",
     "task": "text_moe",
     "task.module.gpt.depth": 1,
     "task.data.batch_size": 4,
+    "trainer.max_steps": 240,
     "evaluate.points": 0,
 }
-LOW_RATE, LOW_RATE_DIVISOR = "low_rate", 32
 CONDITIONS: dict[str, Overrides] = {
     GOOD: {"condition": GOOD},
-    LOW_RATE: {"condition": GOOD},
     "thin_links": {"condition": "thin_links"},
+    "home_links": {"condition": GOOD, "network": "home", "simulate.parameters": 3e7},
     "slow_machine": {"condition": GOOD, "simulate.speeds": "[1,1,1,0.33]"},
     "uneven_steps": {"condition": GOOD, "simulate.jitter": 0.5},
     "pause_without_slack": {
@@ -51,8 +49,7 @@ CONDITIONS: dict[str, Overrides] = {
         "chaos.not_before": "start",
         "chaos.seconds": 0.4,
     },
-    "late_merges": {"condition": GOOD, "network.links.lan-lan.rtt_ms": 800},
-    "later_merges": {
+    "late_merges": {
         "condition": GOOD,
         "network.links.lan-lan.rtt_ms": 800,
         "simulate.step_s": 0.1,
@@ -73,18 +70,16 @@ class Removal:
 
 HEURISTICS = {
     "outer_step": Removal(GOOD, {tuning.OUTER_RATE: 1.0, tuning.OUTER_MOMENTUM: 0.0}),
-    "whitening": Removal(GOOD, adaptive("whitens:false")),
-    "stretch": Removal(LOW_RATE, patches={"algorithm.whitening.MOST_STRETCH": 1.0}),
-    "agreement": Removal(LOW_RATE, patches={"algorithm.merge.MOST_EXTENSION": 0.0}),
-    "strips": Removal("busy_syncer", adaptive("whitens:false")),
+    "whitening": Removal(GOOD, {"algorithm.merge": "average"}),
+    "strips": Removal("busy_syncer", {"algorithm.merge": "average"}),
     "slow_length": Removal("slow_machine", patches={"syncer.module.length_gain": lambda *_: 1.0}),
     "head_start": Removal("slow_machine", patches={"protocol.head_start.SLOW": 1e9}),
     "grace": Removal("uneven_steps", {"algorithm.grace_rule": "none"}),
     "probes": Removal("pause_without_slack", patches={"algorithm.grace.PROBE_SAMPLES": 0}),
     "late_apply": Removal("late_merges", {"algorithm.apply": "overwrite"}),
-    "later_apply": Removal("later_merges", {"algorithm.apply": "overwrite"}),
     "bits_and_turns": Removal("thin_links", {"algorithm.codec": "int4"}),
     "kept_work": Removal("thin_links", patches={"syncer.module.fit_own_work": lambda *a: a[:2]}),
+    "coarse_start": Removal("home_links", patches={"syncer.module.start_of_work": lambda *_: {}}),
     "guard": Removal("broken_learner", {"algorithm.max_norm_ratio": "null"}),
 }
 
@@ -115,28 +110,19 @@ def measure(runs: StoredRuns, arm: Overrides, condition: str, seeds: Sequence[in
     tuned = {**(arm if condition == GOOD else TASK), **tuning.TUNING}
     rows = []
     if trials := tuning.search(lambda point: runs.loss(tuned | point), {RATE: 0.016}):
-        rate = trials[0][1][RATE] / (LOW_RATE_DIVISOR if condition == LOW_RATE else 1)
+        rate = trials[0][1][RATE]
         found = (runs.figures({**arm, RATE: rate, "seed": seed}) for seed in seeds)
         rows = [(run["loss"], run["seconds"]) for run in found if run]
     return pd.DataFrame(rows, columns=["validation_loss", "seconds"])
-
-
-def compare(runs: StoredRuns, name: str, seeds: Sequence[int]) -> list[pd.DataFrame]:
-    """Return the runs with a heuristic and those without it; more of them if the seeds disagree."""
-    condition = HEURISTICS[name].condition
-    kept, removed = (measure(runs, arm, condition, seeds) for arm in arms_of(name))
-    gains = removed.validation_loss - kept.validation_loss
-    if gains.min() < 0 < gains.max() and (more := [one for one in MORE_SEEDS if one not in seeds]):
-        return compare(runs, name, [*seeds, *more])
-    return [kept, removed]
 
 
 def table(runs: StoredRuns, names: Sequence[str], seeds: Sequence[int]) -> str:
     """Return a row for each heuristic. Its gain compares the two runs of each seed."""
     rows = []
     for name in names:
-        kept, removed = compare(runs, name, seeds)
-        row = {"heuristic": f"`{name}`", "condition": HEURISTICS[name].condition.replace("_", " ")}
+        condition = HEURISTICS[name].condition
+        kept, removed = (measure(runs, arm, condition, seeds) for arm in arms_of(name))
+        row = {"heuristic": f"`{name}`", "condition": condition.replace("_", " ")}
         row |= {"loss with it": loss_cell(kept), "without it": loss_cell(removed)}
         gains = (removed.validation_loss - kept.validation_loss).dropna()
         row["gain"] = f"{gains.mean():+.3f} ({gains.sem():.3f})" if len(gains) else NOT_RUN

@@ -13,17 +13,18 @@ from stored_runs import Overrides, StoredRuns
 from study_rates import PLAIN, RESULTS, TASKS, losses, markdown, parser_of
 
 
-def adaptive(option: str) -> Overrides:
-    """Return the setting of the rule `adaptive` with one option, such as "tile:16"."""
-    return {"algorithm.merge": f"{{_target_:dd_lightning.algorithm.merge.Adaptive,{option}}}"}
+def whitened(option: str) -> Overrides:
+    """Return the setting of the rule `whitened_average` with one option, such as "tile:16"."""
+    rule = "dd_lightning.algorithm.merge.WhitenedAverage"
+    return {"algorithm.merge": f"{{_target_:{rule},{option}}}"}
 
 
 WIDE = TASKS["text"].at(0.004) | {"task.module.gpt.width": 128, "seed": 1}
 MERGES: dict[str, Overrides] = {
     "`auto`, whole matrices": {},
-    "strips of half the width": adaptive("tile:64"),
-    "strips of an eighth": adaptive("tile:16"),
-    "no whitening": adaptive("whitens:false"),
+    "strips of half the width": whitened("tile:64"),
+    "strips of an eighth": whitened("tile:16"),
+    "no whitening": {"algorithm.merge": "average"},
     "`whitened`": {"algorithm.merge": "whitened"},
     "`rda`": {"algorithm.merge": "rda"},
 }
@@ -32,7 +33,7 @@ MUON_ARMS: dict[str, Overrides] = {
     "one plain Trainer": PLAIN,
     "data-parallel": {**PLAIN, "task.data.batch_size": 16},
     "4 learners": {},
-    "4 learners, `merge=adaptive`": {"algorithm.merge": "adaptive"},
+    "4 learners, whitened": {"algorithm.merge": "whitened_average"},
 }
 
 

@@ -19,13 +19,11 @@ from stored_runs import Overrides, StoredRuns
 RESULTS = Path(__file__).resolve().parents[2] / "docs" / "results" / "merge_runs.jsonl"
 STEPS, TUNING_SEED = 180, 11
 RATES = (0.004, 0.008, 0.016, 0.032, 0.064)
-DIVISORS = (1, 8, 32)
+DIVISORS = (1, 32)
 PLAIN: Overrides = {"learners": 1, "algorithm": "data_parallel"}  # one Trainer, and no syncer
 ARMS: dict[str, Overrides] = {
     "one plain Trainer": PLAIN,
     "2 learners": {"learners": 2},
-    "4 learners": {"learners": 4},
-    "2 learners, `whitened`": {"learners": 2, "algorithm.merge": "whitened"},
 }
 
 

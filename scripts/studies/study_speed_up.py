@@ -1,115 +1,176 @@
 """How much sooner do 2, 4, 8 and 16 machines reach a loss than one tuned machine?
 
-python scripts/studies/study_speed_up.py [--machines 2 4] [--seeds 1 2 3] [--show] [--publish]
+python scripts/studies/study_speed_up.py [--parts short long] [--seeds 1 2 3] [--show] [--publish]
 
-Learners with the default algorithm face data-parallel training, on the benchmark's task with Muon.
-Both are tuned on four machines, by the search that has tuned the benchmark's rows of one machine.
-Stored runs are not made again; give another --folder to repeat them.
+Learners with the default algorithm face data-parallel training on the benchmark's task. Stored runs
+are not made again; give another --folder to repeat them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pandas as pd
 import tuning
 from benchmark_tables import (
     HOME,
-    NOT_RUN,
-    PAGE,
+    RESULTS_PAGE,
     loss_cell,
+    one_machine_in,
     speed_up_cell,
     with_speed_up,
     write_into,
 )
-from stored_runs import StoredRuns, TimedRuns
+from stored_runs import Overrides, StoredRuns, TimedRuns
 from study_rates import parser_of
+from tuning import LOW_DECAY, MUON_MOMENTUM, RATE
 
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.stored_rows import benchmark_file
 from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("speed_up_runs.jsonl")
-MACHINES, TUNED_ON, BATCH_SIZE = (2, 4, 8, 16), 4, 8
-LEARNERS, DATA_PARALLEL = "decoupled_muon", "data_parallel_muon"
-LABELS = {LEARNERS: "learners", DATA_PARALLEL: "data-parallel"}
+MACHINES, BATCH_SIZE, STEPS, STEP_S = (2, 4, 8, 16), 8, 480, 0.25
+LEARNERS, DATA_PARALLEL = LABELS = "learners", "data-parallel"
 COMMON = {"experiment": "benchmark", "condition": "good_links", "evaluate.points": 0}
-OPTIMIZER = "task.module.optimizer"
+COLUMNS = ["seed", "rate", "validation_loss", "training_seconds"]
 
 
-def on_machines(method: str, machines: int) -> dict[str, object]:
-    """Return the settings for so many machines.
+@dataclass(frozen=True)
+class Arm:
+    """The runs of one cell of a table.
 
-    Data-parallel training is one process with the batch of all, so its all-reduce takes no time.
+    Attributes:
+        rate: where the search for the inner learning rate begins.
+        after_tuning: settings that only the measured runs have.
     """
+
+    settings: Overrides
+    rate: float
+    after_tuning: Overrides = field(default_factory=dict)
+
+    def measure(self, folder: Path, seeds: Sequence[int], trains: bool) -> pd.DataFrame:
+        """Return a row for each seed whose run is stored or made."""
+        trials = StoredRuns(folder / tuning.RESULTS.name, trains)
+        runs, given, rows = (
+            TimedRuns(folder / RESULTS.name, trains),
+            {**COMMON, **self.settings},
+            [],
+        )
+        found = tuning.search(lambda at: trials.loss(given | tuning.TUNING | at), {RATE: self.rate})
+        for seed in seeds if found else ():
+            best = found[0][1]
+            if run := runs.figures({**given, **best, **self.after_tuning, "seed": seed}):
+                rows.append([seed, best[RATE], run["loss"], run["seconds"]])
+        return pd.DataFrame(rows, columns=COLUMNS)
+
+
+@dataclass(frozen=True)
+class Part:
+    """One situation.
+
+    Attributes:
+        arms: by the number of machines and the method.
+        one_machine: its runs of several lengths, if the benchmark's do not suffice.
+        has_muon: whether the benchmark's runs of one machine belong to them.
+        step_s: the seconds of a step, to which the times of one machine are scaled.
+    """
+
+    title: str
+    arms: Mapping[tuple[int, str], Arm]
+    one_machine: Sequence[Arm] = ()
+    has_muon: bool = True
+    step_s: float = STEP_S
+
+
+def _muon(method: str, machines: int) -> dict[str, object]:
+    """Data-parallel training is one process with the batch of all, so its all-reduce is free."""
     if method == LEARNERS:
-        return {"learners": machines}
-    return {"learners": 1, "task.data.batch_size": BATCH_SIZE * machines}
+        return {"method": "decoupled_muon", "learners": machines, MUON_MOMENTUM: 0.8}
+    batch = {"learners": 1, "task.data.batch_size": BATCH_SIZE * machines}
+    return {"method": "data_parallel_muon", **batch, MUON_MOMENTUM: 0.8}
 
 
-def tuned(method: str, trials: StoredRuns) -> tuning.Point | None:
-    """Return the best inner rate and momentum on four machines; None if trials are missing."""
-    fixed = {} if method == LEARNERS else on_machines(method, TUNED_ON)
-    found = tuning.trials_of(method, trials, tuning.Method(tuning.MUON, fixed))
-    return found[0][1] if found else None
+def _alone_with_adamw(length: int) -> Arm:
+    steps = {"trainer.max_steps": length * STEPS}
+    return Arm({"method": "data_parallel", "learners": 1, **steps, **LOW_DECAY}, 0.008)
+
+
+_FOUR = {"method": "decoupled_muon", MUON_MOMENTUM: 0.8}
+_LONG = {"trainer.max_steps": 4 * STEPS, MUON_MOMENTUM: 0.9, **LOW_DECAY}
+_LONGEST_ALONE = {"method": "one_machine_8x", MUON_MOMENTUM: 0.95, **LOW_DECAY}
+_OCEANS = {"network": "three_continents", "simulate.parameters": 1e9, "simulate.step_s": 1}
+PARTS = {
+    "short": Part(
+        "one data centre",
+        {(count, one): Arm(_muon(one, count), 0.064) for count in MACHINES for one in LABELS}
+        | {(4, LEARNERS): Arm(_FOUR, 0.064, {"learners": 4})},
+    ),
+    "continents": Part(
+        "three continents",
+        {
+            (4, LEARNERS): Arm(_FOUR, 0.064, _OCEANS),
+            (4, DATA_PARALLEL): Arm(_FOUR | {"method": "data_parallel_muon"}, 0.064, _OCEANS),
+        },
+        step_s=1,
+    ),
+    "long": Part(
+        "four times the steps",
+        {(count, LEARNERS): Arm(_FOUR | _LONG, 0.016, {"learners": count}) for count in (4, 16)},
+        [Arm(_LONGEST_ALONE, 0.008, {"trainer.max_steps": 16 * STEPS})],
+    ),
+    "adamw": Part(
+        "AdamW on all sides",
+        {(n, LEARNERS): Arm({"method": "decoupled"}, 0.032, {"learners": n}) for n in (4, 16)},
+        [_alone_with_adamw(length) for length in (2, 4, 8)],
+        has_muon=False,
+    ),
+}
 
 
 def measure(
-    folder: Path, machines: Sequence[int], seeds: Sequence[int], trains: bool
+    folder: Path,
+    machines: Sequence[int],
+    seeds: Sequence[int],
+    trains: bool,
+    parts: Sequence[str] = tuple(PARTS),
 ) -> pd.DataFrame:
-    """Return a row for each run, with the columns of the benchmark's stored runs."""
-    trials = StoredRuns(folder / tuning.RESULTS.name, trains)
-    runs, rows = TimedRuns(folder / RESULTS.name, trains), []
-    for count in machines:
-        for method in LABELS:
-            if (best := tuned(method, trials)) is None:
-                continue
-            given = {**COMMON, **on_machines(method, count), **best}
-            for seed in seeds:
-                row = {"method": method, "seed": seed}
-                if run := runs.figures(given | row):
-                    row |= {"validation_loss": run["loss"], "training_seconds": run["seconds"]}
-                    rows.append(row | {"machines": count})
-    if not rows:
-        raise SystemExit(f"{runs.file} has none of these runs; make them without --show.")
-    return with_speed_up(pd.DataFrame(rows), benchmark_file())
+    """Return a row for each run, with its speed-up."""
+    found = []
+    for name in parts:
+        part = PARTS[name]
+        lengths = [arm.measure(folder, seeds, trains) for arm in part.one_machine]
+        alone = pd.concat([*lengths, *[one_machine_in(benchmark_file())] * part.has_muon])
+        alone["training_seconds"] *= part.step_s / STEP_S
+        for (count, method), arm in part.arms.items():
+            if count in machines and len(runs := arm.measure(folder, seeds, trains)):
+                runs = runs.assign(part=name, machines=count, method=method)
+                found.append(with_speed_up(runs, alone))
+    if not found:
+        raise SystemExit(f"{folder} has none of these runs; make them without --show.")
+    return pd.concat(found)
 
 
-def table(runs: pd.DataFrame, losses: bool = True) -> str:
-    """Return a row for each number of machines."""
+def table(runs: pd.DataFrame) -> str:
+    """Return a row for each arm."""
     rows = []
-    for count, both in runs.groupby("machines"):
-        row = {"machines": str(count)}
-        for method, label in LABELS.items():
-            row[f"{label}: speed-up"] = speed_up_cell(both[both.method == method])
-            if losses:
-                row[f"{label}: loss"] = loss_cell(both[both.method == method])
-        rows.append(row)
+    for (part, count, method), own in runs.groupby(["part", "machines", "method"], sort=False):
+        row = {"situation": PARTS[part].title, "machines": str(count), "method": method}
+        row |= {"rate": f"{own.rate.max():g}", "loss": loss_cell(own)}
+        rows.append(row | {"speed-up": speed_up_cell(own)})
     return markdown(rows)
 
 
-def leads_table(trials: StoredRuns) -> str:
-    """Return the tuning seed's loss when one setting that the search leaves alone is changed."""
-    rows: dict[str, dict[str, str]] = {}
-    for method in ("one_machine_2x", LEARNERS):
-        for _, best in tuning.trials_of(method, trials)[:1]:
-            rate = best[tuning.RATE]
-            leads = {
-                "none": {},
-                "a quarter of the weight decay": {f"{OPTIMIZER}.weight_decay": 0.025},
-                "AdamW's β₂ at 0.99": {f"+{OPTIMIZER}.beta2": 0.99},
-                "half the rate for Muon's matrices": {f"{OPTIMIZER}.muon_lr": rate / 2},
-                "half the rate for the other tensors": {
-                    f"{OPTIMIZER}.muon_lr": rate,
-                    tuning.RATE: rate / 2,
-                },
-            }
-            for name, change in leads.items():
-                loss = trials.loss({**COMMON, **tuning.TUNING, "method": method, **best, **change})
-                row = rows.setdefault(name, {"change": name})
-                row[f"`{method}`"] = NOT_RUN if loss is None else f"{loss:.3f}"
-    return markdown(list(rows.values()))
+def headline(runs: pd.DataFrame) -> str:
+    """Return the README's table, with the speed-ups of both methods side by side."""
+    rows = []
+    for part, count in (("short", 4), ("short", 16), ("continents", 4)):
+        both = runs[(runs.part == part) & (runs.machines == count)]
+        cells = {method: speed_up_cell(both[both.method == method]) for method in LABELS}
+        rows.append({"network": PARTS[part].title, "machines": str(count), **cells})
+    return markdown(rows)
 
 
 def draw(runs: pd.DataFrame, file: Path) -> None:
@@ -118,10 +179,10 @@ def draw(runs: pd.DataFrame, file: Path) -> None:
         figure, (axes,) = style.new_figure()
         counts = [1, *sorted(set(runs.machines))]
         axes.plot(counts, counts, ":", color=style.GREY, label="in proportion")
-        for (method, label), (colour, marker) in zip(LABELS.items(), style.LINES, strict=False):
+        for method, (colour, marker) in zip(LABELS, style.LINES, strict=False):
             own = runs[runs.method == method]
             means = own.groupby("machines").speed_up.agg(lambda seeds: seeds.mean(skipna=False))
-            axes.plot([1, *means.index], [1, *means], color=colour, marker=marker, label=label)
+            axes.plot([1, *means.index], [1, *means], color=colour, marker=marker, label=method)
             axes.plot(own.machines, own.speed_up, marker, color=colour, alpha=0.4, markersize=5)
             for count, least in own.groupby("machines").above.min().dropna().items():
                 axes.errorbar(count, least, 0.15 * least, lolims=True, color=colour, marker="_")
@@ -136,16 +197,15 @@ def draw(runs: pd.DataFrame, file: Path) -> None:
 def main() -> None:
     parser = parser_of(__doc__, [1, 2, 3])
     parser.add_argument("--machines", type=int, nargs="+", default=MACHINES)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--publish", action="store_true", help="write the pages and the picture")
     given = parser.parse_args()
-    runs = measure(given.folder, given.machines, given.seeds, trains=not given.show)
-    leads = leads_table(StoredRuns(given.folder / tuning.RESULTS.name, trains=not given.show))
-    print(table(runs), leads, sep="\n")
+    print(table(measure(given.folder, given.machines, given.seeds, not given.show, given.parts)))
     if given.publish:
-        write_into(PAGE, leads, "leads")
-        write_into(PAGE, table(runs), "speed-up")
-        write_into(HOME / "README.md", table(runs, losses=False), "speed-up")
-        draw(runs, RESULTS.with_name("speed_up.png"))
+        runs = measure(given.folder, MACHINES, given.seeds, trains=False)
+        write_into(RESULTS_PAGE, table(runs), "speed-up")
+        write_into(HOME / "README.md", headline(runs), "speed-up")
+        draw(runs[runs.part == "short"], RESULTS.with_name("speed_up.png"))
 
 
 if __name__ == "__main__":

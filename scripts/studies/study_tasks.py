@@ -19,14 +19,14 @@ from typing import Any
 import pandas as pd
 import stored_runs
 import tuning
-from benchmark_tables import spread_cell, verdict, write_into
+from benchmark_tables import RESULTS_PAGE, spread_cell, verdict, write_into
 from stored_runs import Overrides, StoredRuns
 from study_rates import PLAIN, TUNING_SEED, parser_of
 
 from dd_lightning.lab.report.study import markdown
 
 RESULTS = tuning.RESULTS.with_name("task_runs.jsonl")
-PAGE = RESULTS.with_name("tasks.md")
+PAGE = RESULTS_PAGE
 PHOTOS, TEXTS = Path("data/fashion_mnist"), Path("data/fine_tuning")
 PAIRS, PAIR_COUNT, HELD_OUT = Path("data/fashion_pairs"), 5000, 400  # the last of each half
 GARMENTS = "top trouser pullover dress coat sandal shirt sneaker bag boot"  # by their labels

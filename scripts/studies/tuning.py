@@ -71,13 +71,14 @@ class Method:
 # The rivals' outer step starts at one for a short run: the papers' suit far longer runs.
 OUTER = {OUTER_RATE: 0.67, OUTER_MOMENTUM: 0.44}
 ADAMW, MUON = {RATE: 0.008}, {RATE: 0.032, MUON_MOMENTUM: 0.8}
+LOW_DECAY = {"task.module.optimizer.weight_decay": 0.025}  # a quarter of the task's
 _SAME_H: dict[str, object] = {"algorithm.sync_every": 12}
 _STREAMED = _SAME_H | {"algorithm.fragments": 12}  # their presets have 4 bits already
 METHODS = {
-    "one_machine": Method(MUON, {}),
-    "one_machine_2x": Method(MUON, {}),
-    "one_machine_4x": Method(MUON, {}),
-    "one_machine_8x": Method(MUON | {RATE: 0.016}, {}),
+    "one_machine": Method(MUON | {RATE: 0.064}, LOW_DECAY),
+    "one_machine_2x": Method(MUON | {RATE: 0.064}, LOW_DECAY),
+    "one_machine_4x": Method(MUON, LOW_DECAY),
+    "one_machine_8x": Method({RATE: 0.016, MUON_MOMENTUM: 0.95}, LOW_DECAY),
     "data_parallel_muon": Method(MUON, {}),
     "decoupled_muon": Method(MUON, {}),
     "muloco": Method(MUON | OUTER, _SAME_H | {"algorithm.codec": "int4"}),

@@ -122,7 +122,7 @@ def own_bit_s(link: Link, advertise: str = "") -> tuple[float, float]:
 
 
 # With loss, the emulated link needs nearly a whole core for 200 Mbit/s, and the result at that rate
-# varies widely on two cores (docs/measurements.md).
+# varies widely on two cores.
 @pytest.mark.parametrize(("loss", "rate_bit_s"), [(0.0, 200e6), (0.01, 100e6)])
 def test_uploads_get_nine_tenths_of_what_plain_sockets_get(loss: float, rate_bit_s: float) -> None:
     shape = Shape(rate_bit_s=rate_bit_s, delay_s=ROUND_TRIP_S / 2, loss=loss)

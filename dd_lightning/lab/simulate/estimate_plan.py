@@ -17,7 +17,7 @@ from dd_lightning.protocol import SyncerConfig
 
 # By the number of equal learners: how many times as fast as one machine they reached a loss in our
 # benchmark, from the worst seed to the best. A test holds this to the README's table.
-SPEED_UPS = {2: (1.3, 1.7), 4: (2.0, 2.5), 8: (2.9, 3.7), 16: (3.8, 4.4)}
+SPEED_UPS = {2: (1.2, 1.7), 4: (1.7, 2.3), 8: (2.5, 3.3), 16: (3.5, 3.8)}
 
 DAY_S = 86400
 FLOP_A_TOKEN = 6  # for each parameter, forward and backward

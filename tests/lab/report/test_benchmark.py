@@ -12,14 +12,14 @@ from pkgutil import resolve_name
 
 import pytest
 import study_speed_up as speed_up
-from benchmark_tables import by_method, cost_table, loss_table, verdict
+from benchmark_tables import RESULTS_PAGE, by_method, cost_table, loss_table, verdict
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 from run_benchmark import write_tuned
-from stored_runs import StoredRuns, command_of
+from stored_runs import command_of
 from study_heuristics import HEURISTICS, PatchedRuns
 from study_heuristics import table as heuristics_table
-from tuning import METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, RESULTS, search
+from tuning import LOW_DECAY, METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, search
 
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.report.stored_rows import benchmark_file
@@ -46,7 +46,9 @@ def test_every_method_has_a_search_and_those_of_four_machines_are_swept():
     assert {*swept["condition"].split(",")} == {*by_method(benchmark_file())["decoupled_muon"]}
 
 
-@pytest.mark.parametrize("name", [one for one in METHODS if METHODS[one].fixed])
+@pytest.mark.parametrize(
+    "name", [one for one in METHODS if METHODS[one].fixed not in ({}, LOW_DECAY)]
+)
 def test_published_methods_are_tuned_at_our_interval(name):
     given = command_of({**METHODS[name].fixed, **METHODS[name].start})
     values = composed(f"method={name}", *given.split())
@@ -103,11 +105,10 @@ def test_each_stored_method_has_three_seeds_at_its_tuned_rate():
 
 def test_the_pages_show_the_stored_runs():
     runs = speed_up.measure(speed_up.RESULTS.parent, speed_up.MACHINES, [1, 2, 3], trains=False)
-    for table in (loss_table(benchmark_file()), cost_table(benchmark_file()), speed_up.table(runs)):
+    for table in (loss_table(benchmark_file()), cost_table(benchmark_file())):
         assert table in (ROOT / "docs/benchmark.md").read_text()
-    leads = speed_up.leads_table(StoredRuns(RESULTS, trains=False))
-    assert leads in (ROOT / "docs/benchmark.md").read_text()
-    assert speed_up.table(runs, losses=False) in (ROOT / "README.md").read_text()
+    assert speed_up.table(runs) in RESULTS_PAGE.read_text()
+    assert speed_up.headline(runs) in (ROOT / "README.md").read_text()
 
 
 def test_a_heuristic_is_patched_out_for_its_own_runs_only(tmp_path, monkeypatch):

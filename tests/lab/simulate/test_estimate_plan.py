@@ -11,7 +11,7 @@ from dd_lightning.cli import main
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.site_settings import with_sites
 from dd_lightning.lab.simulate.estimate_plan import SPEED_UPS, loss_efficiency
-from tests.pages import DOCS, ROOT
+from tests.pages import DOCS
 from tests.stand_in_runs import Vectors, play, settings_of
 from tests.unit.test_launch_settings import resolved
 
@@ -139,8 +139,10 @@ def test_a_setting_is_used_or_named(estimate, capsys):
 
 
 def test_the_range_of_speed_ups_is_the_benchmarks():
-    table = (ROOT / "README.md").read_text().partition("results of speed-up")[2]
-    rows = re.findall(r"^\| (\d+) \| [\d.]+ \(([\d.]+) to ([\d.]+)\)", table, re.M)
+    table = (DOCS / "results/README.md").read_text().partition("results of speed-up")[2]
+    rows = re.findall(
+        r"^\| one data centre \| (\d+) \| learners .*\(([\d.]+) to ([\d.]+)\)", table, re.M
+    )
     assert {int(count): (float(a), float(b)) for count, a, b in rows} == SPEED_UPS
     assert loss_efficiency(3) == (SPEED_UPS[4][0] / 4, SPEED_UPS[2][1] / 2)
     assert loss_efficiency(64) == (SPEED_UPS[16][0] / 64, SPEED_UPS[16][1] / 64)
