@@ -6,6 +6,7 @@ import csv
 import math
 import os
 import shutil
+import statistics
 import subprocess
 import sys
 from pkgutil import resolve_name
@@ -124,9 +125,9 @@ def test_a_heuristic_is_patched_out_for_its_own_runs_only(tmp_path, monkeypatch)
     assert table.count("| 3.000 | 4.000 | +1.000 (0.000) | 2 of 2 |") == len(names)
 
 
-def measures_in(file):
+def measures_in(file, **other):
     rows = csv.DictReader(file.read_text().splitlines())
-    (row,) = [one for one in rows if ROW.items() <= one.items()]
+    (row,) = [one for one in rows if (ROW | other).items() <= one.items()]
     return [float(row[name]) for name in MEASURES]
 
 
@@ -140,5 +141,11 @@ def measure(folder):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_a_run_repeats_exactly(tmp_path):
-    assert measure(tmp_path) == measures_in(benchmark_file())
+def test_a_run_repeats_exactly_and_agrees_with_its_stored_row(tmp_path):
+    """The stored row may be from a CPU that rounds differently, which acts like another seed."""
+    loss, *costs = measure(tmp_path / "first")
+    assert measure(tmp_path / "second") == [loss, *costs]
+    stored_loss, *stored_costs = measures_in(benchmark_file())
+    spread = statistics.stdev(measures_in(benchmark_file(), seed=seed)[0] for seed in "123")
+    assert costs == pytest.approx(stored_costs, rel=1e-4)
+    assert loss == pytest.approx(stored_loss, abs=2 * spread)
