@@ -32,8 +32,10 @@ from dd_lightning.lab.commands.estimate_settings import (
 )
 from dd_lightning.lab.commands.estimate_text import show_plan, show_run, size
 from dd_lightning.lab.launch.command_line import with_open_keys
+from dd_lightning.lab.launch.job_memory import state_parts
 from dd_lightning.lab.launch.settings import NO_NETWORK, check_settings, is_data_parallel
 from dd_lightning.lab.launch.site_settings import sites_of, with_sites
+from dd_lightning.lab.launch.syncer_job import evaluator_memory
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.simulate import (
     DEFAULT_MEMORY_BYTES,
@@ -83,6 +85,8 @@ def main(argv: list[str] | None = None) -> int:
         _show_launch(figures, question.unpriced())
     if plan is None or arguments.details:
         _show_details(run.found, figures, arguments.egress_price)
+    if memory := figures["evaluator_memory"]:
+        print(f"A built-in task's evaluator adds {size(memory)} to the first syncer's memory.")
     for sentence in run.found.advice[bool(plan and plan.in_vain) :]:  # a plan begins with that
         print(f"advice: {sentence}")
     return 0
@@ -248,7 +252,6 @@ class _Question:
         request = request_for(config, self.parameters, found.syncers, found.thin_groups)
         on = machines[0]
         ranks, device = math.ceil(on.ranks / on.nodes), self._device
-        nodes = 1 if self._settings.experiment.learner.name == "fsdp" else on.nodes
         price = flags.egress_price
         return (
             asdict(found)
@@ -258,6 +261,7 @@ class _Question:
                 "syncer_job_cores": request.cores,
                 "syncer_job_memory": request.memory_bytes,
                 "syncer_job_disk": request.disk_bytes,
+                "evaluator_memory": evaluator_memory(self._settings, self.parameters),
                 "learner_job_ranks": ranks,
                 "learner_job_cores": ranks * (CPUS_PER_GPU if device == "gpu" else 1),
                 "learner_job_memory": node_memory(
@@ -267,7 +271,7 @@ class _Question:
                     ranks,
                     on.is_sharded,
                     on.gpu_memory,
-                    nodes,
+                    state_parts(self._settings, on.nodes),
                 ),
                 "goodput": goodput,
                 "egress_cost_per_day": None

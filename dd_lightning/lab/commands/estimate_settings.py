@@ -74,8 +74,7 @@ def machines_of(settings: Settings, step_s: float, gpu_memory: float) -> list[Ma
             site = sites[index]
             own, job, own_s = site.applied_to(values), site.slurm or site.ray, site.step_s
         nodes = _nodes(job) or 1
-        booked = gpus_per_node(job or {}) or math.ceil((job or {}).get("num_gpus") or 0)
-        ranks = nodes * (booked or own["learner"]["devices"])
+        ranks = _booked_gpus(job) or nodes * own["learner"]["devices"]
         is_sharded = ranks > 1 and own["learner"]["name"].startswith("fsdp")
         own_s = own_s or step_s / speeds[index % len(speeds)]
         found.append(Machine(own_s, ranks, nodes, is_sharded, gpu_memory))
@@ -115,6 +114,9 @@ def candidates_of(
     for (name, site), region in zip(sites_of(values).items(), regions, strict=True):
         if (gpus := site.own_gpus) is None:
             raise SettingError(f"site {name} has no `gpus`; give them to all sites, as H100:8.")
+        if (booked := _booked_gpus(site.slurm or site.ray)) not in (0, gpus.number):
+            allowed = f"{gpus.kind}:{booked}, which its job books on all its nodes together"
+            raise refuse(f"site {name}: gpus", str(gpus), allowed)
         own = site.applied_to(values)
         tokens = gpus.number * gpu_tokens * batch_of(own) / batch_of(values)
         learner = own["learner"]["name"]
@@ -139,6 +141,12 @@ def batch_of(values: Mapping[str, Any]) -> float:
     """Return the tokens of one rank's step, as far as the task's settings tell them."""
     factors = (value_at(values, key) for key in BATCH)
     return math.prod(one for one in factors if isinstance(one, int | float) and one > 0)
+
+
+def _booked_gpus(job: Mapping[str, Any] | None) -> int:
+    """Return the GPUs that the options of a job book on all its nodes; 0 if they do not say."""
+    each: int = gpus_per_node(job or {}) or math.ceil((job or {}).get("num_gpus") or 0)
+    return each * (_nodes(job) or 1)
 
 
 def _nodes(job: Mapping[str, Any] | None) -> int:

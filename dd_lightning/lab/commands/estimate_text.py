@@ -103,9 +103,11 @@ def show_run(
         f"hour, egress of the syncer {size(found.egress_per_day)} a day"
     )
     whose = "syncer" if found.syncers == 1 else f"each of {found.syncers} syncers"
+    percent = round(100 * found.syncer_memory_share)  # 0 in a plan, which assumes no machine
+    share = f" ({percent}% of its machine)" if percent else ""
     print(
-        f"{whose}: {size(found.syncer_memory)} memory ({found.syncer_memory_share:.0%} of its "
-        f"machine), {found.syncer_cpu_share:.0%} of a core, "
+        f"{whose}: {size(found.syncer_memory)} memory{share}, "
+        f"{found.syncer_cpu_share:.0%} of a core, "
         f"{found.syncer_mbit_s:,.0f} Mbit/s on its line"
     )
     print(

@@ -27,12 +27,17 @@ from dd_lightning.protocol.config import AUTO, FIXED, IF_NOT_STORED
 from dd_lightning.records import SUMMARY
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
+JOB_OPTIONS = (  # of a learner's job on Slurm or Ray, which leave the number of its ranks as it is
+    *("mem", "mem_per_cpu", "mem_per_gpu", "memory", "cpus_per_task", "num_cpus"),
+    *("time", "partition", "account", "qos", "reservation", "constraint", "exclude"),
+)
 CHANGEABLE = (  # beside the syncer's settings; each with the keys below it
     "task.arguments",  # a script decides itself how long it trains
     "evaluate",
     *(f"launcher.{key}" for key in ("mirror", "metrics", "max_restarts", "restart_after_s")),
     *(f"launcher.{key}" for key in ("syncer", "parameters", "wait", "recovery_key")),
     *(f"launcher.{key}" for key in ("listen", "address", "ssh_command")),  # on another machine
+    *(f"launcher.learner.{key}" for key in JOB_OPTIONS),
 )
 KEPT = (  # the syncer's settings on which the learners, their data or the checkpoints depend
     *("learners", "seed", "syncer.run_id", "algorithm.outer._target_"),

@@ -16,14 +16,17 @@ UNKNOWN_SIZE = (
 )
 
 
+def evaluator_memory(settings: Settings, parameters: float) -> int:
+    """Return the bytes of the evaluator, which runs beside the first syncer. A script has none."""
+    return 0 if settings.experiment.is_script else round(EVALUATOR_BYTES_A_PARAMETER * parameters)
+
+
 def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
     """Return `launcher.syncer`, with the model's cores and memory where the user names none."""
     launcher, parameters = settings.launcher, settings.launcher.parameters or 0
     given = {str(name).replace("-", "_"): one for name, one in (launcher.syncer or {}).items()}
     request = request_for(settings.syncer_for(parameters), parameters, settings.experiment.syncers)
-    memory = request.memory_bytes
-    if index == 0 and not settings.experiment.is_script:
-        memory += EVALUATOR_BYTES_A_PARAMETER * parameters
+    memory = request.memory_bytes + (evaluator_memory(settings, parameters) if index == 0 else 0)
     cores = "num_cpus" if launcher.name == "ray" else "cpus_per_task"
     if given.get(cores) == AUTO:
         given[cores] = request.cores

@@ -7,6 +7,7 @@ import pytest
 
 from dd_lightning.lab.commands import estimate
 from dd_lightning.lab.launch import RunProcesses, check_settings
+from dd_lightning.lab.launch.extension import changes_in, with_changes, without_effect
 from dd_lightning.lab.launch.job_memory import with_learner_memory
 from dd_lightning.lab.launch.slurm import Slurm
 from tests.unit.test_engine_options import scripts_of
@@ -33,7 +34,7 @@ def test_slurm_is_asked_for_what_the_estimate_names(words, capsys, tmp_path):
     found = json.loads(capsys.readouterr().out)
     values = resolved("launcher=slurm", "launcher.parameters=8e9", *words.split())
     values["launcher"]["learner"] = {"gpus_per_node": 1}
-    for job, evaluator in (("syncer", 12 * 8e9), ("learner", 0)):
+    for job, evaluator in (("syncer", found["evaluator_memory"]), ("learner", 0)):
         named = found[f"{job}_job_memory"]
         assert 0 <= asked_bytes(values, job, tmp_path) - evaluator - named < 2**30
         assert named > found[f"{job}_memory"]
@@ -70,17 +71,34 @@ def test_a_node_of_a_sharded_learner_asks_for_its_own_share(tmp_path):
     def values(launcher, learner="fsdp2"):
         return resolved(f"launcher={launcher}", "launcher.parameters=7e10", f"learner={learner}")
 
-    def asked(nodes, learner="fsdp2"):
+    def asked(nodes, learner="fsdp2", is_script=True):
         on_slurm = values("slurm", learner)
+        if is_script:
+            on_slurm["task"] = {"name": "script", "script": __file__, "arguments": []}
         on_slurm["launcher"]["learner"] = {"nodes": nodes, "gpus_per_node": 8}
         return asked_bytes(on_slurm, "learner", tmp_path)
 
     assert asked(2) - asked(8) == pytest.approx(12 * 7e10 * (1 / 2 - 1 / 8), abs=2**30)
     assert asked(8) < 2**40 < asked(8, "fsdp")  # FSDP1 gathers the whole state
+    of_task = asked(8, is_script=False)  # its checkpoint is one file, which the first node gathers
+    assert of_task - asked(8) == pytest.approx(12 * 7e10 * 7 / 8, abs=2**30)
     on_ray = check_settings(values("ray"))
     first, other = (with_learner_memory(on_ray, {}, 8, True, 8, one) for one in (True, False))
-    assert 0 <= asked(8) - first["memory"] < 2**30
+    assert 0 <= of_task - first["memory"] < 2**30
     assert other["memory"] == 12 * 7e10 / 8 + 8 * 16e9
+
+
+def test_a_resume_corrects_a_jobs_memory_and_time_but_not_its_nodes(tmp_path):
+    def words(**options):
+        return [f"++launcher.learner.{name}={value}" for name, value in options.items()]
+
+    stored = resolved("launcher=slurm", "learner=ddp", *words(mem="9G", nodes=2))
+    given = words(mem="90G", time=600, nodes=4)
+    values = with_changes(stored, changes_in(given, resolved(*given)))
+    options = scripts_of(tmp_path, values).options("learner")
+    assert [options[name] for name in ("mem", "time", "nodes")] == ["90G", 600, 2]
+    (ignored,) = without_effect(given)
+    assert "nodes=4 has no effect" in ignored
 
 
 def test_a_job_inherits_nothing_from_the_job_that_submits_it(monkeypatch, tmp_path):

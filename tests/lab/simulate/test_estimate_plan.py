@@ -58,6 +58,13 @@ def test_days_and_the_bill_by_hand(planned):
     assert [one["without"]["sites"] for one in found["plan"]["sites"]] == [["far"], ["near"]]
 
 
+@pytest.mark.parametrize("job", ["slurm: {nodes: 2, gres: gpu:8}", "ray: {nodes: 2, num_gpus: 8}"])
+def test_a_sites_gpus_are_those_that_its_job_books(estimate, job):
+    code, said = estimate(f"a: {{gpus: H100:8}}\nb: {{gpus: H100:8, {job}}}")
+    assert code == 2 and "site b: gpus is 'H100:8'; allowed: H100:16" in said.err
+    assert estimate(f"a: {{gpus: H100:8}}\nb: {{gpus: H100:16, {job}}}")[0] == 0
+
+
 def test_the_syncer_goes_where_its_traffic_is_cheapest(planned):
     for cheap, region in enumerate(["us_east", "eu_west", "us_west"]):
         sites = "\n".join(
