@@ -84,3 +84,4 @@ class Run:
     theta: Mapping[str, Tensor]
     uploaded: list[tuple[str, int]]
     ranks: int = 1
+    held: Mapping[str, Tensor] | None = None  # Θ as the codec has rounded it

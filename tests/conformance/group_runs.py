@@ -47,7 +47,7 @@ def live(feature, inner, ranks, folder, settings=None):
             return train(feature, module, index, where, strategy, callback, partner_data(feature))
 
         ends = flat(side_by_side(feature, learner))
-    return Run(ends, syncer.events, syncer.theta, syncer.uploaded, RANKS)
+    return Run(ends, syncer.events, syncer.theta, syncer.uploaded, RANKS, syncer.held)
 
 
 def plain(feature, inner, ranks, folder):

@@ -61,6 +61,11 @@ class LiveSyncer:
         """By canonical name."""
         return self._run._module.merger.theta.by_name
 
+    @property
+    def held(self):
+        """The global weights as the codec has rounded them for the learners."""
+        return self._run._module.merger.held()
+
     def parameters(self):
         """Copies of Θ's."""
         return {name: tensor.detach().clone() for name, tensor in self.theta.items()}

@@ -6,6 +6,7 @@ depend on timing is compared: what the script sees, the counts, and the weights 
 
 from __future__ import annotations
 
+import math
 import threading
 
 import pytest
@@ -50,7 +51,7 @@ def live(feature, folder, settings):
             return end(module, module, feature.observe(trainer, module, where))
 
         ends = side_by_side(feature, learner)
-    return Run(ends, syncer.events, syncer.theta, syncer.uploaded)
+    return Run(ends, syncer.events, syncer.theta, syncer.uploaded, held=syncer.held)
 
 
 @pytest.mark.parametrize(("feature", "inner"), CELLS)
@@ -75,13 +76,14 @@ def test_a_feature_with_default_settings(feature, inner, request, tmp_path):
             assert row["processed"] == row["merged"] + row["lost"] == tokens * run.ranks
         assert any(row["merged"] for row in ledger["fragments"])
     if feature.name not in KEEP_OWN_WEIGHTS:
-        assert min(distance(one.weights, run.theta) for one in run.ends) < 0.02
+        assert min(distance(one.weights, run.held) for one in run.ends) == 0
+        # What 4 bits leave out follows the merges' length, which depends on the learners' timing.
+        moved = math.hypot(*(merge["outer_norm"] for merge in run.events("merge")))
+        assert distance(run.held, run.theta) < 0.15 * moved
 
 
 def distance(weights, theta):
-    """Return how far the weights are from the global ones, relative to these."""
+    """Return how far the weights are from the global ones, in their own precision."""
     names = sorted(weights.keys() & theta.keys())
-    own, merged = (
-        torch.cat([one[n].detach().flatten() for n in names]) for one in (weights, theta)
-    )
-    return (own - merged).norm() / merged.norm()
+    gaps = [weights[name] - theta[name].to(weights[name].dtype) for name in names]
+    return torch.cat([gap.detach().flatten() for gap in gaps]).norm()
