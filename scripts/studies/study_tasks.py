@@ -34,7 +34,7 @@ PHOTO_COUNT, OLD_DOCUMENTS, LEAST_CHARACTERS = 20_000, 8, 500_000
 MACHINES, STEP_S, MODEL = 4, 0.25, "EleutherAI/pythia-14m"
 RATES = tuple(0.001 * 2.0**power for power in range(-7, 8))
 ALONE, LEARNERS, KILLS, RDA = "one machine", "four learners", "with kills", "`merge=rda`"
-DATA_PARALLEL = "data-parallel"
+DATA_PARALLEL, NO_MOMENTUM = "data-parallel", "`outer.momentum=0`"
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,8 @@ class Task:
         common = {"mode": "simulate", "seed": seed, "learners": MACHINES, "evaluate.every_s": 9999}
         common |= {"simulate.step_s": STEP_S, "trainer.max_steps": self.steps}
         arms = {ALONE: PLAIN, DATA_PARALLEL: PLAIN, KILLS: self._kills}
-        return {**own, **common, **(arms | {RDA: {"algorithm.merge": "rda"}}).get(arm, {})}
+        arms |= {RDA: {"algorithm.merge": "rda"}, NO_MOMENTUM: {"algorithm.outer.momentum": 0}}
+        return {**own, **common, **arms.get(arm, {})}
 
     @property
     def _kills(self) -> Overrides:
@@ -188,8 +189,8 @@ def table(runs: StoredRuns, names: Sequence[str], seeds: Sequence[int], arms: Se
 def tables(runs: StoredRuns, names: Sequence[str], seeds: Sequence[int]) -> dict[str, str]:
     """Return the page's tables by the names of their marks."""
     found = {"tasks": table(runs, names, seeds, [ALONE, LEARNERS, KILLS, DATA_PARALLEL])}
-    if pretrained := [name for name in names if TASKS[name].is_own]:
-        found["pretrained"] = table(runs, pretrained, seeds, [LEARNERS, RDA])
+    if short := [name for name in names if name in ("captions", "fine_tuning", "lora")]:
+        found["pretrained"] = table(runs, short, seeds, [LEARNERS, NO_MOMENTUM, RDA])
     return found
 
 
