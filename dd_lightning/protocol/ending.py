@@ -194,6 +194,7 @@ class RunEnding:
             if final.done or self._handed_in(member.learner, fragment):
                 continue
             if any(self._was_asked(member, final, r) for r in book.of(fragment)):
+                final.waits = self._waits_for_round(member, fragment)
                 continue  # even if it was struck off since: its answer may be on its way
             number = book.next_number_of(fragment)
             if run.config.algorithm.wait == "overlap" and fragment in book.open and is_small(run):
@@ -230,6 +231,13 @@ class RunEnding:
             if not final.waits:
                 final.pull, final.asked_s = pull, now
                 run.say(member.session, pull)
+
+    def _waits_for_round(self, member: Member, fragment: int) -> bool:
+        """Whether the fragment's open round holds an upload from before the learner's last step.
+        There is room for the later steps only once that round is merged."""
+        round_ = self.run.book.open.get(fragment)
+        upload = round_.contributions.get(member.learner) if round_ else None
+        return upload is not None and upload.header.odometer < member.account.odometer
 
     def _count_wait(self, member: Member, now: float) -> None:
         """`timeouts.flush` stands still for a learner that has sent all that it was asked for, and
