@@ -69,18 +69,20 @@ def test_transfer_times_are_the_link_models_own(simulate, monkeypatch):
 
 
 @pytest.mark.slow
-def test_after_an_outage_a_learner_is_back_at_once_and_has_lost_no_step(simulate):
+@pytest.mark.parametrize("codec", ["auto", "int4"])
+def test_after_an_outage_a_learner_is_back_at_once_and_has_lost_no_step(simulate, codec):
+    """It is two merges behind. Under a named codec it therefore takes the newest weights first."""
     begin_s, seconds = 20.0, 10.0
     outage = f"{{region: eu_west, start_s: {begin_s}, seconds: {seconds}}}"
-    folder, summary = simulate(
-        *CALM, f"network.outages=[{outage}]", "simulate.step_s=1.0", "trainer.max_steps=45"
-    )
+    settings = ["simulate.step_s=1.0", "trainer.max_steps=45", f"algorithm.codec={codec}"]
+    folder, summary = simulate(*CALM, f"network.outages=[{outage}]", *settings)
     first, again = events(folder, "join", "1")
     assert (again["generation"], again["cause"], again["continues"]) == (2, "re-attach", True)
     assert 0 < again["t_s"] - begin_s - seconds < BOUND_S + 0.066
     assert again["step"] >= first["step"] + begin_s + seconds - 2  # it trained on
     accepted = [row for row in events(folder, "contribution", "1") if row["generation"] == 2]
-    assert accepted[0]["verdict"] == "accepted" and accepted[0]["steps"] > seconds
+    assert accepted[0]["verdict"] == "accepted"
+    assert (accepted[0]["steps"] > seconds) is (codec == "auto")
     assert len(events(folder, "join", "0")) == 1  # Virginia noticed nothing
     for row in summary["per_learner"]["1"]["ledger"]:
         assert row["processed"] == row["merged"] + row["lost"] + row["pending"]
