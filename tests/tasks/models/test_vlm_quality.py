@@ -23,7 +23,7 @@ def examples(module, batch):
 
 def test_the_accuracy_is_the_share_of_captions_that_the_model_writes():
     module, shares = small("vlm"), []
-    for steps in (1, 12, 40):
+    for steps in (1, 12, 40, 40):
         fit(module.train(), steps)
         metrics, found = validate(module), examples(module, batch_for(module))
         shares.append(sum(one["generated"] == one["expected"] for one in found) / len(COLOURS))
