@@ -73,6 +73,9 @@ SEND_QUEUE = 256  # control messages per connection; payloads: one per session
 RECEIVE_QUEUE = 0
 ENDED_KEPT = 1024  # ended sessions whose byte counts are still known
 CLOSE_S = 0.2  # between `close_session` and the close, for what was just sent to leave
+# A learner closes all its connections at once, and any of them can overtake its goodbye. So the
+# control connection is read for so long after another one has closed, unless it closes too.
+LAST_WORDS_S = 2.0
 RETRY_S = 0.005  # how often a payload on its way is looked at: its pieces, or a send that waits
 Event = Arrival | Disconnected | Malformed
 
@@ -269,6 +272,7 @@ class Session:
     heard: bool = False  # a well-formed message
     odd: int = 0  # messages that are none of ours
     refused: bool = False  # a payload, since it was not free
+    ends_s: float = 0.0  # once it is dying: until when its control connection is read
 
     @property
     def is_free(self) -> bool:
@@ -357,7 +361,7 @@ class SyncerChannel:
                 return events
             if waiting or any(is_sending):
                 remaining = min(RETRY_S, remaining)
-            if self._closing:
+            if self._closing or self._dying:
                 remaining = min(CLOSE_S, remaining)
             self._poller.poll(math.ceil(1000 * remaining))
 
@@ -381,8 +385,9 @@ class SyncerChannel:
         if parts is not None:
             return events  # more frames wait; no session ends before its last frame is read
         for session, reason in list(self._dying.items()):
-            events.append(Disconnected(session, reason, self._sessions[session].payloads.begun))
-            self._end(session)
+            if time.monotonic() >= self._sessions[session].ends_s:
+                events.append(Disconnected(session, reason, self._sessions[session].payloads.begun))
+                self._end(session)
         for connection in self._connections.take_unnamed():
             events.append(Malformed(connection.peer, self._why_closed(connection)))
         return events
@@ -449,9 +454,17 @@ class SyncerChannel:
         """Takes up which connections were opened and closed."""
         for connection in self._connections.feed(self._monitor.drain()):
             if connection.session is not None:
-                role = "control" if connection.identity[:1] == CONTROL else "data"
-                reason = f"{role} connection closed by {connection.peer}"
-                self._dying.setdefault(connection.session.name, reason)
+                self._closed_by_peer(connection.session, connection)
+
+    def _closed_by_peer(self, session: Session, connection: Connection) -> None:
+        """Let the session end with its control connection, or else after `LAST_WORDS_S`."""
+        is_control = connection.identity[:1] == CONTROL
+        if is_control:
+            session.ends_s = 0.0
+        elif session.name not in self._dying:
+            session.ends_s = time.monotonic() + LAST_WORDS_S
+        reason = f"{'control' if is_control else 'data'} connection closed by {connection.peer}"
+        self._dying.setdefault(session.name, reason)
 
     def _received(self, parts: list[zmq.Frame]) -> Sequence[Event]:
         identity, body = parts[0].bytes, parts[1:]
@@ -516,7 +529,7 @@ class SyncerChannel:
         session = connection.session = self._sessions[name]
         session.connections[role] = connection
         if connection.closed:
-            self._dying.setdefault(name, f"connection closed by {connection.peer}")
+            self._closed_by_peer(session, connection)
         elif role != CONTROL:
             prefer_bbr(connection.fd)
         return session

@@ -201,6 +201,20 @@ def test_a_goodbye_arrives_before_its_disconnect():
         assert events[1].session == session
 
 
+@pytest.mark.parametrize("role", [b"d", PIECES[0]])
+def test_a_goodbye_arrives_although_the_close_of_another_connection_overtakes_it(role, monkeypatch):
+    monkeypatch.setattr("dd_lightning.transport.syncer_channel.LAST_WORDS_S", BOUND_S)
+    with connected(64 << 20) as (syncer, learner):
+        overtaking = syncer._sessions[learner.session].connections[role]
+        shut_down(overtaking)
+        events = until(syncer, lambda _: overtaking.closed)
+        assert learner.send(goodbye())
+        learner.close()
+        assert events == []
+        arrival, _ = until(syncer, count(Disconnected, 1))
+        assert arrival.message == goodbye()
+
+
 @pytest.mark.parametrize(("role", "name"), [(b"c", "control"), (b"d", "data")])
 def test_the_end_of_either_connection_ends_both(role, name):
     with connected() as (syncer, learner):
