@@ -144,8 +144,16 @@ def merged_share(delay_steps: float, sync_every: int, up: Allowance, down: Allow
     """Return the share of its tokens that is merged, for a learner that keeps its unmerged work.
 
     It loses only the steps between an upload and that round's result, and only if they are few.
+    """
+    lost_steps = overwritten_steps(delay_steps, PROMPT_SHARE * sync_every)
+    return 1 - up.share * down.share * lost_steps / sync_every
+
+
+def overwritten_steps(delay_steps: float, most_steps: float) -> float:
+    """Return the mean number of steps that a merge overwrites; after `most_steps` it keeps all.
+
     Each delay is a whole number of steps, just below or above the mean `delay_steps`.
     """
-    most_steps = math.floor(PROMPT_SHARE * sync_every)
-    prompt = min(1.0, max(0.0, most_steps + 1 - delay_steps))  # the share of the results
-    return 1 - prompt * up.share * down.share * min(delay_steps, most_steps) / sync_every
+    whole = math.floor(most_steps)
+    prompt = min(1.0, max(0.0, whole + 1 - delay_steps))  # the share of the merges
+    return prompt * min(delay_steps, whole)

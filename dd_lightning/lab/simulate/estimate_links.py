@@ -33,6 +33,7 @@ from dd_lightning.protocol.link_plan import (
     allowance_for,
     cost,
     merged_share,
+    overwritten_steps,
     round_interval_s,
 )
 from dd_lightning.protocol.participation import SLOW
@@ -228,10 +229,10 @@ class RoundTimes:
             latency += queued * self.interval_s / self._step_s
             lost = 1 - merged_share(latency, algorithm.sync_every, way.up, way.down)
             return lost * algorithm.sync_every / self.steady_h
+        if algorithm.apply == AUTO and algorithm.auto_version > 1:
+            return overwritten_steps(latency, LATE_SHARE * algorithm.sync_every) / self.steady_h
         lost = min(1.0, latency / self.steady_h)
         is_late = latency > LATE_SHARE * algorithm.sync_every
-        if algorithm.apply == AUTO and is_late and algorithm.auto_version > 1:
-            return 0.0
         if algorithm.apply == "mix" or (algorithm.apply == AUTO and is_late):
             return (1 - algorithm.mix_alpha) * lost
         return lost

@@ -33,6 +33,13 @@ def test_each_direction_gets_the_bits_and_turns_that_fit():
     assert all(one.merged_share >= 2 / 3 and one.link_share < 1 for one in found.learners)
 
 
+def test_the_merged_share_rises_gradually_where_merges_become_late():
+    """A merge overwrites up to two of twelve steps, and later ones are rebased."""
+    speeds = (2.5, 2.1, 1.7, 1.1)
+    shares = [estimated([FAST, (n * NEED,) * 2])[0].learners[1].merged_share for n in speeds]
+    assert 10 / 12 < shares[0] < shares[1] < shares[2] < shares[3] == 1
+
+
 def test_a_named_codec_leaves_a_thin_site_out():
     found, _ = estimated([FAST, (NEED / 4, NEED)], "algorithm.codec=int4")
     assert (found.learners[1].merged_share, found.learners[1].overwrite_cost) == (0, 1)
