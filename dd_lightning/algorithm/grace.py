@@ -77,19 +77,23 @@ class Lateness:
     deviation: MovingAverage = field(default_factory=MovingAverage)
     missed: int = 0  # rounds since the last sample
     probes_left: int = 0
+    probed_after: int = 0  # so many missed rounds; only a contribution in time ends the backoff
 
-    def add(self, seconds: float) -> None:
+    def add(self, seconds: float, is_late: bool = False) -> None:
         """One contribution, in time or late; 0 at or before the quorum."""
         if self.mean.value is not None:
             self.deviation.add(abs(seconds - self.mean.value))
         self.mean.add(seconds)
         self.missed, self.probes_left = 0, max(0, self.probes_left - 1)
+        self.probed_after = self.probed_after if is_late else 0
 
     def miss(self) -> None:
         """A round that asked the member has closed without it."""
         self.missed += 1
         is_due = self.missed in PROBE_AFTER or self.missed % PROBE_AFTER[-1] == 0
-        self.probes_left = PROBE_SAMPLES if is_due else 0
+        self.probes_left = 0
+        if is_due and self.missed > self.probed_after:
+            self.probes_left, self.probed_after = PROBE_SAMPLES, self.missed
 
     @property
     def bound(self) -> float | None:

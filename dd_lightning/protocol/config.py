@@ -255,7 +255,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     reanchor: float = 30.0  # a restarted syncer's first merges wait so long for learners
     cut: float = 20.0  # a distributed checkpoint holds back rounds at most so long
     finish: float = 60.0  # a straggler may train on so long after the last other is done
-    flush: float = 90.0  # a finished learner waits so long after its last contribution
+    flush: float = 90.0  # a finished learner waits so long once its next upload is due
     rejoin: float = 10.0  # a lost learner is expected back so long before the run may end
     stay: float = 0.0  # after the last learner has left, the syncer waits so long for more
     donor: float = 15.0  # a transfer of inner state without progress goes to another donor

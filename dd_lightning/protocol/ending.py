@@ -2,7 +2,7 @@
 
 A learner that has done its last step is asked once more for each fragment. It stays until it holds
 nothing that no merge has, and a checkpoint holds that merge. Without this, a run of 100 steps would
-lose a tenth of its tokens at its end. When it has handed in nothing new for `timeouts.flush` it may
+lose a tenth of its tokens at its end. When its next upload is overdue by `timeouts.flush` it may
 go, and what it still holds is lost (`unsent`).
 
 Fragments are asked for in the order of their rounds, as far as the syncer has room (`room.py`). A
@@ -155,6 +155,15 @@ class RunEnding:
         if not self.last.is_due or self._is_uploading(member):
             return False
         return any(map(self._is_uploading, self.run.in_state(FINISHING)))
+
+    def is_to_stay(self, member: Member, now: float) -> bool:
+        """Whether the learner's own wait of `timeouts.flush` is to begin anew."""
+        is_under_way = member.state == FINISHING and now < self._upload_due_s(member)
+        return member.waits_for_room or is_under_way or self.keeps_waiting(member, now)
+
+    def _upload_due_s(self, member: Member) -> float:
+        """Return by when the finished learner's link should have brought its next upload."""
+        return member.handed_in_s + self._is_uploading(member) * self.run.links.upload_s(member)
 
     def _is_uploading(self, member: Member) -> bool:
         """Whether some of the finished learner's last work is still to arrive."""
@@ -344,7 +353,7 @@ class RunEnding:
         for member in run.in_state(FINISHING):
             if member.released:
                 continue
-            flushed = now >= member.handed_in_s + run.config.timeouts.flush
+            flushed = now >= self._upload_due_s(member) + run.config.timeouts.flush
             is_merged = member.has_handed_in and (
                 not self.last.is_due or self.last.is_complete(now)
             )
@@ -558,6 +567,12 @@ class RunEnding:
         """Of a run that nobody trains."""
         if self.run.is_cut_off:
             return "failed", "all that trained were lost at once; resume the run to let them go on"
+        given_up = [m for m in self.run.members.values() if m.released and not m.has_handed_in]
+        if self.run.finished_learners and given_up and not self.run.merges:
+            return "failed", (
+                "no upload came in time to be merged, so the model is untrained. Look at the "
+                "learners' links; if they are only slow, raise timeouts.round and timeouts.flush"
+            )
         if self.run.finished_learners:
             return "finished", "every learner has finished"
         if self.run.health.are_all_kept_out:
@@ -646,7 +661,8 @@ class RunEnding:
         if run.rests_since_s is not None:
             times.append(run.rests_since_s + timeouts.stay)
         for member in run.in_state(FINISHING):
-            times += [member.handed_in_s + timeouts.flush / 2, member.handed_in_s + timeouts.flush]
+            times.append(member.handed_in_s + timeouts.flush / 2)
+            times.append(self._upload_due_s(member) + timeouts.flush)
             for final in member.finals.values():
                 if not final.done and final.pull is not None:
                     times.append(final.asked_s + self.rounds.pull_timeout(member, step))

@@ -72,7 +72,8 @@ class LastMerge(SyncerPlugin):
             return False  # most of the last work is worth a wait of less than H steps
         if any(run.survivors.is_needed(member, one, members) for one in member.withheld):
             return False
-        return links.holds_up(member, members)
+        # a link that has brought nothing yet is not known to be faster
+        return links.holds_up(member, [one for one in members if any(one.account.merged)])
 
     def is_complete(self, now: float) -> bool:
         """Whether the global weights are the run's final ones."""

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig
 from dd_lightning.protocol.guard import DEFERRED
+from dd_lightning.protocol.lineage import OUTDATED
 from dd_lightning.protocol.link_plan import FULL_BITS, PROMPT_SHARE
 from dd_lightning.protocol.messages import (
     HELD,
@@ -354,7 +355,7 @@ class LearnerCore:
         """The syncer has refused a contribution. An order to reload may come several times."""
         if verdict.reload and verdict.reloads >= self.reloads and not self.reloading:
             self.reload()
-        elif verdict.reason == DEFERRED:
+        elif verdict.reason in (DEFERRED, OUTDATED):
             self.on_refused(verdict.fragment, verdict.key)
             self.on_closed(verdict.fragment, verdict.key)
 

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from dd_lightning.protocol.messages import ContributionHeader, Version
 
 MOST_LAG = 1  # merges that a learner's weights may lack
+OUTDATED = "outdated"  # the verdict on a finished learner's weights that lack more
 
 
 def descends(version: Version, ancestor: Version) -> bool:

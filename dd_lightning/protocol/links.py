@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from dd_lightning.algorithm import MovingAverage
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.health import WatchedRun
+from dd_lightning.protocol.layout import THINNEST_RATE
 from dd_lightning.protocol.link_plan import (
     FULL,
     FULL_BITS,
@@ -314,6 +315,11 @@ class Links:
         size, seconds = outbox.sizes[fragment], now - sent_s - member.rtt_s
         is_clear = seconds > max(CLEAR_S, RAMP_TRIPS * member.rtt_s)
         return seconds / size if size >= LEAST_SIZE and is_clear else 0.0
+
+    def upload_s(self, member: Member) -> float:
+        """Return how long one upload may take. A link that is not measured may be the thinnest."""
+        full_s = self.of(member).up.full_s
+        return max(self.run.elements) * FULL_BITS / 8 / THINNEST_RATE if full_s is None else full_s
 
     def travel_s(self, member: Member) -> float:
         """Return the time that a pull and its answer spend on the link."""

@@ -26,7 +26,7 @@ from dd_lightning.protocol.head_start import (
 )
 from dd_lightning.protocol.kept_versions import KeptVersions
 from dd_lightning.protocol.layout import first_transfer_s
-from dd_lightning.protocol.lineage import Next
+from dd_lightning.protocol.lineage import OUTDATED, Next
 from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.lost_work import LostWork
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
@@ -401,13 +401,17 @@ class Rounds:
         self.close_if_ready(round_, now)
 
     def _drop_outdated(self, held: Contribution) -> None:
-        """Leave out weights that are not on the run's line (`lineage.py`)."""
+        """Leave out weights that are not on the run's line (`lineage.py`).
+
+        A finished learner holds back newer versions while its last upload may be merged. The
+        verdict lets it apply them, so that it hands in whatever work is left on top of them.
+        """
         member, header = self.run.members[held.learner], held.header
         record_contribution(self.run, held, "late")
         if member.generation == header.generation:
             self._say_closed(member, header.fragment, header.key)
-            if final := member.finals.get(header.fragment):
-                final.done = True
+            if header.fragment in member.finals:
+                self._say_verdict(member, header, OUTDATED)
 
     def _time_answer(
         self, member: Member, asked: SentPull | None, header: ContributionHeader, now: float
@@ -445,9 +449,10 @@ class Rounds:
         header, now = held.header, held.arrived_s
         quorum_s = self.quorum_times.get(header.key)
         if quorum_s is not None:
-            member.lateness.add(max(0.0, now - quorum_s))
+            member.lateness.add(max(0.0, now - quorum_s), is_late=True)
         asked = self.missed_pulls.get(header.key, {}).pop(member.learner, None)
-        self._time_answer(member, asked, header, now)
+        if asked is not None and asked.generation == header.generation:
+            self._time_answer(member, asked, header, now)
         self.run.links.was_late(member, now - (quorum_s or 0.0), now)
         record_contribution(self.run, held, "late")
         self._say_closed(member, header.fragment, (self.run.epoch, header.round))
@@ -455,6 +460,18 @@ class Rounds:
     def _say_closed(self, member: Member, fragment: int, key: RoundKey) -> None:
         closed = Closed(generation=member.generation, fragment=fragment, round=key)
         self.run.say(member.session, closed)
+
+    def _say_verdict(self, member: Member, header: ContributionHeader, reason: str) -> None:
+        verdict = Verdict(
+            generation=member.generation,
+            epoch=header.epoch,
+            round=header.round,
+            fragment=header.fragment,
+            reason=reason,
+            reload=reason in FAULTS,
+            reloads=header.reloads,
+        )
+        self.run.say(member.session, verdict)
 
     def refuse(
         self,
@@ -483,16 +500,7 @@ class Rounds:
         if reload := reason in FAULTS:
             run.health.fault(member, header, Finding(reason, evidence))
             member.reload_ordered = max(member.reload_ordered, header.reloads)
-        verdict = Verdict(
-            generation=member.generation,
-            epoch=header.epoch,
-            round=header.round,
-            fragment=header.fragment,
-            reason=reason,
-            reload=reload,
-            reloads=header.reloads,
-        )
-        run.say(member.session, verdict)
+        self._say_verdict(member, header, reason)
         final = member.finals.get(header.fragment)
         if header.final and final is not None and not reload:  # else it stays until it has Θ
             final.done = True  # what it cannot hand in is lost as `unsent`
@@ -538,6 +546,7 @@ class Rounds:
         if round_.empty or round_.unreachable:
             del self.run.book.open[round_.fragment]
             self._record_cancelled(round_)
+            self._remember(round_, round_.struck | round_.unanswered)
             for learner in (*round_.unanswered, *round_.contributions):  # they may be waiting
                 self._say_closed(self.run.members[learner], round_.fragment, round_.key)
             self.lost_work.book()
@@ -574,11 +583,7 @@ class Rounds:
         run.book.close(round_, now)
         if round_.quorum_s is not None and not round_.last and not round_.reanchor:
             run.grace.spent.add(now - round_.quorum_s)
-        self.quorum_times[round_.key] = round_.quorum_s
-        self.missed_pulls[round_.key] = dict(round_.unanswered)
-        while len(self.quorum_times) > 4 * len(run.versions):
-            oldest = next(iter(self.quorum_times))
-            del self.quorum_times[oldest], self.missed_pulls[oldest]
+        self._remember(round_, dict(round_.unanswered))
         for learner in round_.unanswered:
             run.members[learner].lateness.miss()
             run.links.was_late(run.members[learner], 0.0, now)
@@ -601,6 +606,13 @@ class Rounds:
         else:
             self.merges_out += 1
             run.actions.append(merge)
+
+    def _remember(self, round_: Round, missed: dict[str, SentPull]) -> None:
+        """Keep what is needed to time the uploads that come after the round is over."""
+        self.quorum_times[round_.key], self.missed_pulls[round_.key] = round_.quorum_s, missed
+        while len(self.quorum_times) > 4 * len(self.run.versions):
+            oldest = next(iter(self.quorum_times))
+            del self.quorum_times[oldest], self.missed_pulls[oldest]
 
     def _plan_downloads(self, round_: Round, made: Next, now: float) -> DownloadPlan:
         run = self.run

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dd_lightning.protocol.layout import THINNEST_RATE
-from dd_lightning.protocol.link_plan import FULL_BITS, WHOLE_BITS, cost
+from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.members import LOST, PAUSED, TRAINING, Member
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import RunState
@@ -73,7 +72,7 @@ class Stalls:
         patience_s = max(config.timeouts.round, PATIENCE * (member.rho_s or 0.0))
         link = self.run.links.of(member)
         if link.up.full_s is None:  # its first upload may be under way, over the thinnest link
-            patience_s += max(self.run.elements) * FULL_BITS / 8 / THINNEST_RATE
+            patience_s += self.run.links.upload_s(member)
         if link.part.takes_turns:  # it may have to download the whole model before its next turn
             patience_s += link.down.seconds(cost(WHOLE_BITS) * len(self.run.versions))
         steps = (member.step - since.step) * link.up.allowance.share

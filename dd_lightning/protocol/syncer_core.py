@@ -444,7 +444,7 @@ class SyncerCore:
             run.say(member.session, pong)
             self.checkpoints.repeat_snapshot(member)
             # not at each report, since it is answered by one
-            if member.waits_for_room or self.ending.keeps_waiting(member, now):
+            if self.ending.is_to_stay(member, now):
                 run.say(member.session, Stay(generation=member.generation))
             elif member.room_upto and member.waiting:
                 self.rounds.room.tell(member)

@@ -68,3 +68,13 @@ def test_a_thin_link_is_merged_again_after_a_fault(simulate, capsys, settings):
     assert sum("1" in row["contributors"] for row in rows_of(folder, "merge")[-30:]) >= 6
     code, result = replayed(capsys, folder)
     assert code == 0, result
+
+
+@pytest.mark.slow
+def test_all_work_is_merged_although_one_upload_outlasts_all_timeouts(tmp_path):
+    """A fragment in 4 bits takes 94 s, and the whole training takes 120 s."""
+    run = play(settings_of([(3.8, 38)] * 2, "trainer.max_steps=120"), tmp_path)
+    sites = run.summary["per_learner"].values()
+    assert [one["tokens_merged"] / one["tokens"] for one in sites] == [1, 1]
+    (warning,) = run.events("warning")
+    assert "not expected to beat one site alone" in warning["text"]

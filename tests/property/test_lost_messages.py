@@ -73,9 +73,11 @@ class Eventful(ClockFleet):
         super().to_syncer(life, message, payload, now)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("every", [2, pytest.param(3, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind",
+    [k if k == "ContributionHeader" else pytest.param(k, marks=pytest.mark.slow) for k in KINDS],
+)
 def test_every_kth_message_of_a_kind_is_lost(kind, every) -> None:
     # a fragment that is not acknowledged is taken for slow, and sent again ever more rarely
     fleet = Eventful(flush=600.0) if kind == "Fragment" else Eventful()

@@ -35,6 +35,9 @@ def train(core, max_steps, process):
         fields = {"generation": generation, "step": step, "odometer": TOKENS * step}
         core.receive("0", msg.Progress(**fields, position=begins + step, step_seconds=(1.0,)))
     core.receive("0", msg.Finish(**fields, reason="done"))
+    for fragment, final in core.member("0").finals.items():
+        asked = {"epoch": final.pull.epoch, "round": final.pull.round, "fragment": fragment}
+        core.receive("0", msg.Nothing(generation, **asked, odometer=fields["odometer"]))
     core.advance(core.config.timeouts.flush + 1, beats=("0",))
     core.receive("0", msg.Goodbye(generation=generation, reason="finished"))
 

@@ -10,6 +10,7 @@ import random
 import pytest
 import torch
 
+from tests.fleet import MessageFault
 from tests.fleet_learner import Spec, Toy
 from tests.fleet_links import DecodingLife, LinkFleet
 
@@ -95,6 +96,20 @@ def test_every_step_enters_once_although_the_merges_are_late(round_trip_steps):
     fleet.run().finish()
     times = fleet.brought[..., : STEPS - SYNC_EVERY // 5]  # the last merge may overwrite so few
     torch.testing.assert_close(times, torch.ones_like(times))
+
+
+def test_every_step_enters_once_although_one_upload_outlasts_all_timeouts():
+    fleet = CountingFleet([Spec(steps=STEPS, latency=0.01, transfer=100.0, down=9.0)] * 2)
+    assert fleet.config.timeouts.round < fleet.config.timeouts.flush < 100
+    times = fleet.times_merged()
+    torch.testing.assert_close(times, torch.ones_like(times))
+
+
+def test_a_run_into_which_no_step_enters_has_failed():
+    fleet = CountingFleet([Spec(steps=STEPS, latency=0.01)] * 2)
+    fleet.message_faults.append(MessageFault("ContributionHeader", "lose", left=10**9))
+    fleet.run().finish()
+    assert fleet.done.status == "failed" and "the model is untrained" in fleet.done.reason
 
 
 def test_the_toy_notices_what_mixing_did():

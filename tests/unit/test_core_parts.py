@@ -72,6 +72,20 @@ def test_lateness_is_measured_again_ever_more_rarely_while_rounds_are_missed() -
     assert late.bound > 1.0
 
 
+def test_a_late_upload_does_not_end_the_backoff_of_probes_but_one_in_time_does() -> None:
+    late = Lateness()
+
+    def probes_in_five_misses() -> int:
+        return sum(late.miss() or late.bound is None for _ in range(5))
+
+    late.add(9.0, is_late=True)
+    assert probes_in_five_misses() == 1
+    late.add(9.0, is_late=True)
+    assert probes_in_five_misses() == 0
+    late.add(0.0)
+    assert probes_in_five_misses() == 1
+
+
 def test_a_member_whose_late_uploads_arrive_keeps_its_lateness() -> None:
     late = Lateness()
     late.add(9.0)
