@@ -558,12 +558,12 @@ class LearnerCore:
         if mode == "rebase":
             start = state.anchor if state.base is None else state.base
             assert start is not None  # kept since the first load
-            base = values.near(start)
-            last = state.last_sent
+            base, last = values.near(start), state.last_sent
+            rule = (base, arrived, self.buffers, self.algorithm.auto_version > 1)
             if last is not None and last.reference:  # if it is merged, later work builds on it
-                moved = rebased(values.near(last.reference), base, arrived, self.buffers)
+                moved = rebased(values.near(last.reference), *rule)
                 state.last_sent = replace(last, reference=values.kept(moved))
-            self._put(index, mode, rebased(values.own(index), base, arrived, self.buffers))
+            self._put(index, mode, rebased(values.own(index), *rule))
         elif mode == "mix":
             self._put(index, mode, mixed(values.own(index), arrived, self.algorithm.mix_alpha))
             state.tokens = int(self.algorithm.mix_alpha * state.tokens)
@@ -825,19 +825,30 @@ class LearnerCore:
 
 
 def rebased(
-    own: Tensors, base: Tensors, arrived: Tensors, buffers: Collection[str] = ()
+    own: Tensors,
+    base: Tensors,
+    arrived: Tensors,
+    buffers: Collection[str] = (),
+    moves_buffers: bool = False,
 ) -> Tensors:
     """Θ + (own − base): our own work since `base`, on top of what has arrived.
 
-    Buffers (a difference of running statistics may leave their range) and tensors that `base`
-    or `own` lacks are taken as they arrived.
+    Tensors that `base` or `own` lacks are taken as they arrived. A difference of running statistics
+    may leave their range, so a buffer stays between our own value and the one that has arrived.
+
+    Args:
+        moves_buffers: if False, buffers are taken as they arrived, as runs before 0.6.0 do. Where
+            a merge comes just before the next upload, they then never change.
     """
-    return {
-        name: new
-        if name in buffers or name not in base or name not in own
-        else _widened(new) + (_widened(own[name]) - _widened(base[name]))
-        for name, new in arrived.items()
-    }
+    result = dict(arrived)
+    for name, tensor in arrived.items():
+        if name in base and name in own and (moves_buffers or name not in buffers):
+            new, ours = _widened(tensor), _widened(own[name])
+            moved = new + (ours - _widened(base[name]))
+            if name in buffers:
+                moved = moved.clamp(torch.minimum(new, ours), torch.maximum(new, ours))
+            result[name] = moved
+    return result
 
 
 def mixed(own: Tensors, arrived: Tensors, alpha: float) -> Tensors:
