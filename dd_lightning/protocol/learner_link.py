@@ -181,6 +181,7 @@ class LearnerLink:
         self._digests: tuple[str, ...] = ()
         self._missing: set[int] | None = None  # fragments that have not come once; None: unknown
         self._received: dict[int, Version] = {}  # newest that came, by fragment
+        self._ahead: dict[int, tuple[Fragment, Any]] = {}  # may have overtaken the welcome
         self._join_sent_s = self._heard_s = now
         self._retry = JoinRetry()
         self._finish: Finish | None = None
@@ -228,6 +229,8 @@ class LearnerLink:
             self._welcomed(message, now)
         elif isinstance(message, Refused):
             self._refused(message, now)
+        elif self.phase == JOINING and isinstance(message, Fragment):  # it has its own connection
+            self._ahead[message.fragment] = (message, payload)
         elif self.phase != ATTACHED or message.generation != self.generation:  # type: ignore[attr-defined]
             return  # of an ended generation, or a join of our own is under way
         elif isinstance(message, Rejoin):
@@ -284,6 +287,9 @@ class LearnerLink:
         for plugin in self._plugins:
             plugin.welcomed(self, welcome)
         self._send_progress(now)
+        ahead, self._ahead = self._ahead, {}
+        for fragment, payload in ahead.values():
+            self.receive(fragment, payload, now)
 
     def spoilt(self, fragment: int) -> None:
         """What came of that fragment is of no use, nor what came before: it is to come whole."""
@@ -430,14 +436,7 @@ class LearnerLink:
         if self._prepares:
             self.prepares(True, now)
         if self._connect_by_s is not None and now >= self._connect_by_s:
-            what, within_s = "not connected", self._connect_timeout_s
-            if self.phase == ATTACHED:
-                what, within_s = "its fragments did not come", self._first_values_s
-            self._fail(
-                f"no syncer at {self.address}: {what} within {within_s:g} s, "
-                f"{self.attempts} attempts. Start it (with --stay for more than one fit), or "
-                f"correct the address (DD_SYNCER). Last error: {self.last_error or 'no answer'}"
-            )
+            self._fail(self._why_it_gives_up())
         elif self.phase != OFFLINE and now >= self._heard_s + self._silence_s:
             self._reconnect(f"nothing heard for {self._silence_s:g} s")
         elif self.phase == JOINING and now >= self._join_due_s:
@@ -447,6 +446,19 @@ class LearnerLink:
                 self._join(now)  # it was refused: asked anew
         elif self.phase == ATTACHED and now >= self._progress_due_s:
             self._send_progress(now)
+
+    def _why_it_gives_up(self) -> str:
+        if self.phase == ATTACHED:
+            return (
+                f"the syncer at {self.address} answers, but its fragments did not come within "
+                f"{self._first_values_s:.0f} s. Look at the syncer's log and at the network, and "
+                "raise timeouts.connect if the link is only slow"
+            )
+        return (
+            f"no syncer at {self.address}: not connected within {self._connect_timeout_s:g} s, "
+            f"{self.attempts} attempts. Start it (with --stay for more than one fit), or "
+            f"correct the address (DD_SYNCER). Last error: {self.last_error or 'no answer'}"
+        )
 
     def next_deadline(self) -> float | None:
         """When `tick` is to be called at the latest; None: nothing is due."""
@@ -528,6 +540,7 @@ class LearnerLink:
     def _drop(self, phase: str) -> None:
         self.phase = phase
         self._uploads.clear()
+        self._ahead.clear()
         for plugin in self._plugins:
             plugin.detached()
 

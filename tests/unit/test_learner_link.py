@@ -104,6 +104,18 @@ def contribution(p=0, round_=(2, 1)):
     return Contribution(header, {"a": torch.zeros(1)})
 
 
+def test_a_fragment_that_overtakes_its_welcome_is_delivered_after_it():
+    link = new_link()
+    link.connected(1.0)
+    link.take()
+    link.receive(fragment(0), "values", 1.9)
+    link.receive(fragment(1, generation=4), "of an ended generation", 1.9)
+    assert link.take() == []
+    link.receive(WELCOME, None, 2.0)
+    delivered = [one for one in link.take() if isinstance(one, Deliver)]
+    assert delivered == [Deliver(WELCOME, link.config), Deliver(fragment(0), "values")]
+
+
 def test_a_join_is_repeated_with_its_number_until_it_is_answered():
     link = new_link()
     link.connected(1.0)
