@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 from dd_lightning.algorithm import contribution_weight
 from dd_lightning.protocol import participation
@@ -546,7 +547,7 @@ class Rounds:
         if round_.empty or round_.unreachable:
             del self.run.book.open[round_.fragment]
             self._record_cancelled(round_)
-            self._remember(round_, round_.struck | round_.unanswered)
+            self._remember(round_, round_.struck | round_.unanswered, now)
             for learner in (*round_.unanswered, *round_.contributions):  # they may be waiting
                 self._say_closed(self.run.members[learner], round_.fragment, round_.key)
             self.lost_work.book()
@@ -583,7 +584,7 @@ class Rounds:
         run.book.close(round_, now)
         if round_.quorum_s is not None and not round_.last and not round_.reanchor:
             run.grace.spent.add(now - round_.quorum_s)
-        self._remember(round_, dict(round_.unanswered))
+        self._remember(round_, dict(round_.unanswered), now)
         for learner in round_.unanswered:
             run.members[learner].lateness.miss()
             run.links.was_late(run.members[learner], 0.0, now)
@@ -607,12 +608,21 @@ class Rounds:
             self.merges_out += 1
             run.actions.append(merge)
 
-    def _remember(self, round_: Round, missed: dict[str, SentPull]) -> None:
-        """Keep what is needed to time the uploads that come after the round is over."""
+    def _remember(self, round_: Round, missed: dict[str, SentPull], now: float) -> None:
+        """Keep what is needed to time the uploads that come after the round is over.
+
+        A pull is kept for as long as its answer may be under way, however many rounds that takes.
+        """
+        run = self.run
         self.quorum_times[round_.key], self.missed_pulls[round_.key] = round_.quorum_s, missed
-        while len(self.quorum_times) > 4 * len(self.run.versions):
-            oldest = next(iter(self.quorum_times))
-            del self.quorum_times[oldest], self.missed_pulls[oldest]
+        while len(self.quorum_times) > 4 * len(run.versions):
+            del self.quorum_times[next(iter(self.quorum_times))]
+        for key in list(takewhile(lambda key: key not in self.quorum_times, self.missed_pulls)):
+            for learner, asked in self.missed_pulls[key].items():
+                member = run.members.get(learner)
+                if member and now < asked.first_s + PATIENCE * run.links.upload_s(member):
+                    return
+            del self.missed_pulls[key]
 
     def _plan_downloads(self, round_: Round, made: Next, now: float) -> DownloadPlan:
         run = self.run

@@ -18,6 +18,7 @@ from dd_lightning.protocol.config import LATE_SHARE
 from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
 from dd_lightning.protocol.pacing import FEW_LEARNERS
+from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
 
@@ -121,7 +122,7 @@ class Advice:
                 remedy = f"allow the syncer more memory with algorithm.max_in_flight={wanted}"
             if any(map(run.links.cpu_limit, run.training)):
                 remedy = "give the learners more CPU cores to encode and decode"
-            fastest_s = min((one.steps.value or step_s for one in run.training), default=step_s)
+            fastest_s = min((one.steps.value or step_s for one in run.live), default=step_s)
             if step_s > SLOW_FACTOR * fastest_s and (median_rho(run.training) or 0.0) < step_s:
                 effective *= fastest_s / step_s  # in steps of most learners, for which rounds wait
                 if effective <= SPARSE_FACTOR * every:
@@ -166,6 +167,9 @@ class Advice:
             return
         if not self.run.health.is_sound(member.learner):
             return  # the guard has named the cause
+        links, trained_s = self.run.links, member.stepped_s - (member.first_step_s or 0.0)
+        if links.of(member).up.full_s is None and trained_s < PATIENCE * links.upload_s(member):
+            return  # the advice depends on its first upload, which may be under way
         step, median = member.steps.value, median_step(self.run.training)
         slow_step = step is not None and median is not None and step > SLOW_FACTOR * median
         if (median or 0.0) * self.run.config.algorithm.sync_every < QUICK_S:

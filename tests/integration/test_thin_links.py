@@ -1,10 +1,12 @@
 """Runs in virtual time with default settings, whose small model stands in for one of 1B."""
 
+import re
+
 import pytest
 
 from dd_lightning.records import read_tape
 from tests.integration.test_replay import replayed
-from tests.stand_in_runs import play, settings_of
+from tests.stand_in_runs import FAST, play, settings_of
 
 pytestmark = [
     pytest.mark.integration,
@@ -78,3 +80,21 @@ def test_all_work_is_merged_although_one_upload_outlasts_all_timeouts(tmp_path):
     assert [one["tokens_merged"] / one["tokens"] for one in sites] == [1, 1]
     (warning,) = run.events("warning")
     assert "not expected to beat one site alone" in warning["text"]
+
+
+@pytest.mark.slow
+def test_the_advice_for_a_link_whose_upload_takes_many_rounds_works(tmp_path):
+    links = [FAST, (4, 50)]
+    first = play(settings_of(links, "trainer.max_steps=240"), tmp_path / "first")
+    warnings = " ".join(row["text"] for row in first.events("warning"))
+    (advice,) = set(re.findall(r"algorithm\.sync_every=\d+", warnings))
+    second = play(settings_of(links, f"trainer.max_steps=1000 {advice}"), tmp_path / "second")
+    thin = second.summary["per_learner"]["1"]
+    assert thin["tokens_merged"] > thin["tokens"] / 2
+
+
+@pytest.mark.slow
+def test_slow_machines_are_not_blamed_on_their_links(tmp_path):
+    speeds = "simulate.speeds=[1,0.3,0.3,0.1] simulate.parameters=null trainer.max_steps=240"
+    run = play(settings_of([FAST] * 4, speeds), tmp_path)
+    assert not [row for row in run.events("warning") if "bandwidth" in row["text"]]

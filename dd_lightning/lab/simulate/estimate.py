@@ -312,7 +312,8 @@ def estimate_run(
         every, turns = config.algorithm.sync_every, [way.up.share for way in rounds.ways]
         if in_vain := too_few_merges(steps / every, rounds.steady_h / every, turns):
             advice.insert(0, in_vain)
-    advice += _about_first_weights(rows, run_s, is_downloaded)
+    upload_s = fragments * whole / up * min(way.alone_s for way in ways)
+    advice += _about_first_weights(rows, run_s, is_downloaded, upload_s)
     advice += _about_learners(rounds, rows, config, step_s)
     if needed > memory:
         advice.append(
@@ -510,8 +511,13 @@ def _about_learners(
 
 
 def _about_first_weights(
-    rows: Sequence[LearnerEstimate], run_s: float, is_downloaded: bool
+    rows: Sequence[LearnerEstimate], run_s: float, is_downloaded: bool, upload_s: float
 ) -> list[str]:
+    if upload_s >= run_s / 4:
+        return [
+            f"nobody trains until one learner has uploaded the first weights, which takes at least "
+            f"{upload_s:.0f} s before a run of {run_s:.0f} s: put the syncer near one of the sites"
+        ]
     slowest = max(rows, key=lambda row: row.first_weights_s)
     if is_downloaded or len(rows) == 1 or slowest.first_weights_s < run_s / 4:
         return []

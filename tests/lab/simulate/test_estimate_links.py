@@ -53,6 +53,12 @@ def test_a_download_that_would_take_much_of_the_run_is_named():
     assert short.learners[1].bytes_down_per_step * 200 < 4e9  # it is taken to hold them
 
 
+def test_a_first_upload_that_would_take_much_of_the_run_is_named():
+    found, _ = estimated([(100, 1000)] * 2, steps=200)
+    (sentence,) = [one for one in found.advice if "first weights" in one]
+    assert int(sentence.split("at least ")[1].split()[0]) == pytest.approx(4e9 * 8 / 100e6, rel=0.1)
+
+
 def test_the_syncers_line_can_be_the_bottleneck():
     found, _ = estimated([FAST] * 4, "algorithm.codec=int4", syncer_mbit_s=2 * NEED)
     divided, _ = estimated([(NEED / 2, NEED / 2)] * 4, "algorithm.codec=int4")
