@@ -386,7 +386,8 @@ class RunChaos:
     def _note(self, fault: Fault, fired_s: float, step: int | None = None) -> None:
         fired = self._fired[fault.number] = Fired(fault, fired_s, step=step)
         append(self._folder / FIRED, fired.row(self._plan.name, fired_s))
-        log.warning("chaos: %s", fault.describe())
+        is_later = fault.at_step is not None and step is not None and step > fault.at_step
+        log.warning("chaos: %s%s", fault.describe(), f" (fired at step {step})" * is_later)
 
     def _free_disk(self) -> None:
         self._full_until_s = None
