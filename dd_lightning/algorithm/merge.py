@@ -9,6 +9,7 @@ Results are float32, or float64 where an input is. Non-finite values are refused
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -585,6 +586,9 @@ class Directions:
 # --------------------------------------------------------------------- running statistics
 
 
+_SPECTRAL = re.compile(r"(^|\.)(parametrizations\.[^.]+\.\d+\.|weight)_[uv]$")
+
+
 def merge_buffers(
     contributions: Sequence[Mapping[str, Tensor]],
     weights: Sequence[float],
@@ -624,6 +628,19 @@ def merge_buffers(
             variances = [values[var_name] for values, _ in both]
             merged[var_name] = _mixture_variance(means, variances, [weight for _, weight in both])
     return merged
+
+
+def spectral_vectors(
+    contributions: Sequence[Mapping[str, Tensor]], weights: Sequence[float]
+) -> dict[str, Tensor]:
+    """Return the buffers of torch's two spectral norms, as the weightiest contribution has them.
+
+    They are singular vectors, whose sign is arbitrary, so their average may be near 0.
+    """
+    found: dict[str, Tensor] = {}
+    for _, values in sorted(zip(weights, contributions, strict=True), key=lambda pair: pair[0]):
+        found |= {name: one for name, one in values.items() if _SPECTRAL.search(name)}
+    return {name: weighted_average([one], [1.0]) for name, one in found.items()}
 
 
 def _mixture_variance(means: list[Tensor], variances: list[Tensor], weights: list[float]) -> Tensor:

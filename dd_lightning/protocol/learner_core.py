@@ -523,7 +523,8 @@ class LearnerCore:
         fresh = not self.loaded or state.reload
         mode, state.has_kept = self._mode(state, message), message.keep
         state.is_rounded = is_rounded(message.payload)
-        self._write(index, state, arrived, "overwrite" if fresh else mode)
+        keeps_buffers = self._keeps_buffers(state.version, message.version)
+        self._write(index, state, arrived, "overwrite" if fresh else mode, keeps_buffers)
         state.version, state.merged_round, state.reload = message.version, None, False
         state.applied_round = message.round
         if state.last_sent is not None and state.last_sent.header.key <= message.round:
@@ -545,7 +546,24 @@ class LearnerCore:
             cut=self.mark,
         )
 
-    def _write(self, index: int, state: FragmentState, came: Tensors, mode: str) -> None:
+    def _keeps_buffers(self, held: Version, new: Version) -> bool:
+        """Whether a rebase leaves our buffers as they are, as every second one does.
+
+        Buffers cannot be rebased, since a sum of differences may leave their range. If we always
+        took them, and merges came just before our next upload, they would never change. If we never
+        did, the learners' would drift apart. After the last step, ours are the newest.
+        """
+        is_turn = new == (held[0], held[1] + 1) and new[1] % 2 == 1
+        return self.algorithm.auto_version > 1 and (is_turn or self.finishing)
+
+    def _write(
+        self,
+        index: int,
+        state: FragmentState,
+        came: Tensors,
+        mode: str,
+        keeps_buffers: bool = False,
+    ) -> None:
         """Put a fragment into the module by the apply mode, and count what is left of our own work.
 
         overwrite: Θ as it is. What we did since our snapshot is lost.
@@ -558,12 +576,14 @@ class LearnerCore:
         if mode == "rebase":
             start = state.anchor if state.base is None else state.base
             assert start is not None  # kept since the first load
-            base, last = values.near(start), state.last_sent
-            rule = (base, arrived, self.buffers, self.algorithm.auto_version > 1)
+            base = values.near(start)
+            last = state.last_sent
             if last is not None and last.reference:  # if it is merged, later work builds on it
-                moved = rebased(values.near(last.reference), *rule)
+                moved = rebased(values.near(last.reference), base, arrived, self.buffers)
                 state.last_sent = replace(last, reference=values.kept(moved))
-            self._put(index, mode, rebased(values.own(index), *rule))
+            own = values.own(index)
+            kept = {name: own[name] for name in self.buffers & own.keys() if keeps_buffers}
+            self._put(index, mode, {**rebased(own, base, arrived, self.buffers), **kept})
         elif mode == "mix":
             self._put(index, mode, mixed(values.own(index), arrived, self.algorithm.mix_alpha))
             state.tokens = int(self.algorithm.mix_alpha * state.tokens)
@@ -825,30 +845,19 @@ class LearnerCore:
 
 
 def rebased(
-    own: Tensors,
-    base: Tensors,
-    arrived: Tensors,
-    buffers: Collection[str] = (),
-    moves_buffers: bool = False,
+    own: Tensors, base: Tensors, arrived: Tensors, buffers: Collection[str] = ()
 ) -> Tensors:
     """Θ + (own − base): our own work since `base`, on top of what has arrived.
 
-    Tensors that `base` or `own` lacks are taken as they arrived. A difference of running statistics
-    may leave their range, so a buffer stays between our own value and the one that has arrived.
-
-    Args:
-        moves_buffers: if False, buffers are taken as they arrived, as runs before 0.6.0 do. Where
-            a merge comes just before the next upload, they then never change.
+    Buffers (a difference of running statistics may leave their range) and tensors that `base`
+    or `own` lacks are taken as they arrived.
     """
-    result = dict(arrived)
-    for name, tensor in arrived.items():
-        if name in base and name in own and (moves_buffers or name not in buffers):
-            new, ours = _widened(tensor), _widened(own[name])
-            moved = new + (ours - _widened(base[name]))
-            if name in buffers:
-                moved = moved.clamp(torch.minimum(new, ours), torch.maximum(new, ours))
-            result[name] = moved
-    return result
+    return {
+        name: new
+        if name in buffers or name not in base or name not in own
+        else _widened(new) + (_widened(own[name]) - _widened(base[name]))
+        for name, new in arrived.items()
+    }
 
 
 def mixed(own: Tensors, arrived: Tensors, alpha: float) -> Tensors:

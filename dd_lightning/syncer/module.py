@@ -35,7 +35,7 @@ from dd_lightning.algorithm import (
     step_in_pieces,
     weighted_average,
 )
-from dd_lightning.algorithm.merge import length_gain
+from dd_lightning.algorithm.merge import length_gain, spectral_vectors
 from dd_lightning.algorithm.outer import auto_momentum
 from dd_lightning.algorithm.sums import Scaled
 from dd_lightning.crash_points import reach
@@ -234,7 +234,7 @@ class Merger:
         outer_step = measure_step(optimizer, parameters, gradients)
         steps = self._step(optimizer, parameters, gradients)
         if weighty:
-            self.theta.put_buffers(_merged_buffers(weighty, theta, values))
+            self.theta.put_buffers(_merged_buffers(weighty, theta, values, self._algorithm))
         published = before
         if candidates:  # a merge that refused everyone makes no version
             theta = self.theta.fragment(job.fragment)  # with what is no longer frozen
@@ -386,7 +386,10 @@ class Merger:
 
 
 def _merged_buffers(
-    candidates: list[Candidate], theta: Mapping[str, Tensor], held: Mapping[str, Tensor]
+    candidates: list[Candidate],
+    theta: Mapping[str, Tensor],
+    held: Mapping[str, Tensor],
+    algorithm: AlgorithmConfig,
 ) -> dict[str, Tensor]:
     """Averages of all that the outer optimizer does not move, over the learners that sent it.
 
@@ -398,7 +401,10 @@ def _merged_buffers(
         {name: value for name, value in one.contribution.values.items() if name not in others}
         for one in candidates
     ]
-    merged = merge_buffers(values, [one.contribution.weight for one in candidates])
+    weights = [one.contribution.weight for one in candidates]
+    merged = merge_buffers(values, weights)
+    if algorithm.auto_version > 1:
+        merged |= spectral_vectors(values, weights)
     for name in moved:
         senders = [one for one in candidates if name in one.contribution.values]
         moves = [

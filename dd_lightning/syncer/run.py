@@ -257,6 +257,13 @@ class SyncerRun:
         assert self._module is not None and layout is not None  # something has been merged
         return join_rows(self._module.state_dict(), [info.name for info in layout.tensors])
 
+    def extra(self) -> dict[str, Any]:
+        """Return the records of the tensors outside Θ, by name. Only for the simulator."""
+        assert self._module is not None
+        return {
+            n: e for one in self._module.merger.published.values() for n, e in one.extra.items()
+        }
+
     def publish_to(self, publish: Callable[[dict[str, Any]], None]) -> None:
         """Give each status to a monitor, with the planned interval between checkpoints."""
         checkpoints = self._core.checkpoints

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from dd_lightning.algorithm import merge_buffers
+from dd_lightning.algorithm.merge import spectral_vectors
 
 pytestmark = pytest.mark.unit
 MEAN, VARIANCE = "bn.running_mean", "bn.running_var"
@@ -77,3 +78,13 @@ def test_all_weights_zero_is_refused():
 def test_only_the_two_buffers_of_a_batch_norm_are_a_mixture(mean, variance, is_pair):
     sent = [{mean: torch.tensor([m]), variance: torch.tensor([1.0])} for m in (0.0, 2.0)]
     assert merge_buffers(sent, [1, 1])[variance].item() == (2.0 if is_pair else 1.0)
+
+
+@pytest.mark.parametrize(
+    "norm", [torch.nn.utils.spectral_norm, torch.nn.utils.parametrizations.spectral_norm]
+)
+def test_the_vectors_of_a_spectral_norm_are_those_of_the_weightiest_contribution(norm):
+    vectors = dict(torch.nn.Sequential(norm(torch.nn.Linear(3, 4))).named_buffers())
+    opposite = {name: -one for name, one in vectors.items()} | {"0.cache_v": torch.ones(1)}
+    assert len(vectors) == 2
+    torch.testing.assert_close(spectral_vectors([opposite, vectors, {}], [2, 3, 4]), vectors)

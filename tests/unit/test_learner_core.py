@@ -256,22 +256,22 @@ def test_apply_modes_and_their_counters(mode, value, steps, tokens, merged):
 
 
 @pytest.mark.parametrize(
-    ("own", "arrived", "auto_version", "expected"),
+    ("number", "auto_version", "has_finished", "expected"),
     [
-        (4.0, 1.0, 2, 4.0),  # the merge has changed nothing, so all that it has gathered stays
-        (1.0, 3.0, 2, 3.0),
-        (4.0, 0.5, 2, 3.5),
-        (0.25, 0.5, 2, 0.25),  # and not −0.25
-        (4.0, 11.0, 2, 11.0),
-        (4.0, 1.0, 1, 1.0),  # a run of 0.5.0 keeps its arithmetic
+        (1, 2, False, 4.0),
+        (2, 2, False, 11.0),
+        (3, 2, False, 11.0),  # it has skipped the version whose buffers it was to take
+        (2, 2, True, 4.0),
+        (1, 1, False, 11.0),  # a run of 0.5.0 keeps its arithmetic
     ],
 )
-def test_rebase_moves_a_buffer_within_its_range(own, arrived, auto_version, expected):
+def test_every_second_rebase_keeps_the_buffers(number, auto_version, has_finished, expected):
     algorithm = {"apply": "rebase", "auto_version": auto_version}
     core, values = make(buffers=frozenset({"p0.var"}), algorithm=algorithm)
-    values.tensors[0]["p0.var"].fill_(own)  # from 1
+    values.tensors[0]["p0.var"] += 3
     step(core, values)
-    core.on_fragment(*fragment(version=(1, 1), round_=(1, 1), value=arrived - 1))
+    core.finishing = has_finished
+    core.on_fragment(*fragment(version=(1, number), round_=(1, 1), value=10.0))
     core.boundary(0.0)
     assert values.tensors[0]["p0.var"].item() == expected
 

@@ -32,11 +32,12 @@ from dd_lightning.lab.launch.task import (
     validation_trainer,
 )
 from dd_lightning.masking import mask_output
+from dd_lightning.protocol import Extra
 from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.syncer import list_checkpoints
 from dd_lightning.syncer.parts import common_files, syncer_folders
-from dd_lightning.theta import load_theta, put_together, read_checkpoint
+from dd_lightning.theta import load_own_state, load_theta, put_together, read_checkpoint
 
 log = logging.getLogger(__name__)
 INITIAL = "-0.ckpt"  # how the name of the initial values' checkpoint ends
@@ -143,16 +144,24 @@ class Evaluator:
             others: the parts of the other syncers, if the run has several.
         """
         theta = put_together([read_checkpoint(file) for file in (checkpoint, *others)])
-        return self.evaluate_theta(theta.whole, checkpoint.name, initial, final)
+        return self.evaluate_theta(theta.whole, checkpoint.name, initial, final, theta.extra)
 
     def evaluate_theta(
-        self, theta: Mapping[str, Tensor], name: str, initial: bool, final: bool, **position: Any
+        self,
+        theta: Mapping[str, Tensor],
+        name: str,
+        initial: bool,
+        final: bool,
+        extra: Mapping[str, Extra] | None = None,
+        **position: Any,
     ) -> dict[str, Any]:
         """The same for parameters by name, which the tape knows as checkpoint `name`.
 
         Weights that are in no checkpoint come with their `position`: step, tokens and time.
+        `extra` has the records of the tensors that are not merged.
         """
         load_theta(self._module, theta)
+        load_own_state(self._module, (extra or {}).values())
         self._examples.found, self._count = [], self._count + 1
         is_early, is_next = self._count < EXAMPLES_EVERY, self._count % EXAMPLES_EVERY == 0
         self._examples.is_due = final or is_early or is_next

@@ -41,7 +41,13 @@ from dd_lightning.records import ACCOUNT
 from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.syncer.parts import common_files
-from dd_lightning.theta import load_theta, put_together, read_checkpoint
+from dd_lightning.theta import (
+    SyncerCheckpoint,
+    load_own_state,
+    load_theta,
+    put_together,
+    read_checkpoint,
+)
 from dd_lightning.transport import parts_in
 from dd_lightning.yaml_files import read_stored
 
@@ -287,7 +293,7 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
     if parts_in(path) > 1:
         theta = put_together([read_checkpoint(one) for one in common_files(path)])
         trained = untrained(values, theta.path)
-        load_theta(trained.module, theta.whole)
+        _load_checkpoint(trained.module, theta)
         return trained
     file = _newest_file(path) if path.is_dir() else path
     trained = untrained(values, file)
@@ -341,7 +347,12 @@ def _load(module: pl.LightningModule, file: Path) -> None:
             raise not_of_a_syncer from None
         _load_state(module, state, file)
     else:
-        load_theta(module, put_together([theta]).whole)
+        _load_checkpoint(module, put_together([theta]))
+
+
+def _load_checkpoint(module: pl.LightningModule, theta: SyncerCheckpoint) -> None:
+    load_theta(module, theta.whole)
+    load_own_state(module, theta.extra.values())
 
 
 def _load_state(module: pl.LightningModule, state: dict[str, Any], file: Path) -> None:

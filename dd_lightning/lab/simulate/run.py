@@ -53,7 +53,7 @@ from dd_lightning.lab.simulate.time import VirtualTime
 from dd_lightning.records import TAPE
 from dd_lightning.syncer import SyncerSettings, list_checkpoints
 from dd_lightning.syncer.machine import free_cores
-from dd_lightning.theta import load_parameters
+from dd_lightning.theta import read_checkpoint
 
 MOVE_POLL_S = 0.1  # of virtual time: how often a learner that is away is looked for, to leave
 END_REAL_S = 1.5  # of real time, for each of two stages: an interrupted run ends within 5 s
@@ -154,7 +154,7 @@ class VirtualHost:
         if not isinstance(syncer, VirtualSyncer) or syncer.ended:
             return
         if point := self._points.due(*syncer.run.position, self.time.now):
-            self._evaluator.evaluate(syncer.run.global_weights(), **point)
+            self._evaluator.evaluate(syncer.run.global_weights(), extra=syncer.run.extra(), **point)
 
     def start(self) -> None:
         """The syncer and the first learners begin now; the others are planned."""
@@ -228,8 +228,11 @@ class VirtualHost:
             return
         newest, oldest = found[0], found[-1]
         if self._evaluated is None and oldest.name.endswith(INITIAL):
-            self._evaluator.evaluate(load_parameters(oldest), oldest.name, initial=True)
-            self._evaluated = oldest
+            self._evaluate_file(oldest, initial=True)
         if newest != self._evaluated or final:
-            self._evaluator.evaluate(load_parameters(newest), newest.name, final=final)
-            self._evaluated = newest
+            self._evaluate_file(newest, final=final)
+
+    def _evaluate_file(self, file: Path, initial: bool = False, final: bool = False) -> None:
+        theta = read_checkpoint(file)
+        self._evaluator.evaluate(theta.whole, file.name, initial, final, extra=theta.extra)
+        self._evaluated = file
