@@ -10,6 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
 from hydra._internal.sources_registry import SourcesRegistry
 from hydra.core.plugins import Plugins
 from hypothesis import HealthCheck, settings
@@ -26,6 +27,15 @@ UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("untimed", UNTIMED)
 settings.register_profile("quick", UNTIMED, max_examples=20)  # `make test`, for what is expensive
 settings.load_profile("untimed")
+
+
+@pytest.fixture(autouse=True)
+def _same_sigterm_handler():
+    """Ray never removes its handler, which a later test's learner would take for the user's."""
+    before = signal.getsignal(signal.SIGTERM)
+    yield
+    if signal.getsignal(signal.SIGTERM) is not before:
+        signal.signal(signal.SIGTERM, before)
 
 
 def pytest_addoption(parser) -> None:
