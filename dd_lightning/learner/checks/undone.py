@@ -44,8 +44,9 @@ class _Trial:
 class UndoCheck(Check):
     """Follows a sample of one parameter through each of a learner's first merges.
 
-    A single trial can mislead, since a module may set some parameter by itself. So it takes three,
-    on two parameters if there are two. `DD_CHECK_MERGES=false` switches it off.
+    A single trial can mislead, since a noisy step may undo a merge by chance, and a module may set
+    some parameter by itself. So most trials must agree, on two parameters if there are two.
+    `DD_CHECK_MERGES=false` switches it off.
 
     Args:
         find: returns the parameter of a given name.
@@ -53,7 +54,7 @@ class UndoCheck(Check):
     """
 
     SAMPLE, TRIALS = 256, 96
-    UNDONE, LASTED = 3, 6  # so many verdicts settle it
+    UNDONE, LASTED = 6, 6  # the fewest verdicts that settle it
 
     def __init__(
         self, optimizers: Sequence[Optimizer], find: Callable[[str], Tensor], count: int
@@ -62,7 +63,7 @@ class UndoCheck(Check):
         self._find, self._count = find, count
         self._trials: dict[str, _Trial] = {}
         self._undone: list[str] = []
-        self._lasted = 0
+        self._lasted = self._judged = 0
         # L-BFGS runs to a learner's own optimum in one step, wherever it begins
         solves = any(isinstance(one, torch.optim.LBFGS) for one in optimizers)
         is_off = os.environ.get("DD_CHECK_MERGES", "").lower() in ("false", "0")
@@ -101,12 +102,13 @@ class UndoCheck(Check):
                 self._count_in(name, trial.verdict.value)
 
     def _count_in(self, name: str, verdict: int) -> None:
+        self._judged += 1
         self._lasted += verdict < 0
         self._undone += [name] * (verdict > 0)
         if self._lasted >= self.LASTED:
             self._left = 0
         names = sorted(set(self._undone))
-        is_clear = len(self._undone) >= self.UNDONE * (1 + self._lasted)
+        is_clear = len(self._undone) >= max(self.UNDONE, self._judged / 2)
         if is_clear and len(names) >= min(2, self._count):
             raise MergesAreUndone(
                 f"every merge is undone: the next step puts {', '.join(names)} back to where it "
