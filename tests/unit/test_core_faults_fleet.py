@@ -289,14 +289,18 @@ def test_a_learner_back_in_time_contributes_before_it_takes_anything() -> None:
 
 
 def test_a_final_that_came_too_late_is_asked_for_again_but_pulls_nothing_back() -> None:
-    """Rounds follow each other faster than a hand-in takes: the learner holds back every apply, so
-    the base of later final pulls never comes; by then what it hands in is too old."""
+    """Rounds follow each other faster than a hand-in takes: what the learner hands in is too old
+    until the other has finished. Then it hands in what is left, on the newest version."""
     specs = [Spec(steps=44, latency=0.6, transfer=0.3), Spec(steps=80, latency=0.0)]
     played = fleet(specs, fragments=6, sync_every=2, apply="mix", grace_rule="none")
     finished(played)
     finals = [e for e in played.events("contribution") if e["final"] and e["learner"] == "0"]
-    assert len(finals) > 6 and {e["verdict"] for e in finals} == {"late"}
-    assert "unsent" in causes(played, "0")
+    assert {e["verdict"] for e in finals[:6]} == {"late"}
+    made = {e["round"]: e["version"][1] for e in played.events("merge")}
+    accepted = [e for e in finals if e["verdict"] == "accepted"]
+    assert sorted(e["fragment"] for e in accepted) == list(range(6))
+    assert all(e["base_version"][1] == made[e["round"]] - 1 for e in accepted)
+    assert "unsent" not in causes(played)
     left = next(e["t_s"] for e in played.events("leave") if e["learner"] == "0")
     last = next(e["t_s"] for e in played.events("leave") if e["learner"] == "1")
     assert left <= last + 10  # one more question and its answer; not at `timeouts.flush`
