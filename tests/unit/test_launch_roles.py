@@ -45,11 +45,12 @@ def test_a_restarted_syncer_is_given_the_address_that_its_learners_dial(commands
     assert starter.address in starter.start_syncer(resume=True)
 
 
-def test_a_cut_is_restored_until_there_is_a_checkpoint_after_it(commands, tmp_path):
+@pytest.mark.parametrize("make", ["touch", "mkdir"], ids=["one file", "shards"])
+def test_a_cut_is_restored_until_there_is_a_checkpoint_after_it(commands, tmp_path, make):
     syncer, cut = tmp_path / "syncer", tmp_path / "learners" / "0" / "cuts" / "c2.ckpt"
     for folder in (syncer, cut.parent):
         folder.mkdir(parents=True)
-    cut.write_bytes(b"")
+    getattr(cut, make)()
     late = syncer / "step-1-40.ckpt"  # of the time between the cut and the interrupt
     zipfile.ZipFile(late, "w").close()
     os.utime(late, (1.0, 1.0))

@@ -277,7 +277,7 @@ class ProcessStarter:
         settings, folder = self._settings, self._folder
         own, flags = folder / "learners" / learner, ["--learner", learner]
         cut = own / CUTS / f"{settings.cut}.ckpt"
-        if settings.cut is not None and cut.is_file() and not any(own.glob("checkpoints/*.ckpt")):
+        if settings.cut is not None and cut.exists() and not any(own.glob("checkpoints/*.ckpt")):
             flags += ["--checkpoint", str(cut)]
         command, environment = learner_command(settings.experiment, self._config, *flags)
         address, key = self.address, key_file(folder / KEYS, LEARNER, learner)
