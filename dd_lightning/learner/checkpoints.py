@@ -119,14 +119,18 @@ def replaced(path: Path, leads: bool, broadcast: Callable[[str], str]) -> Iterat
     and store them later. Rank 0 only points the table at the new shards. So a kill during the
     writing leaves the old checkpoint, and shards that were never stored show as missing.
 
-    Every rank calls it; `leads` on one of them.
+    Every rank calls it; `leads` on one of them. If a rank cannot write, all raise its error.
     """
-    from torch.distributed.checkpoint import FileSystemReader
+    from torch.distributed.checkpoint import CheckpointException, FileSystemReader
 
     if leads and (path.is_symlink() or path.is_file()):
         path.unlink()
     new = path / broadcast(f"{SHARDS}{uuid.uuid4().hex[:12]}")
-    yield new
+    try:
+        yield new
+    except CheckpointException as error:  # a BaseException, which no ordinary handler would see
+        first, _ = error.failures[min(error.failures)]
+        raise first from error
     if not leads:
         return
     table = FileSystemReader(new).read_metadata()

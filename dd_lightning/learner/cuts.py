@@ -157,8 +157,7 @@ class ShardFiles:
         """Called by every rank, in a thread.
 
         Raises:
-            OSError: rank 0 could not write.
-            CheckpointException: of any other rank; all raise it.
+            OSError: a rank could not write.
         """
         import torch.distributed.checkpoint as dcp
 

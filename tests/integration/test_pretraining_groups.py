@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch.utils._pytree import tree_map_only
 
+from dd_lightning.learner.shards import local_part
 from dd_lightning.transport import free_pair
 from tests.small_models import (
     QUICK,
@@ -72,6 +74,12 @@ def first_step(module, batch, **options):
     return run.callback_metrics["grad_norm"].item(), list(dtypes)
 
 
+def own_state(run):
+    """This rank's part of the weights and of the optimizer's state."""
+    state = [run.lightning_module.state_dict(), run.optimizers[0].state_dict()["state"]]
+    return tree_map_only(torch.Tensor, local_part, state)
+
+
 def rank_main(folder):
     from lightning.pytorch.strategies import ModelParallelStrategy
 
@@ -93,6 +101,10 @@ def rank_main(folder):
             run.fit(module, loader(*[batch] * STEPS), loader(batch))
             metrics = {name: float(one) for name, one in run.callback_metrics.items()}
             found[case, kind] = metrics, built
+        run.save_checkpoint(shards := folder / f"{case}.ckpt")
+        resumed = trainer(max_steps=STEPS, devices=2, strategy=ModelParallelStrategy(2, 1))
+        resumed.fit(module_of(case, folder), loader(batch), ckpt_path=shards)
+        found[case, "resumed"] = own_state(resumed), own_state(run)
     for case in CASES:
         module = module_of(case, folder)
         options = {"strategy": ModelParallelStrategy(2, 1), "precision": "bf16-mixed"}
@@ -131,6 +143,13 @@ def folder(tmp_path_factory):
         for one in ranks:
             one.kill()
     return folder
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_every_rank_resumes_from_its_shards(case, folder):
+    for rank in range(2):
+        resumed, saved = torch.load(folder / f"rank{rank}.pt")[case, "resumed"]
+        torch.testing.assert_close(resumed, saved, atol=0, rtol=0)
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -28,15 +28,12 @@ def with_memory(settings: Settings, options: Mapping[str, Any], num_bytes: int) 
     return {"mem": WHOLE_NODE if is_alone else f"{math.ceil(num_bytes / 2**30)}G", **options}
 
 
-def state_parts(settings: Settings, nodes: int, is_first: bool = True) -> int:
+def state_parts(settings: Settings, nodes: int) -> int:
     """Return n, where a node of a sharded learner holds 1/n of a checkpoint in host memory.
 
-    FSDP1 saves and loads the whole state. A task's checkpoint is one file under FSDP2 too, which
-    the first node gathers.
+    FSDP1 saves and loads the whole state.
     """
-    experiment = settings.experiment
-    gathers = experiment.learner.name == "fsdp" or (is_first and not experiment.is_script)
-    return 1 if gathers else nodes
+    return 1 if settings.experiment.learner.name == "fsdp" else nodes
 
 
 def with_learner_memory(
@@ -62,7 +59,7 @@ def with_learner_memory(
         ranks,
         name.startswith("fsdp"),
         config.gpu_memory,
-        state_parts(settings, nodes, is_first),
+        state_parts(settings, nodes),
         is_first,
     )
     return with_memory(settings, options, needed)

@@ -57,6 +57,7 @@ from dd_lightning.lab.launch.task import (
     takes_slots,
 )
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
+from dd_lightning.learner.checkpoints import remove_unfinished
 from dd_lightning.learner.stopping import Terminated
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
@@ -147,12 +148,12 @@ def train(
     accelerator = accelerator_here(experiment.trainer.get("accelerator", "auto"))
     check_gpus(accelerator, ranks["devices"])
     precision = precision_here(values, accelerator)
-    num_ranks = ranks["devices"] * ranks.get("num_nodes", 1)
+    nodes = ranks.get("num_nodes", 1)
     reads_all = site is not None and site.count == 1
     strategy = DecoupledDiLoCoStrategy(
         syncer,
         learner=learner,
-        inner=inner_of(experiment.learner.name, module, num_ranks),
+        inner=inner_of(experiment.learner.name, module, ranks["devices"] * nodes, nodes),
         data="none" if takes_slots(values) else "seed" if reads_all else "shard",
         connect_timeout=max(values["timeouts"]["connect"], experiment.launcher.queue_s),
         data_slot=slot,
@@ -210,7 +211,7 @@ def check_gpus(accelerator: str, ranks: int) -> None:
         )
 
 
-def inner_of(name: str, module: nn.Module, ranks: int) -> str | Strategy:
+def inner_of(name: str, module: nn.Module, ranks: int, nodes: int = 1) -> str | Strategy:
     """The Lightning strategy that ours extends for this kind of learner."""
     wait = timedelta(minutes=10)  # of ranks for each other, and for what the first one waits for
     if name == "ddp":
@@ -219,8 +220,8 @@ def inner_of(name: str, module: nn.Module, ranks: int) -> str | Strategy:
         units = set(getattr(module, "unit_classes", ()))
         return FSDPStrategy(timeout=wait, auto_wrap_policy=units or None)
     if name == "fsdp2":
-        # one file a checkpoint, which learners of another kind or with fewer ranks can read too
-        return ModelParallelStrategy(ranks, 1, save_distributed_checkpoint=False, timeout=wait)
+        # One node writes one file. Of several, each writes its shards, so that none holds them all.
+        return ModelParallelStrategy(ranks, 1, save_distributed_checkpoint=nodes > 1, timeout=wait)
     return "auto"
 
 
@@ -340,14 +341,16 @@ class Checkpoints(ModelCheckpoint):
             super()._save_checkpoint(trainer, filepath)
         except (OSError, RuntimeError) as error:  # torch hides the first behind the second
             cause = error if isinstance(error, OSError) else error.__context__
-            if not (isinstance(cause, OSError) and trainer.is_global_zero):
+            if not isinstance(cause, OSError):
                 raise
             refusal = cause.strerror or str(cause)
+            strategy.barrier("Trainer.save_checkpoint")  # where ranks without an error wait
+        self._is_refused = bool(strategy.broadcast(refusal))
+        if self._is_refused and trainer.is_global_zero:
+            remove_unfinished(Path(filepath).parent)
             strategy._joined._warn(  # type: ignore[attr-defined] (ours)
                 f"its disk takes no checkpoint ({refusal}), so it trains on without new ones"
             )
-            strategy.barrier("Trainer.save_checkpoint")  # where the other ranks wait
-        self._is_refused = bool(strategy.broadcast(refusal))
 
     def _save_last_checkpoint(self, *arguments: Any) -> None:
         if not self._is_refused:

@@ -80,11 +80,10 @@ def test_a_node_of_a_sharded_learner_asks_for_its_own_share(tmp_path):
 
     assert asked(2) - asked(8) == pytest.approx(12 * 7e10 * (1 / 2 - 1 / 8), abs=2**30)
     assert asked(8) < 2**40 < asked(8, "fsdp")  # FSDP1 gathers the whole state
-    of_task = asked(8, is_script=False)  # its checkpoint is one file, which the first node gathers
-    assert of_task - asked(8) == pytest.approx(12 * 7e10 * 7 / 8, abs=2**30)
+    assert asked(8, is_script=False) == asked(8)
     on_ray = check_settings(values("ray"))
     first, other = (with_learner_memory(on_ray, {}, 8, True, 8, one) for one in (True, False))
-    assert 0 <= of_task - first["memory"] < 2**30
+    assert 0 <= asked(8) - first["memory"] < 2**30
     assert other["memory"] == 12 * 7e10 / 8 + 8 * 16e9
 
 
