@@ -232,7 +232,8 @@ def newest_whole(folder: Path) -> Path | None:
     Lost by a torn one (power cut, full disk): the steps since the one before it; without any other
     the learner comes back as one that lost its state. Either is said in a warning.
     """
-    found = sorted(folder.glob("*.ckpt"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
+    present = filter(Path.exists, folder.glob("*.ckpt"))  # a kill can leave a link to nothing
+    found = sorted(present, key=lambda path: path.stat().st_mtime_ns, reverse=True)
     for number, path in enumerate(found):
         if whole(path):
             return path

@@ -61,6 +61,13 @@ def test_a_torn_file_is_skipped_for_the_one_before(tmp_path, caplog, harm):
     assert own_checkpoint.newest_whole(tmp_path / "none") is None
 
 
+def test_a_link_to_a_deleted_checkpoint_is_passed_over(tmp_path):
+    """Lightning deletes the old checkpoint before it points `last.ckpt` at the new one."""
+    write(tmp_path / "step=4.ckpt", {}, 100)
+    (tmp_path / "last.ckpt").symlink_to("step=3.ckpt")
+    assert own_checkpoint.newest_whole(tmp_path) == tmp_path / "step=4.ckpt"
+
+
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # torch 2.9, of its own code
 def test_a_directory_is_whole_or_passed_over(tmp_path):

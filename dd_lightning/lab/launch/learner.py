@@ -57,7 +57,7 @@ from dd_lightning.lab.launch.task import (
     takes_slots,
 )
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
-from dd_lightning.learner.checkpoints import remove_unfinished
+from dd_lightning.learner.checkpoints import remove, remove_unfinished
 from dd_lightning.learner.stopping import Terminated
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
@@ -161,9 +161,11 @@ def train(
     )
     strategy.runtime = runtime
     csv = (experiment.logger or {}).get("csv")  # the syncer's process writes all other loggers
+    last = checkpoint or newest_whole(folder / CHECKPOINTS)
     if callbacks is None:
         checkpoints = Checkpoints(
             interval_s=experiment.checkpoint.learner_interval_s,
+            replaces=None if checkpoint else last,
             dirpath=str(folder / CHECKPOINTS),
             save_last="link",
             save_top_k=1,
@@ -182,7 +184,6 @@ def train(
         logger=False if csv is None else CSVLogger(str(folder), name="csv", **csv),
         callbacks=[*slot_callbacks, *callbacks],
     )
-    last = checkpoint or newest_whole(folder / CHECKPOINTS)
     trainer.fit(module, datamodule=by_slot.data, ckpt_path=None if last is None else str(last))
 
 
@@ -300,13 +301,21 @@ class Checkpoints(ModelCheckpoint):
 
     Args:
         interval_s: gives the seconds between checkpoints for the model's number of parameters.
+        replaces: the checkpoint of this start, which is deleted once there is a newer one.
+            Lightning would keep it, so that every restart took more of the disk.
     """
 
     SHARE = 0.1  # of the time, at most
 
-    def __init__(self, interval_s: Callable[[int], float] | None = None, **options: Any) -> None:
-        super().__init__(**options, save_on_exception=True)
-        self._interval_s = interval_s
+    def __init__(
+        self,
+        interval_s: Callable[[int], float] | None = None,
+        replaces: Path | None = None,
+        **options: Any,
+    ) -> None:
+        # With the counter, a restart could leave `last.ckpt` behind and go on in `last-v1.ckpt`.
+        super().__init__(**{"enable_version_counter": False} | options, save_on_exception=True)
+        self._interval_s, self._replaces = interval_s, replaces and replaces.resolve()
         self._is_refused = False  # the last checkpoint, by the disk
         self._state_key = super().state_key
 
@@ -346,11 +355,17 @@ class Checkpoints(ModelCheckpoint):
             refusal = cause.strerror or str(cause)
             strategy.barrier("Trainer.save_checkpoint")  # where ranks without an error wait
         self._is_refused = bool(strategy.broadcast(refusal))
-        if self._is_refused and trainer.is_global_zero:
-            remove_unfinished(Path(filepath).parent)
+        if not trainer.is_global_zero:
+            return
+        new, old = Path(filepath).resolve(), self._replaces
+        if self._is_refused:
+            remove_unfinished(new.parent)
             strategy._joined._warn(  # type: ignore[attr-defined] (ours)
                 f"its disk takes no checkpoint ({refusal}), so it trains on without new ones"
             )
+        elif old is not None and old != new and old.parent == new.parent:
+            remove(old)
+            self._replaces = None
 
     def _save_last_checkpoint(self, *arguments: Any) -> None:
         if not self._is_refused:

@@ -1,4 +1,4 @@
-"""A launched learner whose disk refuses checkpoints trains on, and keeps the last one it has."""
+"""A launched learner does not fill its disk, and trains on if the disk refuses checkpoints."""
 
 from __future__ import annotations
 
@@ -27,20 +27,29 @@ class Disk(TorchCheckpointIO):
         super().save_checkpoint(checkpoint, path)
 
 
-@pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning")
-@pytest.mark.parametrize(("steps", "kept"), [(3, 1), (4, 4)])
-def test_it_keeps_the_newest_that_was_written(tmp_path, steps, kept):
-    said = []
+def fit(folder, steps):
+    """Go on from the folder's checkpoint, and return the warnings."""
+    said, old = [], next(folder.glob("epoch*.ckpt"), None)
+    saver = Checkpoints(replaces=old, dirpath=folder, save_last="link", every_n_train_steps=1)
     trainer = pl.Trainer(
         accelerator="cpu",
         max_steps=steps,
         limit_val_batches=0,
         logger=False,
         plugins=[Disk()],
-        callbacks=[Checkpoints(dirpath=tmp_path, save_last="link", every_n_train_steps=1)],
+        callbacks=[saver],
     )
     trainer.strategy._joined = SimpleNamespace(_warn=said.append)
-    trainer.fit(BoringModel())
+    trainer.fit(BoringModel(), ckpt_path=old)
+    return said
+
+
+@pytest.mark.filterwarnings("ignore::lightning.fabric.utilities.warnings.PossibleUserWarning")
+@pytest.mark.filterwarnings("ignore:Checkpoint directory .* exists and is not empty")
+@pytest.mark.parametrize(("stops", "kept"), [([3], 1), ([4], 4), ([1, 3], 1), ([1, 4, 5], 5)])
+def test_it_keeps_only_the_newest_that_was_written(tmp_path, stops, kept):
+    said = [warning for steps in stops for warning in fit(tmp_path, steps)]
+    assert (tmp_path / "last.ckpt").exists()
     assert [torch.load(file)["global_step"] for file in tmp_path.iterdir()] == [kept] * 2
     assert "No space left on device" in said[0]
 
