@@ -5,9 +5,11 @@ import re
 import shutil
 import subprocess
 import tomllib
+from importlib.metadata import distributions
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from tests.pages import ROOT
@@ -99,3 +101,13 @@ def test_each_requirement_has_a_tested_version_that_it_allows():
             assert (
                 one.name == "dd-lightning" or tested[canonicalize_name(one.name)] in one.specifier
             )
+
+
+def test_each_installed_tested_version_allows_the_python_of_debian_12():
+    """With a pin that needs a later Python, pip searches for many minutes before it fails."""
+    pins = (line.split("==") for line in (ROOT / "constraints.txt").read_text().splitlines()[1:])
+    tested = {(canonicalize_name(name), version) for name, version in pins}
+    for one in (installed.metadata for installed in distributions()):
+        if (canonicalize_name(one["Name"]), one["Version"]) in tested:
+            needed = SpecifierSet(one.get("Requires-Python", ""))
+            assert "3.11.2" in needed, f"pin an older {one['Name']} in constraints.txt"
