@@ -50,13 +50,16 @@ class TimeLeft:
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, float]] = deque(maxlen=PACE_SAMPLES)  # time, share done
+        self._at_start: float | None = None  # a resumed run stands there until its learners train
 
     def add_to(self, status: Status, now_s: float) -> dict[str, Any]:
         """Return the status with `left_s`, which is None until the run was seen to advance."""
         done, seen = share_done(status) or 0.0, self._seen
+        if self._at_start is None and "progress" in status:
+            self._at_start = done
         if seen and done < seen[-1][1]:  # a rollback
             seen.clear()
-        if done and (not seen or done > seen[-1][1]):
+        if done not in (0, self._at_start) and (not seen or done > seen[-1][1]):
             seen.append((now_s, done))
         left_s = None
         if len(seen) > 1:

@@ -53,8 +53,9 @@ def test_of_many_learners_those_in_trouble_are_shown():
     assert len(lines) < 24 and lines[3].split()[:2] == ["99", "lost"] and "84 more" in lines[-1]
 
 
-def test_time_left_leaves_out_the_start_up_and_begins_anew_after_a_rollback():
-    time_left, seen = TimeLeft(), [(0, 0), (500, 10), (520, 20), (530, 5), (535, 10)]
+@pytest.mark.parametrize("first", [0, 8], ids=["new", "resumed"])
+def test_time_left_leaves_out_the_start_up_and_begins_anew_after_a_rollback(first):
+    time_left, seen = TimeLeft(), [(0, first), (500, 10), (520, 20), (530, 5), (535, 10)]
     found = [time_left.add_to({"progress": step, "max_steps": 100}, at_s) for at_s, step in seen]
     assert [one["left_s"] for one in found] == pytest.approx([None, None, 160, None, 90])
     assert [*map(duration, (59.6, 7500))] == ["1 min 00 s", "2 h 05 min"]
