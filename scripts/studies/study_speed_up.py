@@ -123,7 +123,10 @@ PARTS = {
     ),
     "adamw": Part(
         "AdamW on all sides",
-        {(n, LEARNERS): Arm({"method": "decoupled"}, 0.032, {"learners": n}) for n in (4, 16)},
+        {
+            (4, LEARNERS): Arm({"method": "decoupled"}, 0.032, {"learners": 4}),
+            (16, LEARNERS): Arm({"method": "decoupled", "learners": 16}, 0.016),
+        },
         [_alone_with_adamw(length) for length in (2, 4, 8)],
         has_muon=False,
     ),
