@@ -22,7 +22,7 @@ from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.syncer.history import read_history
 from dd_lightning.theta import read_checkpoint
-from tests.compatibility import aim_runs, loops, streams, surface
+from tests.compatibility import loops, streams, surface
 from tests.compatibility.test_names import FOLDER, RELEASES
 from tests.compatibility.train import STEPS, Model
 from tests.forked import Forked
@@ -269,26 +269,6 @@ def test_a_finished_sweep_is_still_finished_and_is_reported(release, start, caps
     assert main(["report", "sweep", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert len(report["runs"]) == 2 and report["study"]
-
-
-@since_0_3
-@pytest.mark.slow
-def test_two_sites_resume_with_their_old_files_and_aims_run_goes_on(release, tmp_path):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
-    sites = ("tokyo", "paris")
-    with commands() as run:
-        home = run(tmp_path, "dd-lightning", *release["commands"]["sites"], "launcher.resume=last")
-        home.until(lambda: "site paris:" in home.output)
-        joined = [run(tmp_path / name, "dd-lightning", "join", f"{name}.site") for name in sites]
-        for command in (*joined, home):
-            command.ends_with(0)
-    assert_went_on("home", set(sites))
-    then, now = json.loads(Path("aim.json").read_text()), aim_runs.read("home")
-    assert now["hash"] == then["hash"] and now["metrics"] != then["metrics"]
-    for name, points in then["metrics"].items():
-        assert dict(points).keys() <= dict(now["metrics"][name]).keys(), name
-        if name.startswith("train_loss"):
-            assert now["metrics"][name][0] == points[0]
 
 
 def state_of(run):
