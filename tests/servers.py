@@ -1,4 +1,4 @@
-"""Real servers for slow tests: found on PATH, or installed from conda-forge by micromamba."""
+"""Real servers for slow tests: found on PATH, or fetched from conda-forge or with apt."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from dd_lightning.transport import free_pair
+from tests.apt_packages import unpack_packages
 
 START_S = 90.0
 PACKAGES = {
@@ -22,6 +23,7 @@ PACKAGES = {
     "prometheus": "prometheus",
     "kube-apiserver": "kubernetes-server etcd",
 }
+APT_PACKAGES = {"tinyproxy": "tinyproxy-bin", "microsocks": "microsocks"}
 S3_KEYS = {"AWS_ACCESS_KEY_ID": "dummy-key", "AWS_SECRET_ACCESS_KEY": "dummy-secret"}
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -30,9 +32,13 @@ def program(name: str) -> str:
     """Its path. Skips the test where it can be neither found nor installed."""
     if found := shutil.which(name):
         return found
+    prefix = Path(tempfile.gettempdir()) / f"dd-lightning-{os.getuid()}-{name}"
+    if name in APT_PACKAGES:
+        if not (prefix / "usr/bin" / name).exists():
+            unpack_packages([APT_PACKAGES[name]], prefix)
+        return str(prefix / "usr/bin" / name)
     if name not in PACKAGES or not shutil.which("micromamba"):
         pytest.skip(f"needs {name} on PATH")
-    prefix = Path(tempfile.gettempdir()) / f"dd-lightning-{os.getuid()}-{name}"
     if not (prefix / "bin" / name).exists():
         command = ["micromamba", "create", "-qy", "-p", str(prefix), "-c", "conda-forge"]
         subprocess.run([*command, *PACKAGES[name].split()], check=True, timeout=600)
