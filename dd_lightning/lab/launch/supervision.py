@@ -299,6 +299,6 @@ class SupervisedProcesses:
             if not self.children[role].renice() and not self._told_nice:
                 self._told_nice = True
                 self._say(
-                    f"{role} keeps nice {RESTART_NICE}, as will every process that is started "
-                    "again: this user may not raise a priority (root may)"
+                    f"restarted processes keep nice {RESTART_NICE}: "
+                    "this user may not raise a priority (root may)"
                 )
