@@ -163,10 +163,21 @@ def test_shards_are_one_pass_in_half_the_steps(running, loop, rows):
 
 
 @ALL_LOOPS
-def test_without_shards_each_learner_passes_over_all_in_its_own_order(running, loop):
+def test_without_shards_each_learner_passes_over_all(running, loop):
     east, west = both(loop, ROWS)
-    assert flat(east) == flat(west) == list(range(24)) and east != west
+    assert flat(east) == flat(west) == list(range(24))
     assert "one pass of each learner" in said(running, "note")
+
+
+@ALL_LOOPS
+def test_learners_with_the_same_seed_each_have_their_own_order(running, loop):
+    """They train in turn, because threads would share the generator that each process has."""
+    east, west = Recording(), Recording()
+    for name, model in (("east", east), ("west", west)):
+        torch.manual_seed(0)
+        loop(model, ROWS, 3, learner=name)
+    assert flat(east.batches) == flat(west.batches) == list(range(24))
+    assert east.batches != west.batches
 
 
 @ALL_LOOPS
