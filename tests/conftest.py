@@ -17,7 +17,10 @@ from hypothesis import HealthCheck, given, settings, strategies
 
 from tests import suites
 from tests.loader_patches import shared_by_threads
+from tests.startup import quick_imports
 
+quick_imports.install()
+os.environ["PYTHONPATH"] = quick_imports.python_path()
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell starts a job in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
 for folder in ("benchmarks", "studies", ""):

@@ -13,6 +13,7 @@ import pytest
 
 from dd_lightning.records import read_tape
 from tests.pages import DOCS, ROOT, fenced
+from tests.startup.quick_imports import python_path
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 RUN_S = 280.0
@@ -41,7 +42,7 @@ def test_the_tutorial_runs_as_printed(tmp_path):
     (command,) = fenced(page, "bash")
     dd_lightning = f"{sys.executable} -m dd_lightning.cli"
     command = command.replace("PYTHONPATH=.", "").replace("dd-lightning", dd_lightning)
-    paths = os.pathsep.join([str(tmp_path), str(ROOT)])
+    paths = python_path(tmp_path, ROOT)
     environment = os.environ | {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}
     ran = subprocess.run(
         command,

@@ -14,6 +14,7 @@ import torch
 from dd_lightning.cli import main
 from dd_lightning.records import read_tape
 from tests.pages import EXAMPLES
+from tests.startup.quick_imports import python_path
 
 pytestmark = [
     pytest.mark.integration,
@@ -114,7 +115,7 @@ def command(folder, *arguments):
     ended = subprocess.run(
         [sys.executable, "-m", "dd_lightning.cli", *arguments],
         cwd=folder,
-        env=os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)},
+        env=os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": python_path(ROOT)},
         capture_output=True,
         text=True,
         timeout=500,

@@ -14,6 +14,7 @@ from dd_lightning import Learner
 from dd_lightning.protocol import SyncerConfig
 from tests import stateful as s
 from tests.socket_run import run_over_sockets
+from tests.startup.quick_imports import python_path
 
 pytestmark = [
     pytest.mark.integration,
@@ -69,7 +70,7 @@ def test_all_ranks_have_the_merged_and_the_constant_state(tmp_path, kind):
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
         on_loopback = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
         command = [*torchrun, *on_loopback, "--local-addr=127.0.0.1", __file__, kind, address]
-        env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+        env = os.environ | {"PYTHONPATH": python_path(Path(__file__).parents[2])}
         subprocess.run(command, cwd=tmp_path, env=env, check=True, timeout=300)
 
     tape = run_over_sockets(tmp_path, config, lambda at: learn(model, model, at, "0"), group)

@@ -7,11 +7,12 @@ late kernel goes unseen.
 """
 
 import importlib.util
-import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+
+from tests.startup.quick_imports import python_path
 
 HERE = Path(__file__).parent
 DEVICES = 4
@@ -46,10 +47,9 @@ def build(folder):
 
 def environment(library, log=None):
     """Variables that give a process and its children the GPUs. `log`: a file for `contexts_in`."""
-    paths = [str(HERE / "site"), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {
         "LD_PRELOAD": str(library),
-        "PYTHONPATH": os.pathsep.join(paths),
+        "PYTHONPATH": python_path(HERE / "site"),
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(DEVICES))),
         "GLOO_SOCKET_IFNAME": "lo",
     } | ({"EMULATED_GPUS_LOG": str(log)} if log else {})

@@ -17,6 +17,7 @@ from dd_lightning.syncer.history import read_history
 from dd_lightning.transport import free_pair
 from tests.pages import DOCS, arguments_of
 from tests.sites import commands, status_of
+from tests.startup.quick_imports import python_path
 from tests.streamed_data import put
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2400)]
@@ -46,7 +47,7 @@ def test_every_command_of_the_page(tmp_path, monkeypatch):
     }
     put(old / "sites.yaml", json.dumps(entries))
     monkeypatch.syspath_prepend(here)
-    monkeypatch.setenv("PYTHONPATH", here)
+    monkeypatch.setenv("PYTHONPATH", python_path(here))
     monkeypatch.setenv("DD_DATA", str(tmp_path / "data"))
     monkeypatch.chdir(old)
     page = iter(arguments_of(DOCS / "steering.md", "dd-lightning"))

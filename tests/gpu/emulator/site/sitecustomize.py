@@ -1,15 +1,16 @@
 """On PYTHONPATH: every Python that imports torch gets the emulator's kernels right after it."""
 
-import importlib.machinery
 import pathlib
 import sys
+
+import quick_imports
 
 KERNELS = pathlib.Path(__file__).parents[1] / "kernels.py"
 
 
 class AfterTorch:
     def find_spec(self, name, path=None, target=None):
-        spec = importlib.machinery.PathFinder.find_spec(name, path) if name == "torch" else None
+        spec = quick_imports.QuickImports.find_spec(name, path) if name == "torch" else None
         if spec is not None:
             import_torch = spec.loader.exec_module
 
@@ -23,4 +24,5 @@ class AfterTorch:
         return spec
 
 
+quick_imports.install()  # Python runs only the first `sitecustomize` that it finds
 sys.meta_path.insert(0, AfterTorch())
