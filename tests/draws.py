@@ -32,3 +32,9 @@ def each_seed(*, quick=0, slow, first=0, once_failed=()):
     more = {*range(usual.stop, usual.stop + drawn_cases(slow)), *once_failed} - set(usual)
     marked = (pytest.param(seed, marks=pytest.mark.slow) for seed in sorted(more))
     return pytest.mark.parametrize("seed", [*usual, *marked])
+
+
+def in_turn(many, few):
+    """Pair each of `many` with one of `few`, in turn. `TEST_DRAWS` adds the other pairs."""
+    shifts = range(min(drawn_cases(1), len(few)))
+    return [(one, few[(at + shift) % len(few)]) for shift in shifts for at, one in enumerate(many)]

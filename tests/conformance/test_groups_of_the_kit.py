@@ -16,7 +16,12 @@ from dd_lightning.records import read_tape
 from tests.chaos_runs import COMMAND, SCHEMA
 from tests.tapes import last_positions
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+]
 SMALL = ["task.module.gpt.width=16", "task.data.validation_samples=32"]
 START_S, END_S = 240.0, 300.0
 

@@ -172,6 +172,7 @@ def test_a_time_limit_and_then_a_dead_node_under_a_learner_over_two(slurm, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.patient
 def test_ray_places_a_learner_anew_when_its_node_dies(tmp_path, monkeypatch) -> None:
     from ray.cluster_utils import Cluster
 
@@ -199,6 +200,7 @@ def test_ray_places_a_learner_anew_when_its_node_dies(tmp_path, monkeypatch) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.patient
 def test_a_sweep_is_queued_and_found_again_after_the_launcher_was_killed(tmp_path) -> None:
     sweep = tmp_path / "sweep"
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", "-m", "experiment=smoke"]

@@ -15,7 +15,12 @@ from tests.pages import DOCS, EXAMPLES, ROOT
 from tests.sites import WAIT_S, commands, status_of
 from tests.syncer_process import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.slow,
+    pytest.mark.timeout(2 * WAIT_S),
+]
 JOBS, PODS = "/apis/batch/v1/namespaces/default/jobs", "/api/v1/namespaces/default/pods"
 JOBSET = yaml.safe_load((DOCS / "deploy" / "kubernetes.yaml").read_text())
 SINGLE = yaml.safe_load((DOCS / "deploy" / "kubernetes-learner.yaml").read_text())

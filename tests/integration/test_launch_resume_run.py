@@ -19,7 +19,7 @@ from dd_lightning.syncer.checkpoints import read_config
 from dd_lightning.syncer.folder import list_checkpoints
 from tests.tapes import SCHEMA
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.slow]
 WAIT_S = 180.0  # a busy machine: alone it takes a fifth of it
 COMMAND = [sys.executable, "-m", "dd_lightning.cli", "launch"]
 SETTINGS = [
@@ -129,7 +129,6 @@ def last_positions(folder):
     return {row["learner"]: row["position"] for row in events(folder, "learner_stats")}
 
 
-@pytest.mark.patient
 def test_a_folder_without_a_run_is_refused_by_name(tmp_path):
     command = [*COMMAND, f"hydra.run.dir={tmp_path}", "launcher.resume=last"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)

@@ -164,6 +164,7 @@ def has_merged(folder):
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * RUN_TIMEOUT_S)
+@pytest.mark.patient
 def test_a_sweep_runs_each_job_in_a_folder_of_its_own(tmp_path, data):
     command = [*COMMAND, "-m", "experiment=smoke", "trainer.max_steps=60,80"]
     command += ["launcher.step_floor_s=0", f"hydra.sweep.dir={tmp_path}"]

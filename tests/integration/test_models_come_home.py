@@ -19,7 +19,11 @@ from dd_lightning.protocol import SyncerConfig
 from tests.loops import ADDRESS
 from tests.socket_run import run_over_sockets
 
-pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.filterwarnings("ignore::UserWarning"),
+]
 WORDS = ["<pad>", "<unk>", "red", "green", "blue"]
 VOCABULARY = 4200  # an embedding that is too large to travel as a small constant
 IDS = torch.tensor([[2, 3, 4, VOCABULARY - 1]])

@@ -33,7 +33,12 @@ from tests.shard_stores import served
 from tests.streamed_data import document, write_texts
 
 PAGE, RUN_S = DOCS / "pretraining.md", 1800
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2 * RUN_S)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.slow,
+    pytest.mark.timeout(2 * RUN_S),
+]
 SHARDS = 4
 PATIENT = [f"timeouts.{name}=400" for name in ("connect", "start", "round", "finish", "reanchor")]
 PATIENT += ["timeouts.flush=600", "timeouts.lease=60", "timeouts.rejoin=500"]

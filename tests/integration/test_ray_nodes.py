@@ -12,7 +12,12 @@ from dd_lightning.lab.launch import RunProcesses, check_settings
 from tests.ray_cluster import ray_environment
 from tests.unit.test_launch_settings import resolved
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+]
 WAIT_S = 120.0
 OPTIONS = "++launcher.learner={nodes: 2, num_cpus: 0, resources: {gpu_node: 1}}"
 RANK = """

@@ -8,7 +8,7 @@ from dd_lightning.records import read_tape
 from tests.chaos_runs import RUN_TIMEOUT_S, run_with
 from tests.integration.test_replay import replayed
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.slow]
 STEP_S = 0.05
 STEPS, EVERY = 48, 12
 SETTINGS = (

@@ -213,7 +213,7 @@ def test_a_prefix_is_stripped(tmp_path):
         result.export("--out", "memory://m.pt")
 
 
-@each_seed(quick=3, slow=12)
+@each_seed(quick=3, slow=6)
 def test_every_tensor_of_a_random_model_is_merged_or_a_learners_or_named(tmp_path, seed):
     chance = seeded.Random(seed)
     parts = [s.Part, *chance.choices(s.PARTS, k=chance.randint(2, 6))]

@@ -33,6 +33,7 @@ def test_the_grace_window_merges_nearly_all_of_eight_unequal_learners(tmp_path):
     command = [sys.executable, "-m", "dd_lightning.cli", "launch", "experiment=heterogeneous"]
     command += [
         "study.arm=first_and_grace",
+        "seed=1",
         "hydra.launcher.n_jobs=1",
         f"hydra.sweep.dir={tmp_path}",
     ]

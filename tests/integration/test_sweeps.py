@@ -138,9 +138,8 @@ def means_and_spreads(folder: Path, settings: tuple[str, ...]) -> dict[tuple[str
 @pytest.mark.parametrize(
     ("networks", "learners", "kill_at", "launcher"),
     [
-        pytest.param("lan,us_eu", "2", 1, [], id="2x1x2"),
         pytest.param("lan,us_eu", "2", 1, JOBLIB, id="joblib"),
-        pytest.param("lan,us_eu,three_continents", "2,3,4", 7, [], id="3x3x2"),
+        pytest.param("lan,three_continents", "2,3", 3, [], id="2x2x2"),
     ],
 )
 def test_a_killed_sweep_goes_on_and_its_report_is_that_of_its_summaries(

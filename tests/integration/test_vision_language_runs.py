@@ -24,7 +24,12 @@ from tests.chaos_runs import COMMAND
 from tests.named_pictures import NAMES, write_named
 from tests.trainers import QUIET
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.slow,
+    pytest.mark.timeout(400),
+]
 ROOT = Path(__file__).parents[2]
 PROCESS_S = 240.0  # loose: a tenth of it on two quiet cores
 PAIRS, STEPS = 16, 3
@@ -71,7 +76,6 @@ def train(devices: int, file: Path) -> None:
         torch.save({"weights": ours.state_dict(), "found": found}, file)
 
 
-@pytest.mark.patient
 def test_two_ranks_are_one_process_with_all_pairs(tmp_path):
     train(1, tmp_path / "one.pt")
     done = subprocess.run(

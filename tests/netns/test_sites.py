@@ -25,7 +25,7 @@ from tests.pages import EXAMPLES
 from tests.sites import BIN, commands, status_of
 from tests.streamed_data import pair, put, tar_of
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.netns, pytest.mark.patient, pytest.mark.slow, pytest.mark.timeout(1500)]
 PACKAGES = ("openssh-server", "libwrap0", "tinyproxy-bin", "socat")
 JOIN_AND_LEARNER = ("dd_lightning.cli", "dd_lightning.lab.launch.learner")
 SITES = ("mapped", "proxied", "tunnelled")  # site k is 10.77.k.2, and home is 10.77.k.1 to it

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests import suites
-from tests.draws import each_seed
+from tests.draws import each_seed, in_turn
 
 pytestmark = pytest.mark.unit
 
@@ -48,3 +48,10 @@ def test_one_variable_draws_more_slow_cases_and_a_seed_that_failed_stays(monkeyp
     assert slow_seeds("3") == [1, 2, 3, 4, 5, 6, 77]
     with pytest.raises(pytest.UsageError, match="TEST_DRAWS is '0'"):
         slow_seeds("0")
+
+
+def test_every_value_has_a_pair_and_more_draws_give_all_pairs(monkeypatch):
+    monkeypatch.setenv("TEST_DRAWS", "1")
+    assert in_turn("abc", (1, 2)) == [("a", 1), ("b", 2), ("c", 1)]
+    monkeypatch.setenv("TEST_DRAWS", "10")
+    assert sorted(in_turn("abc", (1, 2))) == [(one, other) for one in "abc" for other in (1, 2)]

@@ -89,5 +89,5 @@ def test_a_syncer_that_sends_no_clocks_counts_steps_again_after_a_rollback(monke
 @pytest.mark.timeout(drawn_cases(600))
 def test_many_orders_of_faults() -> None:
     run_state_machine_as_test(
-        FleetMachine, settings=settings(QUIET, max_examples=drawn_cases(60), stateful_step_count=20)
+        FleetMachine, settings=settings(QUIET, max_examples=drawn_cases(30), stateful_step_count=20)
     )

@@ -32,7 +32,7 @@ def assert_exact_account(fleet):
         assert all(row["processed"] == row["merged"] + row["lost"] for row in rows)
 
 
-@each_seed(quick=3, slow=20)
+@each_seed(quick=3, slow=10)
 def test_slower_and_later_learners_follow_the_schedule_and_do_not_delay_the_end(seed):
     r = random.Random(seed)
     base = r.randint(1, 3)

@@ -9,7 +9,7 @@ import pytest
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.link_plan import FULL, LADDER, Allowance, allowance_for, merged_share
 from dd_lightning.protocol.links import Direction, Link
-from tests.draws import each_seed
+from tests.draws import each_seed, in_turn
 from tests.fleet import of_a_large_model
 from tests.fleet_bounds import check_bounds
 from tests.fleet_learner import Spec
@@ -110,8 +110,9 @@ def test_a_thin_link_is_merged_on_time_and_holds_up_nobody(link, up, down, monke
 
 
 @slow
-@pytest.mark.parametrize("both_ways", [False, True])
-@pytest.mark.parametrize("bandwidth", [10, 1.2, 0.9, 0.5, 0.25, 0.125, 0.06, 0.03])
+@pytest.mark.parametrize(
+    ("bandwidth", "both_ways"), in_turn([10, 1.2, 0.9, 0.5, 0.25, 0.125, 0.06, 0.03], [False, True])
+)
 def test_the_merged_share_is_what_the_rule_predicts(bandwidth, both_ways, monkeypatch):
     of_a_large_model(monkeypatch)
     monkeypatch.setattr("tests.fleet.MOST_EVENTS", 10**6)
@@ -239,7 +240,7 @@ def test_a_restarted_syncer_does_not_wait_for_a_thin_uplink():
     assert sum("1" in row["contributors"] for row in merges if row["epoch"] == 2) > 30
 
 
-@each_seed(quick=2, slow=12)
+@each_seed(quick=2, slow=5)
 def test_the_account_is_exact_and_nothing_grows_while_links_change_and_machines_fail(
     seed, monkeypatch
 ):

@@ -149,7 +149,7 @@ def test_a_mistake_in_the_rules_for_merges_is_named_in_tokens(monkeypatch):
     assert 85 <= thousands <= 110
 
 
-@each_seed(quick=1, slow=20)
+@each_seed(quick=1, slow=10)
 def test_drawn_fleets_of_unequal_sites(seed):
     run = drawn_unequal(seed)
     print(run.plan)

@@ -22,7 +22,12 @@ from tests.socket_run import run_over_sockets
 from tests.stacks import control, titan
 from tests.syncer_process import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+]
 STEPS, SAVED_AT = 8, 3
 
 

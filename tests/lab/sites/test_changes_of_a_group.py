@@ -7,8 +7,14 @@ import pytest
 
 from tests.lab.sites.test_steering_page import write_corpus
 from tests.sites import commands
+from tests.startup.quick_imports import python_path
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.slow,
+    pytest.mark.timeout(1200),
+]
 FIRST = (
     "learners=1 learner=fsdp2 learner.devices=2 trainer.max_steps=13 task.module.gpt.width=32 "
     "task.module._target_=logged_text.LoggedText task.module.optimizer.schedule=constant "
@@ -23,7 +29,7 @@ THEN = (
 
 def test_they_hold_from_the_first_step_and_no_sample_comes_again(tmp_path):
     write_corpus(tmp_path / "text", " ")
-    env = {"PYTHONPATH": str(Path(__file__).parent), "DD_DATA": str(tmp_path / "data")}
+    env = {"PYTHONPATH": python_path(Path(__file__).parent), "DD_DATA": str(tmp_path / "data")}
     with commands() as start:
         for words in (FIRST, THEN):
             launch = ("dd-lightning", "launch", "hydra.run.dir=run", *words.split())

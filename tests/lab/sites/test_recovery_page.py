@@ -26,6 +26,7 @@ from tests.syncer_process import until
 
 pytestmark = [
     pytest.mark.integration,
+    pytest.mark.patient,
     pytest.mark.slow,
     pytest.mark.netns,
     pytest.mark.timeout(1800),
