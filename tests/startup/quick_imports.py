@@ -5,6 +5,7 @@ Here it is told that they are missing, as in a plain install; all other code sti
 The garbage collector also rests during the large imports, as it does in the launcher's fork server.
 """
 
+import atexit
 import gc
 import os
 import sys
@@ -69,6 +70,7 @@ def install():
     """Go just before Python's own finder, so that every other import hook keeps its turn."""
     if QuickImports not in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), QuickImports)
+        atexit.register(gc.unfreeze)  # or else Triton reports its frozen objects as leaks
 
 
 def python_path(*folders):
