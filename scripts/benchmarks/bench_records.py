@@ -45,7 +45,7 @@ def resume(run: Path) -> None:
     """Open the tape, and bring the record and a logger that stores nothing up to date."""
     with contextlib.closing(TapeWriter(run / TAPE)):
         info, end = RunInfo("bench", run, 0.0), uncompressed(run / TAPE).stop
-        log = RunLog("none", lambda info, key: Mock(key=""), info, offset=end)
+        log = RunLog("none", lambda info, key: Mock(key="", place={}), info, offset=end)
         log.close(3600.0)
         assert not log.failure, log.failure
         read_record(run)

@@ -12,6 +12,7 @@ The arms named by a number set nothing, so an earlier release's Python can run t
 from __future__ import annotations
 
 import argparse
+import atexit
 import gc
 import json
 import logging
@@ -142,6 +143,7 @@ def main() -> None:
     given = parser.parse_args()
     torch.set_num_threads(1)
     gc.freeze()  # the collector need not go through torch and Lightning again and again
+    atexit.register(gc.unfreeze)  # or else Triton reports its frozen objects as leaks
     logging.getLogger("dd_lightning.learner.session").setLevel(logging.ERROR)  # "waiting for ..."
     given.keep.touch()
     if given.runs:

@@ -9,6 +9,7 @@ python scripts/studies/study_links.py --keep links.jsonl [--sizes 1B] [--arms qu
 from __future__ import annotations
 
 import argparse
+import atexit
 import gc
 import json
 import logging
@@ -196,6 +197,7 @@ def main() -> None:
     given = parser.parse_args()
     torch.set_num_threads(1)
     gc.freeze()  # the collector need not go through torch and Lightning again and again
+    atexit.register(gc.unfreeze)  # or else Triton reports its frozen objects as leaks
     logging.getLogger("dd_lightning.learner.session").setLevel(logging.ERROR)  # "waiting for ..."
     print(f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|")
     with tempfile.TemporaryDirectory() as temporary:

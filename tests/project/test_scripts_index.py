@@ -34,3 +34,13 @@ def test_the_study_of_speeds_has_valid_settings_and_measures_a_run():
         return [row]
 
     assert len(study.stragglers(runs)) == 2 + 9 and len(study.borrowed(runs)) == 2 + 5
+
+
+@pytest.mark.integration
+@pytest.mark.patient
+def test_the_benchmark_of_records_can_time_each_of_its_actions(tmp_path):
+    import bench_records as bench
+
+    fleet = bench.FleetRows(2, bench.FRAGMENTS, bench.REPLACE_EVERY, bench.REMEMBERED)
+    bench.append(tmp_path, [*fleet.start(), *fleet.rounds(bench.FRAGMENTS)])
+    assert all(bench.cost(action, tmp_path)[0] > 0 for action in bench.ACTIONS)
