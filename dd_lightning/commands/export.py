@@ -24,7 +24,7 @@ from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
 from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step, flaws
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
-from dd_lightning.syncer.history import checkpoint_at, read_history
+from dd_lightning.syncer.history import checkpoint_at, read_history, step_of
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import (
     SyncerCheckpoint,
@@ -329,7 +329,15 @@ def main(argv: list[str]) -> int:
     state.warnings += doubts(parts, theta)
     if len(parts) > 1 and arguments.cut is None and arguments.step is None:
         state.warnings += _passed_over(parts)
-    file, form = files[0], arguments.format
+    file, form, step = files[0], arguments.format, step_of(parts[0].state.get("core", {}))
+    if arguments.step not in (None, step):
+        state.warnings.append(
+            f"the model is of step {step}, the newest that is saved up to --step {arguments.step}."
+        )
+    if out and out.suffix == SUFFIXES["safetensors"] and form != "safetensors":
+        state.warnings.append(
+            f"--out ends in {out.suffix}, but --format is {form!r}; give --format safetensors."
+        )
     beside = file if len(files) == 1 and arguments.cut is None else run / file.name
     out = out or beside.with_name(f"{file.stem}-exported{SUFFIXES.get(form, f'-{form}')}")
     if out.exists() and out.is_dir() != (form in FOLDERS):
@@ -343,6 +351,7 @@ def main(argv: list[str]) -> int:
         print(f"warning: {sentence}", file=sys.stderr)
     written = {
         "checkpoint": ", ".join(map(str, files)),
+        "step": step,
         "out": str(out),
         "format": form,
         "tensors": count,

@@ -147,6 +147,9 @@ class RunReader(Observer):
 
     def on_rollback(self, event: Event) -> None:
         self._evaluation = {"loss": None, "metrics": {}, "t_s": event["t_s"]}  # of other weights
+        self._parameters_sha256 = None
+        if self.status == "finished":  # it has steps to make again
+            self.status = "interrupted"
 
     def on_run_end(self, event: Event) -> None:
         self.status = event["status"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +60,11 @@ def read_core(checkpoint: Path) -> dict[str, Any]:
         raise SettingError(f"{checkpoint} is damaged, or no checkpoint of a syncer") from error
 
 
+def step_of(core: Mapping[str, Any]) -> int:
+    """Return the run's step from the core's state in a checkpoint of any release."""
+    return int(next((core[name] for name in ("progress", "furthest", "clock") if name in core), 0))
+
+
 def read_history(folder: Path) -> list[CheckpointInfo]:
     """Return the readable checkpoints in a folder, newest first. Raises OSError."""
     found = []
@@ -73,10 +78,10 @@ def read_history(folder: Path) -> list[CheckpointInfo]:
 @functools.lru_cache(maxsize=4096)
 def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
     core = read_core(path)
-    step = next((core[name] for name in ("progress", "furthest", "clock") if name in core), 0)
+    step = step_of(core)
     tokens = round(core.get("tokens_merged", 0))
     marks = "snapshot" in core, bool(flaws(core)), "replaced" in core
-    return CheckpointInfo(path.name, int(step), tokens, core.get("loss"), *marks)
+    return CheckpointInfo(path.name, step, tokens, core.get("loss"), *marks)
 
 
 def checkpoint_at(folder: Path, step: int) -> Path:
