@@ -266,6 +266,7 @@ def test_a_finished_sweep_is_still_finished_and_is_reported(release, start, caps
     assert launcher.wait(WAIT_S) == 0, Path("errors").read_text()
     assert stamps(Path("sweep")) == then and len(then) == 2
     assert "algorithm.fragments=" not in Path("errors").read_text()  # `auto` chooses as it did
+    assert "evaluate.points=" not in Path("errors").read_text()  # every job gets them
     assert main(["report", "sweep", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert len(report["runs"]) == 2 and report["study"]

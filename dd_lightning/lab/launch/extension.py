@@ -93,9 +93,14 @@ def without_effect(
             return True
         return not (_is_decided(key, new) or _choice(new) == _choice(old))
 
+    def remedy(override: str) -> str:
+        if "launcher.sites" in _keys_of(override):
+            return "give launcher.sites.NAME.KEY=VALUE, or use `dd-lightning add-site`"
+        return "begin a new run"
+
     return [
         f"{mask([override])[0]} has no effect: a resumed run keeps that as its config.yaml has it. "
-        "To change it, begin a new run."
+        f"To change it, {remedy(override)}."
         for override in overrides
         if override != "task=script" and any(map(is_ignored, _keys_of(override)))
     ]

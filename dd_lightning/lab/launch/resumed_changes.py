@@ -118,3 +118,16 @@ def record(folder: Path, settings: Settings, changed: Mapping[str, list[Any]]) -
             yield f"this resume changes {key} from {old} to {new}"
             for who in (who for who, values in own.items() if value_at(values, key) is not None):
                 yield f"warning: {who} keeps its own {key}"
+    yield from _kept_muon_rates(settings.values, changed)
+
+
+def _kept_muon_rates(values: Mapping[str, Any], changed: Mapping[str, Any]) -> Iterator[str]:
+    """Warn of each new `lr` that does not reach the matrices, since Muon has a rate of its own."""
+    sites = sites_of(values)
+    for key in changed:
+        site, own = of_site(key, sites)
+        muon_key = f"{key.removesuffix('lr')}muon_lr"
+        if own == f"{OPTIMIZER}.lr" and muon_key not in changed:
+            applied = sites[site].applied_to(values) if site else values
+            if value_at(applied, f"{OPTIMIZER}.kind") == "muon":
+                yield f"warning: the matrices keep their rate; {muon_key} changes it"

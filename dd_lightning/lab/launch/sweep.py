@@ -227,11 +227,11 @@ def _can_adopt(mark: Path, overrides: Collection[str]) -> bool:
     return of_run(json.loads(mark.read_text())["overrides"]) == of_run(overrides)
 
 
-def _adopt(folder: Path, values: Mapping[str, Any]) -> None:
+def _adopt(folder: Path, values: Mapping[str, Any], overrides: Iterable[str]) -> None:
     """Give an earlier version's folder to today's job; warns that a finished one may differ."""
     write_atomically(folder / ADOPTED, fingerprint(values))
     if read_status(folder) == "finished":
-        stored = read_stored(folder / CONFIG)
+        stored, values = read_stored(folder / CONFIG), as_job(values, overrides)
         found = _differences(mask(stored), mask(values))
         real = {name for name, _, _ in _differences(mask(stored), mask(_as_stored(values)))}
         said = [f"{name}={old} (now {new})" for name, old, new in found if name in real]
@@ -289,7 +289,7 @@ def own_folder(
             print(f"waiting: another process plays {folder}", flush=True)
             fcntl.flock(mark, fcntl.LOCK_EX)
         if _can_adopt(folder / JOB, overrides):
-            _adopt(folder, values)
+            _adopt(folder, values, overrides)
         yield
 
 

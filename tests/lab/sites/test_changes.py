@@ -11,9 +11,9 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch import changes_in, check_settings, read_run, store_changes
 from dd_lightning.lab.launch.command_line import with_open_keys
-from dd_lightning.lab.launch.extension import refuse_fixed
+from dd_lightning.lab.launch.extension import refuse_fixed, without_effect
 from dd_lightning.lab.launch.optimizer_settings import OptimizerSettings
-from dd_lightning.lab.launch.resumed_changes import check_changed_task, completed
+from dd_lightning.lab.launch.resumed_changes import check_changed_task, completed, record
 from dd_lightning.lab.launch.site_settings import parse_entry, sites_of
 from dd_lightning.lab.launch.steering import OPTIMIZER, STEERABLE
 from dd_lightning.lab.launch.syncer_settings import value_at
@@ -194,3 +194,24 @@ def test_the_run_waits_for_sites_that_have_left_before_its_end(tmp_path, codes, 
     for name, code in zip(SITES, codes, strict=True):
         SiteReports(tmp_path, print).take(name, {"exit_code": code})
     assert host.expects_learners() == waits
+
+
+@pytest.mark.parametrize(
+    ("first", "keys", "warns"),
+    [
+        ("kind=muon", [f"{OPTIMIZER}.lr"], True),
+        ("kind=muon", [f"launcher.sites.a.{OPTIMIZER}.lr"], True),
+        ("kind=muon", [f"{OPTIMIZER}.lr", f"{OPTIMIZER}.muon_lr"], False),
+        ("kind=adamw", [f"{OPTIMIZER}.lr"], False),
+    ],
+)
+def test_a_new_rate_that_leaves_muons_own_rate_is_warned_of(tmp_path, first, keys, warns):
+    write_run(tmp_path, SITES, f"{OPTIMIZER}.{first}")
+    settings = resume(tmp_path, *(f"{key}=1e-4" for key in keys))
+    *_, last = record(tmp_path, settings, dict.fromkeys(keys, (1e-3, 1e-4)))
+    assert (f"keep their rate; {keys[0].removesuffix('lr')}muon_lr" in last) == warns
+
+
+def test_a_new_file_of_sites_is_answered_with_the_way_to_change_a_site():
+    (said,) = without_effect(["launcher.sites=edited.yaml"])
+    assert "launcher.sites.NAME.KEY=VALUE" in said and "new run" not in said
