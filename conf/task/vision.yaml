@@ -15,7 +15,7 @@ module:
     muon_lr: 2e-2                # of the matrices under kind=muon
     muon_momentum: 0.95          # of Muon
     lr: 4e-3
-    schedule: cosine             # or constant
+    schedule: cosine             # or wsd, constant
     warmup_steps: 30
     total_steps: 0               # 0: the Trainer's max_steps
     weight_decay: 0.1
