@@ -661,10 +661,11 @@ class LearnerHooks(Strategy):
             weights_only = self.ckpt_weights_only
         if checkpoint_path != self._trainer.ckpt_path:  # for that one, rank 0 has decided
             checkpoint_path = Places.of(self.options).to_load(checkpoint_path)
-        read = super().load_checkpoint
         if checkpoints.is_distributed(checkpoint_path) and not self.restore_checkpoint_after_setup:
-            read = checkpoints.load_in_one
-        checkpoint = checkpoints.read_with(read, checkpoint_path, weights_only)
+            checkpoint = checkpoints.load_in_one(checkpoint_path, weights_only)
+        else:
+            read = super().load_checkpoint
+            checkpoint = checkpoints.read_with(read, checkpoint_path, weights_only)
         if self._trainer.state.fn not in (None, TrainerFn.FITTING):  # only the weights are used
             checkpoint.pop(checkpoints.CHECKPOINT_KEY, None)
         self._restored = checkpoints.take_out(checkpoint, self.identity.learner)
