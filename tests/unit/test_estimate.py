@@ -6,6 +6,7 @@ import json
 import re
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from dd_lightning.cli import main
@@ -19,6 +20,7 @@ from dd_lightning.lab.simulate import (
     slow_start_s,
 )
 from dd_lightning.protocol import SyncerConfig, TensorInfo
+from dd_lightning.protocol.messages import Pong, Size
 
 pytestmark = pytest.mark.unit
 MEGABYTE_A_SECOND = 8 * 1500 / 1448  # Mbit/s, with what packets add
@@ -45,6 +47,12 @@ def config(learners: int = 1, **algorithm) -> SyncerConfig:
     return SyncerConfig.load({"learners": learners, "algorithm": settings | algorithm})
 
 
+def pong(learners):
+    """Return the bytes of the syncer's real answer to a report."""
+    sizes = (Size(0, "0", 1.0, 1.0),) * learners
+    return len(msgspec.msgpack.encode(Pong(generation=1, ping=1, sizes=sizes)))
+
+
 def test_a_learner_by_hand():
     # ten fragments of 100 kB; a step takes a second
     found = estimate_run(250_000, config(), network(), 1.0)
@@ -53,11 +61,11 @@ def test_a_learner_by_hand():
     assert learner.rho_s == pytest.approx(1.1, rel=0.01)
     assert found.effective_h == pytest.approx(10.0)
     assert learner.bytes_up_per_step == 100_000 + HEADER_BYTES_UP + REPORT_BYTES
-    assert learner.bytes_down_per_step == 100_000 + HEADER_BYTES_DOWN
+    assert learner.bytes_down_per_step == 100_000 + HEADER_BYTES_DOWN + pong(1)
     assert learner.latency_steps == pytest.approx(0.9 + 1.0 + 0.2, rel=0.01)
     assert found.step_s == learner.step_s == pytest.approx(1 + 2 * 100_000 / 2e9)  # two copies
     assert found.bytes_per_hour == pytest.approx(found.bytes_per_step * 3600 / found.step_s)
-    assert found.egress_per_day == pytest.approx(100_320 * 86400 / found.step_s)
+    assert found.egress_per_day == pytest.approx((100_320 + pong(1)) * 86400 / found.step_s)
 
 
 def test_a_run_of_so_many_steps_has_a_start_and_an_end():
@@ -65,7 +73,9 @@ def test_a_run_of_so_many_steps_has_a_start_and_an_end():
     assert endless.effective_h == endless.steady_h == run.steady_h == 10.0
     # ten merges of each fragment and a last one; the first learner hands in Θ, and gets its headers
     assert run.effective_h == pytest.approx(100 / 11)
-    assert run.learners[0].bytes_down_per_step == pytest.approx(1.1 * 100_320 + 32)
+    assert run.learners[0].bytes_down_per_step == pytest.approx(
+        1.1 * 100_320 + 32 + pong(len(run.learners))
+    )
     up = 1.1 * (100_000 + HEADER_BYTES_UP) + REPORT_BYTES + 0.1 * 100_000
     assert run.learners[0].bytes_up_per_step == pytest.approx(up)
 
@@ -102,11 +112,13 @@ def test_few_bits_go_both_ways():
                 for c in ("none", "int4"))  # fmt: skip
     one = 25_600 / 2 + 4 * 100  # a fragment, with a scale for each 256 elements
     assert few.bytes_up_per_step == pytest.approx(one + HEADER_BYTES_UP + REPORT_BYTES)
-    assert few.bytes_down_per_step == pytest.approx(one + HEADER_BYTES_DOWN)
-    assert raw.bytes_down_per_step == 4 * 25_600 + HEADER_BYTES_DOWN
+    assert few.bytes_down_per_step == pytest.approx(one + HEADER_BYTES_DOWN + pong(1))
+    assert raw.bytes_down_per_step == 4 * 25_600 + HEADER_BYTES_DOWN + pong(1)
     run = estimate_run(256_000, config(2, codec="int4"), network(), 1.0, 100).learners[1]
     whole = 0.1 * (4 * 25_600 + HEADER_BYTES_DOWN)  # Θ comes whole once
-    assert run.bytes_down_per_step == pytest.approx(1.1 * (one + HEADER_BYTES_DOWN) + whole)
+    assert run.bytes_down_per_step == pytest.approx(
+        1.1 * (one + HEADER_BYTES_DOWN) + whole + pong(2)
+    )
 
 
 def test_a_slow_link_binds_and_the_advice_says_what_would_help():

@@ -24,6 +24,7 @@ from dd_lightning.lab.simulate.estimate_links import (
     REPORT_BYTES,
     RoundTimes,
     Way,
+    pong_bytes_per_step,
     syncer_line_s,
     ways_of,
 )
@@ -246,7 +247,8 @@ def estimate_run(
                 + ends * first_up
                 + made[index] * REPORT_BYTES,
                 bytes_down_per_step=(per_step * received + ends) * (its_down + HEADER_BYTES_DOWN)
-                + ends * (first_down + HEADER_BYTES_DOWN),
+                + ends * (first_down + HEADER_BYTES_DOWN)
+                + pong_bytes_per_step(len(ways), step_s, config.timeouts.heartbeat),
                 link_share=way.busy_s / interval_s,
                 merged_share=1 - lost,
                 bits_up=round(8 * its_up / size, 6),

@@ -25,6 +25,7 @@ from dd_lightning.lab.network import (
     transfer_s,
 )
 from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
+from dd_lightning.protocol.learner_link import PING_EVERY_S
 from dd_lightning.protocol.link_plan import (
     FULL,
     MOST_LEAD,
@@ -36,11 +37,13 @@ from dd_lightning.protocol.link_plan import (
     overwritten_steps,
     round_interval_s,
 )
+from dd_lightning.protocol.messages import MOST_SIZES
 from dd_lightning.protocol.participation import SLOW
 from dd_lightning.transport import PIECE_BYTES, PIECES
 
 REPORT_BYTES = 450  # a learner's report after each step
 HEADER_BYTES_UP, HEADER_BYTES_DOWN = 510, 320  # of one fragment, with its pull and answers
+PONG_BYTES, SIZE_BYTES = 45, 31  # the answer to a report, and each learner's size in it
 LEAST_FREE = 0.1  # the share of an uplink that a learner's reports leave to its contributions
 HALF_STEP = 0.5  # what a message waits for the next step boundary, on average
 LATENCY_STEPS = 0.9  # from snapshot to apply, beside round trip, transfers and merge
@@ -310,3 +313,9 @@ class RoundTimes:
         quorum_s = self._quorum_s
         late = [way.arrival_s - quorum_s for way in self.ways if not way.needs_help]
         return max([0.0, *(seconds for seconds in late if seconds <= self._cap_s)])
+
+
+def pong_bytes_per_step(learners: int, step_s: float, heartbeat_s: float) -> float:
+    """Return the bytes with which the syncer answers the reports of one learner's step."""
+    pongs = min(step_s / PING_EVERY_S, max(1.0, step_s / heartbeat_s))
+    return pongs * (PONG_BYTES + SIZE_BYTES * min(learners, MOST_SIZES))
