@@ -30,7 +30,8 @@ def message(random: random.Random, kinds: tuple[type[Message], ...] = KINDS) -> 
 def struct(random: random.Random, kind: type[Any], **fixed: Any) -> Any:
     """Draws until the message's own limits on its fields are met."""
     hints = typing.get_type_hints(kind, include_extras=True)
-    fields = {name: value(random, hints[name]) for name in kind.__struct_fields__}
+    names = kind._fields if issubclass(kind, tuple) else kind.__struct_fields__
+    fields = {name: value(random, hints[name]) for name in names}
     return kind(**fields | fixed)
 
 
@@ -51,7 +52,7 @@ def value(random: random.Random, hint: Any) -> Any:
     if origin is dict:
         count = random.randrange(LONGEST + 1)
         return {random.choice(TEXTS): random.choice(INTEGERS + TEXTS) for _ in range(count)}
-    if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
+    if isinstance(hint, type) and issubclass(hint, msgspec.Struct | tuple):
         return struct(random, hint)
     plain = {
         int: INTEGERS,

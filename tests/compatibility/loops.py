@@ -35,6 +35,8 @@ class Model(torch.nn.Module):
         self.calls += 1
         if "resume" not in sys.argv:
             wait_for_the_others(self.calls)
+        elif self.calls == 1:  # or two may finish the run while the third imports its library
+            wait_for_the_others("resumed")
         if self.calls > SAVED_AT and "resume" not in sys.argv:
             Path(sys.argv[1], "saved").touch()
             time.sleep(600)

@@ -29,6 +29,7 @@ from tests.compatibility.train import STEPS, Model
 from tests.forked import Forked
 from tests.sites import commands
 from tests.sweeps import stamps
+from tests.warm_launcher import launch
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(400)]
 WAIT_S = 300
@@ -188,10 +189,10 @@ def resume_own(release, start, then, cut):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("from_cut", [False, True])
-def test_an_experiment_resumes_with_its_command(release, start, from_cut):
+def test_an_experiment_resumes_with_its_command(release, tmp_path, from_cut):
     resume = f"launcher.resume={cut_of('kit') if from_cut else 'last'}"
-    launcher = start("dd_lightning.cli", *release["commands"]["kit"], resume)
-    assert launcher.wait(WAIT_S) == 0, Path("errors").read_text()
+    (_, *words), log = release["commands"]["kit"], tmp_path / "printed"
+    assert launch([*words, resume], log, dict(os.environ), WAIT_S) == 0, log.read_text()
     assert_went_on("kit", {"0", "1"})
 
 
