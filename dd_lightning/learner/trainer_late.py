@@ -64,8 +64,10 @@ def follow_epoch(trainer: Any, plan: EpochPlan, position: int) -> list[Remark]:
 def _obstacles(trainer: Any) -> Iterator[str]:
     if math.isinf(trainer.num_training_batches):
         yield "its loader has no length"
-    if trainer.reload_dataloaders_every_n_epochs or can_skip(trainer.datamodule):
-        yield "the script decides where its data goes on"
+    if trainer.reload_dataloaders_every_n_epochs:
+        yield "its Trainer has `reload_dataloaders_every_n_epochs`"
+    if can_skip(trainer.datamodule):
+        yield "its DataModule has `skip_to`"
     for owner in filter(_acts_by_epoch, _owners(trainer)):
         yield f"{type(owner).__name__} may act in an epoch that would be skipped"
 
