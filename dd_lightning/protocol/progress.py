@@ -455,11 +455,17 @@ class RunProgress:
 
     # ------------------------------------------------------------------ the end
 
+    def _name_steps_undone_at_end(self, member: Member) -> None:
+        if member.learner in self._undone and member.pace.position > self.run.progress + self.slack:
+            remedy = "When the run has ended, roll its folder back and resume it"
+            self._name_missing_steps(member, "had made its last step already", remedy)
+
     def has_run_ahead(self, member: Member) -> bool:
         """Return whether a small learner has used up its schedule alone, long before the run."""
         run, position = self.run, member.pace.position
         is_far = position > run.progress + 2 * (self.slack + self._slowness(member))
         if is_far := is_far and self._is_small(member):
+            self._name_steps_undone_at_end(member)
             run.warn_once(
                 f"ran ahead {member.learner}",
                 f"learner {member.learner} has reached step {position} of its schedule alone, with "
@@ -472,9 +478,7 @@ class RunProgress:
         """Record that a learner's loop has ended, and end the run if it has come about as far."""
         self.review(now)
         run, position = self.run, member.pace.position
-        if member.learner in self._undone and position > run.progress + self.slack:
-            remedy = "When the run has ended, roll its folder back and resume it"
-            self._name_missing_steps(member, "had made its last step already", remedy)
+        self._name_steps_undone_at_end(member)
         self._not_back.pop(member.learner, None)
         if not run.config.algorithm.shares_clock or self.ends(member):
             return
