@@ -29,10 +29,9 @@ class SavedStep:
     @classmethod
     def of(cls, state: Mapping[str, Any]) -> SavedStep:
         """Read it from the core's state in a checkpoint of any release."""
-        step = next(state[name] for name in ("progress", "furthest", "clock") if name in state)
         last = state["accounts"] if state["finished"] and not state["training"] else ()
         return cls(
-            int(step),
+            step_of(state),
             state.get("step_tolerance", state["config"]["algorithm"]["sync_every"]),
             state.get("is_mixed", False),
             " ".join(sorted(f"{one['incarnation']}:{one['odometer']}" for one in last)),
@@ -88,3 +87,8 @@ def _nearest(history: Mapping[Key, SavedStep], wanted: SavedStep) -> Key:
         return not fits, one.finished_by != wanted.finished_by, abs(one.step - wanted.step)
 
     return min(history, key=distance)
+
+
+def step_of(core: Mapping[str, Any]) -> int:
+    """Return the run's step from the core's state in a checkpoint of any release."""
+    return int(next((core[name] for name in ("progress", "furthest", "clock") if name in core), 0))

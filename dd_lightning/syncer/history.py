@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.saved_steps import flaws
+from dd_lightning.protocol.saved_steps import flaws, step_of
 from dd_lightning.syncer.folder import list_checkpoints, number_of
 
 UNDONE = "undone"  # in a run's `syncer/`: what rollbacks have left behind; it is never thinned
@@ -58,11 +58,6 @@ def read_core(checkpoint: Path) -> dict[str, Any]:
         raise
     except Exception as error:  # of zipfile, of torch's reader, of whatever was in it
         raise SettingError(f"{checkpoint} is damaged, or no checkpoint of a syncer") from error
-
-
-def step_of(core: Mapping[str, Any]) -> int:
-    """Return the run's step from the core's state in a checkpoint of any release."""
-    return int(next((core[name] for name in ("progress", "furthest", "clock") if name in core), 0))
 
 
 def read_history(folder: Path) -> list[CheckpointInfo]:
