@@ -26,6 +26,7 @@ from dd_lightning.theta import read_checkpoint
 from tests.compatibility import loops, sharded, streams, surface
 from tests.compatibility.test_names import FOLDER, RELEASES
 from tests.compatibility.train import STEPS, Model
+from tests.draws import in_turn
 from tests.forked import Forked
 from tests.sites import commands
 from tests.sweeps import stamps
@@ -188,7 +189,11 @@ def resume_own(release, start, then, cut):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("from_cut", [False, True])
+@pytest.mark.parametrize(
+    ("release", "from_cut"),
+    sorted({*in_turn(sorted(RELEASES), (False, True)), (NEWEST, False), (NEWEST, True)}),
+    indirect=["release"],
+)
 def test_an_experiment_resumes_with_its_command(release, tmp_path, from_cut):
     resume = f"launcher.resume={cut_of('kit') if from_cut else 'last'}"
     (_, *words), log = release["commands"]["kit"], tmp_path / "printed"

@@ -1,4 +1,4 @@
-"""Every choice of `conf/chaos` in a smoke run of real processes (slow: `make test-all`)."""
+"""The choices of `conf/chaos` in a smoke run of real processes (slow: `make test-all`)."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ pytestmark = [
 ]
 NO_FAULT = ("none", "plan")  # nothing is planned in these files
 OWN_TEST = ("kill_learner", "poisson_often")  # test_chaos_kill.py; the bench of failures
+SIMULATED = ("poison_huge", "poison_bit", "poison_rate")  # test_simulate_chaos.py
 CHOICES = sorted(path.stem for path in (Path(conf.__file__).parent / "chaos").glob("*.yaml"))
 
 
@@ -39,7 +40,7 @@ def run(tmp_path, data):
 
 def test_every_choice_has_a_test():
     tested = {name.removeprefix("test_after_") for name in globals() if "test_after_" in name}
-    assert set(CHOICES) == tested | {*NO_FAULT, *OWN_TEST}
+    assert set(CHOICES) == tested | {*NO_FAULT, *OWN_TEST, *SIMULATED}
 
 
 def assert_reattached(run):
@@ -117,21 +118,6 @@ def test_after_poison_nan(run):
     verdicts = run("poison_nan").verdicts("1")
     assert "non-finite" in verdicts  # then it was told to reload
     assert verdicts[-1] != "non-finite" and "accepted" in verdicts[-5:]
-
-
-def test_after_poison_huge(run):
-    verdicts = run("poison_huge", "learners=4").verdicts("1")
-    assert "norm" in verdicts and "accepted" in verdicts[-5:]
-
-
-def test_after_poison_bit(run):
-    verdicts = run("poison_bit").verdicts("1")
-    assert {"norm", "non-finite"} & set(verdicts) and "accepted" in verdicts[-5:]
-
-
-def test_after_poison_rate(run):
-    verdicts = run("poison_rate").verdicts("1")
-    assert "norm" in verdicts and "accepted" in verdicts[-5:]
 
 
 def test_after_poisson(run):

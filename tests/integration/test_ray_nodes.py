@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -12,12 +14,8 @@ from dd_lightning.lab.launch import RunProcesses, check_settings
 from tests.ray_cluster import ray_environment
 from tests.unit.test_launch_settings import resolved
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.patient,
-    pytest.mark.slow,
-    pytest.mark.timeout(600),
-]
+# These run alone: Ray gives a node 30 s to start, and no setting changes that.
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
 WAIT_S = 120.0
 OPTIONS = "++launcher.learner={nodes: 2, num_cpus: 0, resources: {gpu_node: 1}}"
 RANK = """
@@ -63,24 +61,28 @@ class Run:
         return int((self.folder / "jobs" / "learner-0").read_text())
 
 
-@pytest.fixture
-def cluster(tmp_path, monkeypatch):
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory):
     import ray
     from ray.cluster_utils import Cluster
 
-    for name, value in ray_environment(tmp_path).items():
-        monkeypatch.setenv(name, value)
-    cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
-    try:
-        for _ in range(3):
-            cluster.add_node(num_cpus=0, resources={"gpu_node": 1})
-        ray.init(address=cluster.address, log_to_driver=False)
-        yield cluster
-    finally:
-        for script in tmp_path.rglob("rank.py"):
-            script.with_name("end").touch()
-        ray.shutdown()
-        cluster.shutdown()
+    with patch.dict(os.environ, ray_environment(tmp_path_factory.mktemp("ray"))):
+        cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
+        try:
+            ray.init(address=cluster.address, log_to_driver=False)
+            yield cluster
+        finally:
+            ray.shutdown()
+            cluster.shutdown()
+
+
+@pytest.fixture
+def cluster(shared_cluster, tmp_path):
+    while len(shared_cluster.worker_nodes) < 3:
+        shared_cluster.add_node(num_cpus=0, resources={"gpu_node": 1})
+    yield shared_cluster
+    for script in tmp_path.rglob("rank.py"):
+        script.with_name("end").touch()
 
 
 def processes_on(node):

@@ -135,10 +135,13 @@ def test_poison_is_refused_and_its_learner_heals(play):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["poison_huge", "poison_bit", "poison_rate"])
-def test_one_faulty_learner_of_two_is_named_and_heals(play, fault, monkeypatch):
+@pytest.mark.parametrize(
+    ("fault", "learners"),
+    [("poison_huge", 2), ("poison_huge", 4), ("poison_bit", 2), ("poison_rate", 2)],
+)
+def test_one_faulty_learner_is_named_and_heals(play, fault, learners, monkeypatch):
     monkeypatch.setenv("DD_DATA", str(play.data))
-    run = play(f"chaos={fault}", "chaos.at_step=20", "chaos.steps=2")
+    run = play(f"chaos={fault}", "chaos.at_step=20", "chaos.steps=2", f"learners={learners}")
     assert_accounted(run, fault)
     assert run.of("warning")[0]["text"].startswith("learner 1 is refused")
     assert run.summary["guard"] == {"1": {"reloads": 1, "kept_out": False}}

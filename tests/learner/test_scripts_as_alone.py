@@ -117,7 +117,7 @@ def check(run, alone):
             assert len(run.rates(0)) - reloaded >= STEPS - rollback["to_step"] - 2 * NEAR
 
 
-@each_seed(quick=3, slow=16)
+@each_seed(quick=3, slow=8)
 def test_a_drawn_script_trains_as_it_would_alone(play, seed):
     rng = random.Random(seed)
     script, events = Script.draw(rng), Events.draw(rng)

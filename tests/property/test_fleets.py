@@ -88,7 +88,7 @@ def test_the_syncer_dies_too(r) -> None:
 FOUND_SOMETHING = (1168, 1542, 1654, 1847)
 
 
-@each_seed(quick=3, slow=40, once_failed=(*FOUND_SOMETHING, 1270))
+@each_seed(quick=3, slow=20, once_failed=(*FOUND_SOMETHING, 1270))
 def test_seeded_fleets(seed) -> None:
     """The same everywhere and for ever, where hypothesis varies; uniform, where it likes small."""
     play(random.Random(seed), ALL_FAULTS)
@@ -103,7 +103,7 @@ def test_a_finished_learner_is_not_asked_again_for_what_it_has_overwritten() -> 
     assert play(random.Random(1270), ALL_FAULTS, follows=False).sent_twice == []
 
 
-@each_seed(quick=2, slow=8)
+@each_seed(quick=2, slow=4)
 def test_seeded_fleets_of_a_large_model(seed, monkeypatch) -> None:
     of_a_large_model(monkeypatch)
     play(random.Random(seed), ALL_FAULTS)

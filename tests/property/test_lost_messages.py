@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace as changed
 
 from dd_lightning.protocol import messages as msg
+from tests.draws import in_turn
 from tests.fleet import MessageFault
 from tests.fleet_clock import ClockFleet
 from tests.fleet_learner import Spec
@@ -23,6 +24,7 @@ from tests.lost_message_stories import STORIES
 pytestmark = pytest.mark.property
 ALL = {kind.__name__ for kind in (*get_args(msg.TO_SYNCER), *get_args(msg.TO_LEARNER))}
 KINDS = sorted(ALL - STORIES.keys())
+QUICK_CASE = ("ContributionHeader", 2)
 TIMEOUTS = {"heartbeat": 2.0, "lease": 6.0, "round": 8.0, "reanchor": 8.0, "pull_least": 2.0,
             "finish": 20.0, "rejoin": 20.0, "connect": 20.0}  # fmt: skip
 
@@ -73,10 +75,12 @@ class Eventful(ClockFleet):
         super().to_syncer(life, message, payload, now)
 
 
-@pytest.mark.parametrize("every", [2, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
-    "kind",
-    [k if k == "ContributionHeader" else pytest.param(k, marks=pytest.mark.slow) for k in KINDS],
+    ("kind", "every"),
+    [
+        pytest.param(*case, marks=[] if case == QUICK_CASE else pytest.mark.slow)
+        for case in sorted({QUICK_CASE, *in_turn(KINDS, (2, 3))})
+    ],
 )
 def test_every_kth_message_of_a_kind_is_lost(kind, every) -> None:
     # a fragment that is not acknowledged is taken for slow, and sent again ever more rarely

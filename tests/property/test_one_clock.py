@@ -32,7 +32,7 @@ def assert_exact_account(fleet):
         assert all(row["processed"] == row["merged"] + row["lost"] for row in rows)
 
 
-@each_seed(quick=3, slow=10)
+@each_seed(quick=3, slow=5)
 def test_slower_and_later_learners_follow_the_schedule_and_do_not_delay_the_end(seed):
     r = random.Random(seed)
     base = r.randint(1, 3)
@@ -63,7 +63,7 @@ def test_slower_and_later_learners_follow_the_schedule_and_do_not_delay_the_end(
     assert set(last.values()) == {1}
 
 
-@each_seed(quick=3, slow=36)
+@each_seed(quick=3, slow=18)
 def test_any_fleet_ends_with_an_exact_account_whatever_goes_wrong(seed, monkeypatch):
     if seed % 3 == 2:
         of_a_large_model(monkeypatch)

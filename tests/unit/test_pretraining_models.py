@@ -83,16 +83,20 @@ def test_bf16_learns(task, precision):
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch hides it itself
 @pytest.mark.parametrize(
-    ("task", "recomputes", "graphs"), [("causal_lm", True, 1), ("clip", False, 2), ("vlm", True, 3)]
+    ("task", "recomputes", "graphs", "backend"),
+    [("causal_lm", True, 1, None), ("clip", False, 2, "aot_eager"), ("vlm", True, 3, "aot_eager")],
 )
-def test_compiled_blocks_give_the_same_losses_and_share_their_code(task, recomputes, graphs):
+def test_compiled_blocks_give_the_same_losses_and_share_their_code(
+    task, recomputes, graphs, backend
+):
     """One graph for each kind of block. The image encoder of `vlm` needs a second one to recompute,
     when transformers does not collect its hidden states."""
     expected = losses(small(task), 3)
     torch._dynamo.reset()
     torch._dynamo.utils.counters.clear()
     module = small(task, compile=True, activation_checkpointing=recomputes, peak_tflops=1)
-    assert losses(module, 3) == pytest.approx(expected, rel=1e-3)
+    with torch.compiler.set_stance(force_backend=backend):  # generating C++ takes a minute a task
+        assert losses(module, 3) == pytest.approx(expected, rel=1e-3)
     assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == graphs
 
 

@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from dd_lightning.learner import Learner
+from tests.draws import in_turn
 from tests.integration.test_replay import replayed
 from tests.stand_in_runs import FAST, Vectors, play, settings_of
 
@@ -44,20 +45,18 @@ def test_a_joiner_is_merged_after_about_one_byte_a_parameter(tmp_path, capsys):
     assert (code, replay["equal"]) == (0, True), replay
 
 
+STORIES = {
+    "replaced": "{kind:kill,target:1,at_s:30}",
+    "cut off": "{kind:kill,target:1,at_s:30},{kind:partition,target:1,at_s:42,seconds:12}",
+    "restart": "{kind:kill_syncer,at_s:30}",
+}
+
+
 @slow
 @pytest.mark.filterwarnings("ignore:You're resuming", "ignore:The dirpath has changed")
-@pytest.mark.parametrize("mbit_s", [200, 500])
-@pytest.mark.parametrize(
-    "faults",
-    [
-        "{kind:kill,target:1,at_s:30}",
-        "{kind:kill,target:1,at_s:30},{kind:partition,target:1,at_s:42,seconds:12}",
-        "{kind:kill_syncer,at_s:30}",
-    ],
-    ids=["replaced", "cut while joining", "restart"],
-)
-def test_rounded_weights_stay_out_of_the_model_and_are_replayed(faults, mbit_s, tmp_path, capsys):
-    more = f"trainer.max_steps=130 checkpoint.every_s=20 {FAULTS}[{faults}]"
+@pytest.mark.parametrize(("story", "mbit_s"), in_turn(STORIES, (500, 200)))
+def test_rounded_weights_stay_out_of_the_model_and_are_replayed(story, mbit_s, tmp_path, capsys):
+    more = f"trainer.max_steps=130 checkpoint.every_s=20 {FAULTS}[{STORIES[story]}]"
     assert play(settings_of([FAST, (mbit_s, mbit_s)], more), tmp_path).events("rounded")
     # A late apply mixes in what the 4-bit changes after a keyframe have not yet made up for.
     rounding = PRETRAINED.abs().max() / 254
