@@ -34,21 +34,37 @@ lint: install-dev
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 # One process for each core. Give a lower number where memory is short.
 JOBS ?= $(shell env -u OMP_NUM_THREADS nproc)
-IN_PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
-# Tests with these marks run side by side. The others depend on timing, and run alone.
-TOGETHER := unit or property or virtual or patient
+BY_FILE := --dist loadfile --no-loadscope-reorder
+IN_PARALLEL = -n $(JOBS) $(BY_FILE)
+# Tests with these marks run side by side. The others depend on timing, and run one at a time.
+LIGHT := unit or property
+TOGETHER := $(LIGHT) or virtual or patient
 
 test: install-test
 	$(PYTEST) --suite short --hypothesis-profile=quick $(IN_PARALLEL)
 
+FAIL_IF_ANY_DID = test -z "$$failed" || { echo "These parts of $@ failed:$$failed" >&2; exit 1; }
+
 test-long: CHOICE := --suite long --hypothesis-profile=quick
-test-slow: CHOICE := --suite slow
-test-all: lint
-test-long test-slow test-all: setup
+test-long: setup
 	@failed=; \
 	$(PYTEST) $(CHOICE) -m "not ($(TOGETHER))" || failed="$$failed serial"; \
 	$(PYTEST) $(CHOICE) -m "$(TOGETHER)" $(IN_PARALLEL) || failed="$$failed parallel"; \
-	test -z "$$failed" || { echo "These parts of $@ failed:$$failed" >&2; exit 1; }
+	$(FAIL_IF_ANY_DID)
+
+# The slow serial tests wait for half of their time, so the light tests get half the cores meanwhile.
+test-slow: CHOICE := --suite slow
+test-all: lint
+test-slow test-all: setup
+	@failed=; log=$$(mktemp); \
+	$(PYTEST) $(CHOICE) -m "$(LIGHT)" -n $$(($(JOBS) / 2)) $(BY_FILE) >"$$log" 2>&1 & light=$$!; \
+	finish_light() { wait $$light || failed="$$failed light"; cat "$$log"; rm "$$log"; }; \
+	test $(JOBS) -gt 1 || finish_light; \
+	$(PYTEST) $(CHOICE) -m "not ($(TOGETHER))" || failed="$$failed serial"; \
+	$(PYTEST) $(CHOICE) -m "($(TOGETHER)) and not ($(LIGHT))" $(IN_PARALLEL) \
+		|| failed="$$failed parallel"; \
+	test $(JOBS) -le 1 || finish_light; \
+	$(FAIL_IF_ANY_DID)
 
 # What the other suites run on emulated GPUs, on those of this machine; without any it is skipped.
 test-gpu: setup

@@ -14,7 +14,7 @@ from dd_lightning.lab.launch import RunProcesses, check_settings
 from tests.ray_cluster import ray_environment
 from tests.unit.test_launch_settings import resolved
 
-# These run alone: Ray gives a node 30 s to start, and no setting changes that.
+# These tests are not `patient`: Ray gives a node 30 s to start, whatever its settings.
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
 WAIT_S = 120.0
 OPTIONS = "++launcher.learner={nodes: 2, num_cpus: 0, resources: {gpu_node: 1}}"

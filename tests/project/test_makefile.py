@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import tomllib
 from importlib.metadata import distributions
+from itertools import product
 
 import pytest
 from packaging.requirements import Requirement
@@ -89,6 +90,22 @@ def test_a_refusal_is_one_line_and_deletes_nothing(clone):
     assert clone.make("install-kit") == ""
     clone.program("bin/uname", "echo Darwin")
     assert "needs Linux, and this is Darwin" in clone.make("demo", fails=True)
+
+
+@pytest.mark.parametrize("jobs", [1, 2])
+@pytest.mark.parametrize(
+    ("part", "marks"), [("light", "unit or"), ("serial", "not ("), ("parallel", "(unit or")]
+)
+def test_a_failed_part_fails_all_tests_and_the_other_parts_still_run(clone, jobs, part, marks):
+    clone.program("pytest", f'echo "$2" >> parts; case "$2" in "{marks}"*) exit 1;; esac')
+    clone.make("install-dev")
+    clone.program(".venv/bin/ruff", "exit 0")
+    said = clone.make("test-all", "PYTEST=./pytest", f"JOBS={jobs}", fails=True)
+    assert said == f"These parts of test-all failed: {part}"
+    expressions = (clone.folder / "parts").read_text().splitlines()
+    for has in product((False, True), repeat=4):
+        marked = dict(zip(("unit", "property", "virtual", "patient"), has, strict=True))
+        assert sum(eval(one, {}, marked) for one in expressions) == 1, marked
 
 
 def test_each_requirement_has_a_tested_version_that_it_allows():

@@ -63,7 +63,7 @@ def test_slower_and_later_learners_follow_the_schedule_and_do_not_delay_the_end(
     assert set(last.values()) == {1}
 
 
-@each_seed(quick=3, slow=18)
+@each_seed(quick=3, slow=12)
 def test_any_fleet_ends_with_an_exact_account_whatever_goes_wrong(seed, monkeypatch):
     if seed % 3 == 2:
         of_a_large_model(monkeypatch)

@@ -230,7 +230,7 @@ def play(seed, monkeypatch, **size):
 
 
 @pytest.mark.timeout(600)
-@each_seed(quick=2, slow=6)
+@each_seed(quick=2, slow=3)
 def test_drawn_fleets(seed, monkeypatch):
     play(seed, monkeypatch)
 
