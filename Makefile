@@ -111,10 +111,11 @@ FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
 	--hypothesis-profile=quick -m "not slow" -k "not ($(NEWER))"
 
 # The newest transformers would bring the package `kernels`, beside which version 5.0 loads no model.
+# The CLI of Lightning 2.5 calls a method that jsonargparse 5 has removed.
 $(FLOORS)/.installed: pyproject.toml
 	$(MAKE) environment VENV=$(FLOORS)
 	$(FLOORS_INSTALL) --editable '.[test,sweep]' transformers==5.0.0 \
-		'jsonargparse[signatures]' tensorboard
+		'jsonargparse[signatures]<5' tensorboard
 	touch $@
 
 # The library is tested with transformers 4 and without datasets. The tasks need transformers 5.
