@@ -33,7 +33,7 @@ from stored_runs import StoredRuns
 
 from dd_lightning.lab.report import read_study
 from dd_lightning.lab.report.study import runs_csv
-from dd_lightning.records import runs_in
+from dd_lightning.records import SUMMARY, runs_in
 from dd_lightning.yaml_files import read_yaml
 
 EXPERIMENT = HOME / "conf" / "experiment" / "benchmark.yaml"
@@ -63,6 +63,9 @@ def store(folder: Path, grid: Mapping[str, Sequence[str]]) -> None:
     They replace all stored rows of their methods, and the other methods' rows stay.
     """
     file = EXPERIMENT.with_suffix(".csv")
+    for run in runs_in(folder):
+        if not (run / SUMMARY).is_file():
+            raise SystemExit(f"nothing is stored: {run} has not ended. Let the stage `run` finish.")
     study = read_study(runs_in(folder), {"stored": None})
     old, new = (pd.read_csv(one, dtype=str) for one in (file, io.StringIO(runs_csv(study))))
     for method, runs in new.groupby("method"):

@@ -16,7 +16,7 @@ import study_speed_up as speed_up
 from benchmark_tables import RESULTS_PAGE, by_method, cost_table, loss_table, verdict
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
-from run_benchmark import write_tuned
+from run_benchmark import store, write_tuned
 from stored_runs import command_of
 from study_heuristics import HEURISTICS, PatchedRuns
 from study_heuristics import table as heuristics_table
@@ -88,6 +88,13 @@ def test_the_best_trial_goes_into_the_methods_file(tmp_path):
         write_tuned(file, [(3.0, {OUTER_RATE: rate}), (4.0, {OUTER_RATE: 0.2})])
     assert read_yaml(file)["algorithm"]["outer"]["lr"] == 1 and "int4" in file.read_text()
     assert file.read_text().startswith("# @package") and file.read_text().count("2 trials") == 1
+
+
+def test_nothing_is_stored_while_a_run_has_not_ended(tmp_path):
+    (tmp_path / "0").mkdir()
+    (tmp_path / "0/tape.jsonl").touch()
+    with pytest.raises(SystemExit, match="0 has not ended"):
+        store(tmp_path, {})
 
 
 def test_a_lead_within_the_noise_is_a_tie():
