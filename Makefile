@@ -111,7 +111,7 @@ FLOORS_PYTEST := OMP_NUM_THREADS=1 $(FLOORS)/bin/python -m pytest \
 	--hypothesis-profile=quick -m "not slow" -k "not ($(NEWER))"
 
 # The newest transformers would bring the package `kernels`, beside which version 5.0 loads no model.
-# The CLI of Lightning 2.5 calls a method that jsonargparse 5 has removed.
+# Lightning's CLI calls a method that jsonargparse 5 has removed.
 $(FLOORS)/.installed: pyproject.toml
 	$(MAKE) environment VENV=$(FLOORS)
 	$(FLOORS_INSTALL) --editable '.[test,sweep]' transformers==5.0.0 \
