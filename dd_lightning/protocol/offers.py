@@ -71,6 +71,12 @@ class Offers:
         never_waits = run.config.algorithm.wait == "never"
         for member in run.live:
             is_in = round_.holds(member.learner, member.generation)
+            # Of a round that was opened before the learner re-attached, the roster names an
+            # earlier generation, and it closed before this one could contribute.
+            asked = member.learner in round_.roster
+            asked = asked and (round_.number >= member.first_round or not never_waits)
+            if never_waits and not (asked or is_in) and self._has_just_returned(member, fragment):
+                holding.change(member, fragment, Event.MISSED)
             if not is_in and holding.is_withheld(member, fragment):
                 run.survivors.weigh(member)
             if not is_in and run.survivors.carries(member, fragment):
@@ -83,16 +89,26 @@ class Offers:
             ):
                 holding.change(member, fragment, Event.MISSED)
                 continue
-            # Of a round that was opened before the learner re-attached, the roster names an
-            # earlier generation, and it closed before this one could contribute.
-            asked = member.learner in round_.roster
-            asked = asked and (round_.number >= member.first_round or not never_waits)
             if holding.is_withheld(member, fragment):
                 if not (asked or is_in):
                     continue
                 holding.change(member, fragment, Event.RELEASED)
             if is_in or not self._overwrites_late_work(member, fragment):
                 self.downloads.offer(member, fragment)
+
+    def _has_just_returned(self, member: Member, fragment: int) -> bool:
+        """Whether the learner came back with work on the version that has just been replaced.
+
+        It is then treated as if it had come back after that merge.
+        """
+        epoch, newest = self.run.versions[fragment]
+        held = member.versions[fragment]
+        return (
+            member.join.versions[fragment : fragment + 1] == (held,) == ((epoch, newest - 1),)
+            and member.account.pending(fragment) > 0
+            and not (member.finals or fragment in member.outbox.needed)
+            and not self.downloads.keeps(member, fragment)
+        )
 
     def _overwrites_late_work(self, member: Member, fragment: int) -> bool:
         """Whether the newest version was planned without the work that the learner has brought

@@ -33,6 +33,7 @@ SETTINGS = (
     "algorithm=short_run",
     "algorithm.fragments=2",
     "algorithm.sync_every=12",
+    "algorithm.codec=auto",  # the default; a fixed codec drops work that has missed two merges
 )
 PLAIN = """
 import socket, sys, threading, time

@@ -82,6 +82,16 @@ def test_a_large_site_that_was_only_cut_off_brings_its_tokens():
     assert run.run().check().tokens_of(0) > 140_000 and run.machines["1000"].batch < 170
 
 
+@pytest.mark.parametrize(("batch", "later_s"), [(1000, 0.0), (1000, 3.0), (600, 2.4), (200, 3.0)])
+def test_a_site_that_returns_while_rounds_are_open_keeps_the_work_of_its_outage(batch, later_s):
+    run = Unequal([LARGE, (batch, 1.0)], steps=120).run(20)
+    for site in (0, 1):
+        run.change_link(site, 0.2)
+        run.cut_link(site, 60 + site * later_s)
+    lost = run.run().check().syncers[0].events("lost")
+    assert not [row for row in lost if row["tokens"] > 30 * batch]
+
+
 def test_a_small_site_moves_the_clock_once_the_large_one_is_given_up():
     run = Unequal([LARGE, SMALL], steps=60, timeouts={"recovery": 40}).run(20)
     run.replace_machine(0, 10_000)
