@@ -129,6 +129,7 @@ class EndOnSignal(Callback):
     def __init__(self, server: SyncerServer) -> None:
         self._server = server
         self._before: dict[int, Any] = {}
+        self._was_signalled = self._is_over = False
 
     def __enter__(self) -> Self:
         """Take the signals."""
@@ -150,7 +151,17 @@ class EndOnSignal(Callback):
         """Lightning has put its own handlers in by now."""
         self._install()
 
+    def absorb_only_the_first(self) -> None:
+        """The run is over. A first signal asks for the orderly end that is under way, so only a
+        second one may cut the tape's end and the last copy to the mirror short."""
+        self._is_over = True
+        if self._was_signalled:
+            self.__exit__()
+
     def _handle(self, number: int, frame: Any) -> None:
+        self._was_signalled = True
+        if self._is_over:
+            self.__exit__()
         is_moved = number == signal.SIGTERM and is_started_again(default=True)
         end = self._server.request_move if is_moved else self._server.request_stop
         end(signal.Signals(number).name)
@@ -302,19 +313,21 @@ class SyncerRun:
             announce: called once the signal handlers are installed: from then on signals end it
                 in order.
         """
-        try:
-            with EndOnSignal(self.server) as signals:
+        with EndOnSignal(self.server) as signals:
+            try:
                 announce()
                 self.server.start()
                 self._train(signals)
-            if self.server.error is not None:
-                raise self.server.error
-        except Exception as error:
-            self._end("failed", is_last=not isinstance(error, Replaced))
-            raise
-        outcome = self.server.outcome
-        assert outcome is not None  # the thread has ended without an error
-        self._end(outcome.status, is_last=self.next_start() is None)
+                if self.server.error is not None:
+                    raise self.server.error
+            except Exception as error:
+                signals.absorb_only_the_first()
+                self._end("failed", is_last=not isinstance(error, Replaced))
+                raise
+            outcome = self.server.outcome
+            assert outcome is not None  # the thread has ended without an error
+            signals.absorb_only_the_first()
+            self._end(outcome.status, is_last=self.next_start() is None)
         return outcome
 
     def _end(self, status: str, is_last: bool) -> None:
