@@ -16,6 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from dd_lightning.crash_points import reach
+from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.comm import Comm, Delivery
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.state.other_state import OtherState, Snapshot
@@ -170,7 +171,7 @@ class Attachment:
                     stacklevel=2,
                 )
         if welcome.reload:
-            log.warning("this learner reloads the global weights, and resets its optimizer")
+            tell("this learner reloads the global weights, and resets its optimizer")
             self._core.reload()
 
     def next(self, timeout_s: float) -> Delivery | None:
@@ -266,7 +267,7 @@ class Attachment:
             return
         self._has_resumed = True
         if self.values.sample_digest() == self.saved_digest:
-            log.warning("its checkpoint has training that the model lacks, and it hands that in")
+            tell("its checkpoint has training that the model lacks, and it hands that in")
             self.core.resume(self.join.saved)
             return
         log.warning("%s", NOT_RESTORED)

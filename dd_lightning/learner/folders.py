@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from dd_lightning.files import is_url, replacing
+from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.data.slots import ask_run
 from dd_lightning.learner.options import Options
 
@@ -206,7 +207,7 @@ class Places:
         self._claimed.add((folder, name))
         if writers[0] != self._own:
             own = folder / self._own / name
-            log.warning("%s writes %s, so this learner uses %s", writers[0], folder / name, own)
+            tell(f"{writers[0]} writes {folder / name}, so this learner uses {own}")
             if is_new:
                 self._earlier |= {one: one.lstat().st_mtime_ns for one in own.glob("*")}
         return writers[0] == self._own

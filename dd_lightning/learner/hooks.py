@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -33,6 +32,7 @@ from dd_lightning.learner import (
     trainer_late,
 )
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
+from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.cuts import CutRecorder, ShardFiles
 from dd_lightning.learner.data.preparing import SharedData
@@ -52,10 +52,10 @@ from dd_lightning.learner.lightning import (
 )
 from dd_lightning.learner.meaning import with_datamodule
 from dd_lightning.learner.options import Identity, Options
-from dd_lightning.learner.script_code import names_used
 from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
 from dd_lightning.learner.trainer_loops import FirstCallback, TrainerLoops
+from dd_lightning.learner.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
@@ -63,7 +63,7 @@ from dd_lightning.version import __version__
 OF_TUNER = (".lr_find_", ".scale_batch_size_")  # checkpoints by which a search is undone
 STREAM_LEFT_WHOLE = (
     'data="shard" leaves the training stream whole, because the script has read `given_slot`. If '
-    'the script divides the stream itself, say data="seed". If it does not, read '
+    'the script divides the stream itself, say data="none". If it does not, read '
     "`trainer.strategy.slot.index` instead."
 )
 
@@ -106,7 +106,7 @@ class LearnerHooks(Strategy):
     _replaces_samplers = False  # it is one process, and shuffles as the ranks of a group would
 
     runtime: Runtime | None = None  # None: the real clock, and sockets
-    places_log_dir = False  # whether reading `trainer.log_dir` marks that folder
+    _places_log_dir = False
     _learner: Learner | None = None  # of the fit that runs, or of the last one
     _finished: Learner | None = None  # of the fit before, until this one begins to train
     _restored: dict[str, Any] | None = None  # our part of a checkpoint that was loaded, maybe empty
@@ -181,8 +181,13 @@ class LearnerHooks(Strategy):
         """The ranks of this learner, where it has a process group."""
         return None if self._learner is None else self._learner.group
 
+    @property
+    def places_log_dir(self) -> bool:
+        """Whether reading `trainer.log_dir` marks that folder, since the reader may write there."""
+        return self._places_log_dir or self._shared_data.is_preparing
+
     def load_global(self, module: nn.Module) -> None:
-        """After `fit`: put the global weights into `module`, which else keeps this learner's own.
+        """After `fit`: put the global weights into `module`, also after an early stop.
 
         They are as this learner got them last; others may train on. All ranks call it.
 
@@ -214,11 +219,11 @@ class LearnerHooks(Strategy):
         if self.global_rank == 0:
             trainer_folders.place_logs(self._trainer, places)
         self._place_checkpoints()
-        self.places_log_dir = bool(self._trainer.profiler.filename)  # any profiler reads it
-        self._shared_data = SharedData(self.identity.syncer)
-        for owner in (self._trainer.datamodule, self.lightning_module):
-            self._shared_data.guard_hook(owner)
-            self.places_log_dir |= "log_dir" in names_used(owner, ["prepare_data"])
+        self._places_log_dir = bool(self._trainer.profiler.filename)  # any profiler reads it
+        self._shared_data = SharedData(self.identity.syncer, self.options.prepare_data)
+        if self.runtime is None:  # simulated learners take turns, so a lock would never be released
+            for owner in (self._trainer.datamodule, self.lightning_module):
+                self._shared_data.guard_hook(owner)
 
     def _place_checkpoints(self) -> None:
         if self._is_fitting and not (self._only_searches or self._trainer.fast_dev_run):
@@ -237,7 +242,7 @@ class LearnerHooks(Strategy):
         if name == "pre_setup":
             for owner in (self._trainer.datamodule, self.lightning_module):
                 self._shared_data.release_hook(owner)
-            self.places_log_dir = True
+            self._places_log_dir = True
         elif name == "post_setup":  # the callbacks have chosen their default folders
             self._place_checkpoints()
         elif name == checkpoints.ALL_LOADED and self._restored and self._is_fitting:
@@ -292,12 +297,20 @@ class LearnerHooks(Strategy):
         if max_steps is None and trainer.max_epochs != -1:
             learner.count_own_steps()
         learner.join()
-        for callback in trainer.callbacks:
-            if hasattr(callback, "on_joined"):  # data slot and position are known, no data is made
-                knew_slot = SCRIPT.knows_slot
-                callback.on_joined(trainer)
-                if type(callback).__module__.startswith("dd_lightning."):  # it is not the script's
-                    SCRIPT.knows_slot = knew_slot
+        self._tell_launcher()
+
+    def _tell_launcher(self) -> None:
+        """Call `on_joined` of a launcher's callbacks: the slot is known, and no data is made yet.
+
+        They are not the script, so their reading of the slot changes nothing.
+        """
+        knew_slot = SCRIPT.knows_slot
+        divided_streams = self._divides_streams
+        for callback in self._trainer.callbacks:
+            if hasattr(callback, "on_joined"):
+                callback.on_joined(self._trainer)
+        SCRIPT.knows_slot = knew_slot
+        self._divides_streams = divided_streams
 
     def _take_over_loops(self) -> None:
         trainer, learner = self._trainer, self._joined
@@ -360,7 +373,7 @@ class LearnerHooks(Strategy):
         if not isinstance(loader, DataLoader):
             return loader
         if isinstance(loader.dataset, IterableDataset) and not self._divides_streams:
-            logging.getLogger(__name__).warning(STREAM_LEFT_WHOLE)
+            self._joined._warn(STREAM_LEFT_WHOLE)
             return loader
         slot = self._joined._slot
         ranks = self.distributed_sampler_kwargs["num_replicas"] // slot.count
@@ -381,17 +394,22 @@ class LearnerHooks(Strategy):
         return self._session is not None and self._session.config.learners != 1
 
     def _before_start_hooks(self) -> None:
+        self._shared_data.begin_training()
         self._joined.streams.make_common()
         has_hooks = trainer_late.has_start_hooks(self._trainer)
         if self.group is not None:  # a script may give a callback to one rank only
             has_hooks = any(row[0] for row in self.group.all_gather([has_hooks]))
-        if has_hooks and not self._joined.welcome.as_first:
-            self._joined.show_global_weights()
+        if not has_hooks or self._joined.welcome.as_first:
+            return
+        if self._joined.show_global_weights() and self.options.start_weights == "auto":
+            for text in trainer_late.start_hook_warnings(self._trainer):
+                self._joined._warn(text)
 
     def on_train_start(self) -> None:
         """Go on where the checkpoint or the other learners are."""
         super().on_train_start()
         if not self._is_training:
+            self._shared_data.begin_training()
             if self._session is not None:  # a search in the middle of a fit
                 self._session.copies.settle()
                 self._joined.pause()
@@ -412,9 +430,12 @@ class LearnerHooks(Strategy):
         is_new = not (learner.has_checkpoint or trainer.global_step or learner.welcome.as_first)
         if is_new and learner.is_late and not learner.is_done_at(learner.first_step):
             for remark in trainer_late.follow_epoch(trainer, plan, learner.first_step):
-                level = logging.INFO if remark.is_note else logging.WARNING
-                logging.getLogger(__name__).log(level, "%s", remark.text)
+                log_remark(remark)
                 learner._say(remark)
+        learner.announcement.epoch = trainer.current_epoch
+        for config in trainer.lr_scheduler_configs:
+            if has_negative_length(config.scheduler):
+                learner._warn(NEGATIVE_LENGTH.format(name=type(config.scheduler).__name__))
         self._stop_if_done()
 
     # ------------------------------------------------------------------ training
@@ -422,7 +443,6 @@ class LearnerHooks(Strategy):
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """All hooks of the user's have run: the module holds the weights that it trains."""
         super().on_train_batch_start(batch, batch_idx)
-        self._shared_data.give_way()
         if not self._is_training:
             return
         learner, self._is_counted = self._joined, False
@@ -456,7 +476,8 @@ class LearnerHooks(Strategy):
 
     def _start(self) -> None:
         self._loops.read_optimizers()
-        self._joined.start()
+        with self._shared_data.not_reading():
+            self._joined.start()
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Its batch is counted, once."""
@@ -500,7 +521,8 @@ class LearnerHooks(Strategy):
         self._loops.catch_up_with_last_step()
 
     def _boundary(self) -> None:
-        self._joined.boundary()
+        with self._shared_data.not_reading():
+            self._joined.boundary()
         self._stop_if_done()
 
     def _stop_if_done(self) -> None:

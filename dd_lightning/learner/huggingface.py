@@ -17,6 +17,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
+from dd_lightning.learner.announcement import START_HOOK
 from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
 from dd_lightning.learner.checks.foreign_weights import DEEPSPEED
 from dd_lightning.learner.checks.guard import guarded
@@ -160,11 +161,20 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         at_end_of_script(learner.leave)  # the Trainer tells its callbacks of no exception
         learner.has_own_part = self._is_divided
         learner.reseed(parts["train_dataloader"])
-        learner.data_report.hold_out(
-            getattr(locals_of_caller(Trainer).get("self"), "eval_dataset", None)
-        )
-        learner.show_global_weights()
+        trainer = locals_of_caller(Trainer).get("self")
+        learner.data_report.hold_out(getattr(trainer, "eval_dataset", None))
+        if learner.show_global_weights() and self.options.start_weights == "auto" and trainer:
+            self._warn_of_start_hooks(trainer.callback_handler.callbacks)
         self._stop_watching()
+
+    def _warn_of_start_hooks(self, callbacks: list[Any]) -> None:
+        """Name the script's callbacks that see the global weights before the first step."""
+        later = callbacks[callbacks.index(self) + 1 :] if self in callbacks else callbacks
+        for hook, affected in (("on_train_begin", later), ("on_epoch_begin", callbacks)):
+            names = [type(other).__name__ for other in affected if _overrides(other, hook)]
+            if names:
+                self.learner._warn(START_HOOK.format(hook=hook, names=", ".join(names)))
+                return
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Count the micro-batches of this step as the model gets them."""
@@ -241,6 +251,11 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if self._hook is not None:
             self._hook.remove()
         self._hook = None
+
+
+def _overrides(callback: Any, hook: str) -> bool:
+    home = getattr(getattr(callback, hook), "__module__", "")
+    return not home.startswith("transformers.")
 
 
 def _train(trainer: Any, shared: Path, *args: Any, **kwargs: Any) -> Any:

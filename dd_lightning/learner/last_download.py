@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import atexit
-import logging
 from collections.abc import Mapping
 
 import torch.distributed as dist
 from torch import Tensor
 
+from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.joining import Session
 from dd_lightning.learner.options import Identity
 from dd_lightning.learner.session import LearnerSession
-
-log = logging.getLogger(__name__)
 
 _OPEN: dict[Identity, LearnerSession] = {}  # sessions that outlive their training
 
@@ -52,7 +50,7 @@ class LastDownload:
 
     def _wait(self) -> None:
         if (session := self._session) is not None:
-            log.warning("load_global waits for the global weights to come over a thin link")
+            tell("load_global waits for the global weights to come over a thin link")
             self._weights, self._session = session.wait_for_theta(), None
             if _OPEN.get(self._identity) is session:
                 self.end_earlier(self._identity)

@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints, interrupts, saved_weights
 from dd_lightning.learner.adapter import Adapter
+from dd_lightning.learner.announcement import Announcement, log_remark, tell
 from dd_lightning.learner.checks.base import Check, Closure, Training
 from dd_lightning.learner.checks.first_pass import FirstPass
 from dd_lightning.learner.checks.first_weights import replacement_remark, sample_weights
@@ -129,6 +130,11 @@ class Learner(Pacing):
             may_differ: fields in which this one may differ from the run; default: DD_MAY_DIFFER.
             sets_rates: True says that the script times its own changes of rates, optimizers and
                 schedulers by `steps`, which switches off the warnings about them.
+            own_order: True mixes the learner's id into the seeds of samplers, and begins a
+                webdataset at this learner's shards. False leaves both alone. "auto" is True
+                unless the script seems to divide its data itself.
+            start_weights: what the start hooks of a late learner's Trainer see: the run's "global"
+                weights, or those that the "script" has built. "auto" is "global", with a warning.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -158,6 +164,7 @@ class Learner(Pacing):
             Places.of(self.door.options)  # for `own_path`
         self.model, self._bare, self._scaler = model, unwrapped(model), scaler
         self.logged = LoggedValues()
+        self.announcement = Announcement()
         self.counter: StepCounter | None = None  # from `start` to `leave`
         self.streams, self.data_report = RandomStreams(), DataReport()
         self.trail = Trail(())  # of the trained weights, from `start` on
@@ -396,9 +403,9 @@ class Learner(Pacing):
     def load_global(self, module: nn.Module | None = None) -> None:
         """Put the global weights into the model after the last step. All ranks must call this.
 
-        Without this call the model keeps the learner's own weights. The global weights are the last
-        that this learner has received; other learners may still be training. Over a thin link
-        they are downloaded after the last step, and this call waits for them.
+        A model that has trained to the run's end has them already. They are the last weights that
+        this learner has received; other learners may still be training. Over a thin link they are
+        downloaded after the last step, and this call waits for them.
 
         Args:
             module: the module to load them into; default: the model that was trained.
@@ -520,24 +527,32 @@ class Learner(Pacing):
             self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
         is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
         if is_new and welcome.generation > 1 and not welcome.is_new_id and welcome.initialized:
-            log.warning(
-                "this learner was in run %s before: its model takes over that run's weights. To "
-                "train a new model from its own weights, start a new run",
-                welcome.run_id,
+            tell(
+                f"this learner was in run {welcome.run_id} before, and takes over that run's "
+                "weights. To train a new model from its own weights, start a new run"
             )
 
     @quiet_on_sigterm()
-    def show_global_weights(self) -> None:
+    def show_global_weights(self) -> bool:
         """Load the weights of a run that has trained, for hooks that come before `start`.
 
         `start` writes them once more, since these hooks may initialize the model.
+
+        Returns:
+            Whether they were loaded, which `start_weights="script"` prevents.
         """
         is_new = not (self.has_checkpoint or self.was_interrupted or self._earlier)
         has_trained = self.welcome.initialized and (self.is_late or self.welcome.clock)
-        if is_new and has_trained and self.counter is None:
-            if self.group is not None:
-                reshard(self.adapter.root or self._module)
-            self._joined.fetch()
+        if not (is_new and has_trained and self.counter is None):
+            return False
+        if self.adapter.options.start_weights == "script":
+            self.announcement.hooks_see = "the script's own"
+            return False
+        self.announcement.hooks_see = "these"
+        if self.group is not None:
+            reshard(self.adapter.root or self._module)
+        self._joined.fetch()
+        return True
 
     @quiet_on_sigterm()
     def start(self) -> None:
@@ -591,7 +606,7 @@ class Learner(Pacing):
             return  # after a merge, all weights differ
         loaded: dict[str, Tensor] = guarded(FIRST_WEIGHTS, {}, sample_weights, self._module)
         if remark := guarded(FIRST_WEIGHTS, None, replacement_remark, own, loaded):
-            log.log(logging.INFO if remark.is_note else logging.WARNING, "%s", remark.text)
+            log_remark(remark)
             self._say(remark)
 
     def _refuse_new_model(self) -> None:

@@ -18,6 +18,12 @@ from dd_lightning.learner.errors import NotARun
 from dd_lightning.transport import load_dial_keys
 
 DATA_MODES = ("seed", "shard", "none")
+CHOICES = {
+    "own_order": ("auto", True, False),
+    "start_weights": ("auto", "global", "script"),
+    "start_epoch": ("auto", "run", "zero"),
+    "prepare_data": ("auto", "once", "each"),
+}
 _ADDRESS = re.compile(r"^tcp://(\[[0-9a-fA-F:]+\]|[^\s:/\[\]]+):(\d{1,5})$")
 
 
@@ -50,6 +56,10 @@ class Options:
     sets_rates: bool = False
     batch_size: int | None = None
     settings: Mapping[str, Any] | None = None  # of a task, as far as a resume can change them
+    own_order: bool | str = "auto"
+    start_weights: str = "auto"
+    start_epoch: str = "auto"
+    prepare_data: str = "auto"
 
     def for_copies(self) -> Options:
         """Return the options without the user's functions and objects, which may not pickle."""
@@ -93,6 +103,10 @@ class Options:
                 f"data is {data!r}; allowed: {' | '.join(DATA_MODES)}. Use seed for an order of "
                 "its own per learner, shard for disjoint parts, none to leave the sampler alone."
             )
+        for name, allowed in CHOICES.items():
+            if others.get(name, "auto") not in allowed:
+                choices = " | ".join(map(repr, allowed))
+                raise SettingError(f"{name} is {others[name]!r}; allowed: {choices}.")
         if (size := others.get("batch_size")) is not None and not is_batch_size(size):
             raise SettingError(f"batch_size is {size!r}; allowed: an integer >= 1.")
         others["may_differ"] = _patterns(may_differ or os.environ.get("DD_MAY_DIFFER", ""))

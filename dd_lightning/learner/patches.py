@@ -70,8 +70,14 @@ PATCHES = (
     Patch(
         "`prepare_data`",
         "for one call",
-        "No copy reads while another prepares.",
+        "Copies of a script take turns, or skip the hook.",
         "learner/data/preparing.py",
+    ),
+    Patch(
+        "an audit hook, and the writer of `torch.save`",
+        "during `prepare_data`",
+        "Other copies pause only if the hook overwrites a file.",
+        "learner/data/overwrites.py",
     ),
     Patch(
         "the classes of three loops, and `lr_scheduler_step`",

@@ -75,7 +75,7 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
             default: DD_SYNCER. Of several syncers the addresses of all, with commas between them.
         learner: id in the run, the same after a restart; default: DD_LEARNER, else the host name.
         inner: "auto", "ddp", "ddp_spawn", "fsdp", "fsdp2", "single_device", or a strategy object
-            whose options are kept; `learner/inner.py` says what of other classes. "auto" is DDP
+            whose options are kept (an untested class gets a warning). "auto" is DDP
             for several devices, and as on a single device for one. Rank 0 alone talks to
             the syncer; a rank that is lost ends this learner, never another. Around a strategy of
             Fabric's the result is a `FabricStrategy`.
@@ -89,7 +89,7 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
             raises ConnectionError. Later interruptions have no bound.
         takeover: join although a living learner holds the id.
         data_slot: part of the data in the run, 0 to max_learners - 1; default: the syncer's choice.
-        validate_global: at every validation of a fit, evaluate the newest Θ too, before the
+        validate_global: at every validation of a fit, evaluate the global weights too, before the
             learner's own weights; what the module logs then has "global/" before its name.
         ckpt_weights_only: passed on to the loading of checkpoints; False lets `fit(ckpt_path=...)`
             take a file that holds more than plain values and tensors (a DictConfig among the
@@ -103,6 +103,16 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
         may_differ: fields in which this learner may differ from the run; default: DD_MAY_DIFFER.
         sets_rates: True says that the module times its own changes of rates, optimizers and
             schedulers by `schedule_step`, which switches off the warnings about them.
+        own_order: under data="seed", True mixes the learner's id into the seeds of samplers, and
+            begins a webdataset at this learner's shards. False leaves both alone, for a script
+            that divides its data itself. "auto" is True unless the script seems to do that.
+        start_weights: what `on_train_start` of a late learner sees: the run's "global" weights, as
+            an EMA needs, or those that the "script" has built, as a fixed reference model needs.
+            "auto" is "global", with a warning if the script has such a hook.
+        start_epoch: the `current_epoch` at which a late learner begins: that of the "run", or
+            "zero". "auto" is "run" unless the script seems to wait for a particular epoch.
+        prepare_data: whether copies of the script in one folder call that hook "once" between
+            them, as DDP's ranks do, or "each" in turn. "auto" is "once" for calls that seem equal.
 
     Raises:
         ValueError: an argument that is not allowed.
@@ -127,6 +137,10 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
         meaning: Mapping[str, Any] | None = None,
         may_differ: str | Sequence[str] = (),
         sets_rates: bool = False,
+        own_order: bool | str = "auto",
+        start_weights: str = "auto",
+        start_epoch: str = "auto",
+        prepare_data: str = "auto",
     ) -> None:
         self.options = Options.of(
             syncer,
@@ -142,6 +156,10 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
             meaning=meaning,
             may_differ=may_differ,
             sets_rates=sets_rates,
+            own_order=own_order,
+            start_weights=start_weights,
+            start_epoch=start_epoch,
+            prepare_data=prepare_data,
         )
         self.validate_global, self.ckpt_weights_only = validate_global, ckpt_weights_only
 

@@ -16,8 +16,20 @@ UNFORESEEN = (
     "learner cannot foresee that, so its {name} may be at another epoch than the others'. Use a "
     "schedule by steps."
 )
+NEGATIVE_LENGTH = (
+    "its {name} has a negative length, so the learning rate does not decay as intended. If that "
+    "comes from `trainer.max_epochs`, give the Trainer its `max_epochs` beside `max_steps`."
+)
 MOST_LISTED = 10_000  # later epochs count as equal in the length of a whole fit
 ENDLESS = 2**62  # the batches of an epoch whose end has not been seen
+
+
+def has_negative_length(scheduler: Any) -> bool:
+    """Return whether one of torch's schedulers was given a length such as `max_epochs=-1`."""
+    lengths = (getattr(scheduler, name, None) for name in ("T_max", "total_iters"))
+    if any(isinstance(length, int | float) and length < 0 for length in lengths):
+        return True
+    return any(map(has_negative_length, getattr(scheduler, "_schedulers", ())))
 
 
 class Epoch(NamedTuple):

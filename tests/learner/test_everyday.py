@@ -246,6 +246,7 @@ def test_a_new_learner_that_makes_no_step_is_not_held_by_an_open_round(running, 
 
 def test_the_last_download_outlives_a_fit_and_lets_the_next_one_join(running, monkeypatch, caplog):
     monkeypatch.setattr(RunEnding, "_can_get_final_weights", lambda *_: False)  # as if it were thin
+    caplog.set_level("INFO", "dd_lightning")
     module, other = Regression(lr=1e-3), Regression(seed=1)
     for _ in range(2):
         (fitter := trainer_of(max_steps=16)).fit(module, loader())

@@ -11,7 +11,7 @@ from lightning.fabric import Fabric
 
 import dd_lightning
 from dd_lightning.learner.data import preparing
-from dd_lightning.learner.script_code import inputs_digest
+from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from tests.trainers import run_threads
 
 pytestmark = pytest.mark.unit

@@ -16,7 +16,7 @@ from dd_lightning.learner.data.randomness import parts_of
 from dd_lightning.learner.data.sharding import ShardSampler, whole_of
 from dd_lightning.learner.data.slots import SCRIPT
 from dd_lightning.learner.data.splits import Sketch, sketch_samples
-from dd_lightning.learner.script_code import is_of_project
+from dd_lightning.learner.guesses.code import is_of_project
 
 DIVIDED_TWICE = (
     'the script {knows}, and data="shard" divides what its loader gives. If the script divides the '

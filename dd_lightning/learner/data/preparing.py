@@ -19,11 +19,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextvars import ContextVar
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import torch
 
-from dd_lightning.learner.script_code import inputs_digest
+from dd_lightning.learner.announcement import tell
+from dd_lightning.learner.checkpoints import packed, restore_rng, rng_states, unpacked
+from dd_lightning.learner.data.overwrites import before_first_overwrite
+from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.scheduler import RUN_CONFIG
 
@@ -33,6 +36,10 @@ POLL_S = 0.1
 SETTLE_S = 1.0  # for a loader's workers and the other ranks to end the reads that they have begun
 MOST_WAIT_S = 600.0  # between a preparing and a training copy; ranks wait 1800 s for each other
 IN_VAIN = "prepare_data runs while another learner reads its data, after a wait of %g s"
+PAUSES = (
+    "this learner pauses, because another one's prepare_data may overwrite files that it reads. "
+    'To avoid that, let the hook skip files that exist, or pass prepare_data="once"'
+)
 _calls: Counter[str] = Counter()  # of each hook in this process
 _ready = contextlib.ExitStack()  # locks that say, while this process lives, that its data is ready
 atexit.register(_ready.close)
@@ -60,18 +67,29 @@ def one_at_a_time() -> Iterator[None]:
         _is_in_block.reset(outside)
 
 
-class SharedData:
-    """Orders one Trainer's calls of `prepare_data`, and its reading, with those of other copies.
+class _Locks(NamedTuple):
+    """The lock files of the copies in one working directory."""
 
-    A copy skips a call that a living copy of the run has made with the same inputs. Any other call
-    is made while no copy reads. Copies hold the lock "reading" together, and give it up between two
-    batches when they find that another copy holds the lock "wanted".
+    setting_up: IO[bytes]  # shared by copies between their hook and their training
+    reading: IO[bytes]  # shared by copies that may be reading their data
+    overwriting: IO[bytes]  # held by a copy that wants the others to stop reading
+
+
+class SharedData:
+    """Orders one Trainer's calls of `prepare_data` with those of other copies of the script.
+
+    Copies call the hook in turn, or skip a call that a living copy has made. A copy that trains
+    goes on meanwhile, unless the hook is about to overwrite a file.
+
+    Args:
+        mode: the option `prepare_data`.
     """
 
-    def __init__(self, syncer: str = "") -> None:
+    def __init__(self, syncer: str = "", mode: str = "auto") -> None:
+        self.is_preparing = False
         self._run = os.environ.get(RUN_CONFIG) or syncer
-        self._locks: dict[Path, tuple[IO[bytes], IO[bytes]]] = {}  # "wanted" and "reading"
-        self._looked_s = 0.0
+        self._mode = mode
+        self._locks: dict[Path, _Locks] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), ()
@@ -88,27 +106,28 @@ class SharedData:
         if getattr(getattr(owner, "prepare_data", None), "func", None) == self._prepare:
             del vars(owner)["prepare_data"]
 
-    def give_way(self) -> None:
-        """Pause if another copy waits to prepare its data. Call it between two batches."""
-        if not self._locks or time.monotonic() < self._looked_s + POLL_S:
-            return
-        self._looked_s = time.monotonic()
-        if not all(_is_free(wanted) for wanted, _ in self._locks.values()):
-            time.sleep(SETTLE_S)
-            with self.not_reading():
-                log.warning("this learner pauses while another one runs prepare_data")
+    def begin_training(self) -> None:
+        """Let other copies call their hooks from now on."""
+        for locks in self._locks.values():
+            fcntl.flock(locks.setting_up, fcntl.LOCK_UN)
 
     @contextlib.contextmanager
-    def not_reading(self, most_s: float = MOST_WAIT_S) -> Iterator[None]:
-        """Let other copies prepare during a `with` block, and wait for them at its end."""
-        for _, reading in self._locks.values():
-            fcntl.flock(reading, fcntl.LOCK_UN)
+    def not_reading(self) -> Iterator[None]:
+        """Let other copies overwrite files during a `with` block, and wait for them at its end.
+
+        Every wait for another learner belongs in such a block, since that one may be preparing.
+        """
+        for locks in self._locks.values():
+            fcntl.flock(locks.reading, fcntl.LOCK_UN)
         yield
-        if not all(_is_free(wanted, most_s) for wanted, _ in self._locks.values()):
-            log.warning(IN_VAIN, most_s)
-            self.close()
-        for _, reading in self._locks.values():
-            _lock(reading, fcntl.LOCK_SH, most_s)
+        for locks in self._locks.values():
+            if not _is_free(locks.overwriting):
+                tell(PAUSES)
+                if not _is_free(locks.overwriting, MOST_WAIT_S):
+                    log.warning(IN_VAIN, MOST_WAIT_S)
+                    self.close()
+                    return
+            _lock(locks.reading, fcntl.LOCK_SH, MOST_WAIT_S)
 
     def close(self) -> None:
         """Say that this copy reads no more."""
@@ -123,47 +142,93 @@ class SharedData:
         run = os.environ.get(RUN_CONFIG)
         is_for_all = run and not owner.prepare_data_per_node
         folder = Path(run or "").parent / ".locks" if is_for_all else _machines_folder()
-        inputs = inputs_digest(owner, "prepare_data")
-        _calls[inputs] += 1
-        with self.not_reading(float("inf")), _turn(folder, "hook") as has_locks:
-            if not (has_locks and self._run):
-                owner.prepare_data()
-                return
-            if folder not in self._locks:
-                self._locks[folder] = _open(folder, "wanted"), _open(folder, "reading")
-            ready = _ready.enter_context(_open(folder, f"{self._run} {inputs} {_calls[inputs]}"))
-            before, random_state = dict(vars(owner)), _random_state()
-            if _is_free(ready, kind=fcntl.LOCK_EX):
-                self._call(owner, *self._locks[folder])
-                ready.truncate(0)
-                ready.write(random_state + _random_state())
-            else:
-                log.warning("prepare_data is skipped, since another learner has run it here")
-                ready.seek(0)
-                if ready.read(len(random_state)) == random_state:  # a seeded split may follow
-                    torch.set_rng_state(torch.tensor(list(ready.read()), dtype=torch.uint8))
-            sets_nothing = all(before.get(name, before) is one for name, one in vars(owner).items())
-            if inputs and sets_nothing and inputs == inputs_digest(owner, "prepare_data"):
-                fcntl.flock(ready, fcntl.LOCK_SH)
-            else:
-                ready.close()
-
-    @staticmethod
-    def _call(owner: Any, wanted: IO[bytes], reading: IO[bytes]) -> None:
+        folders = {folder, *self._locks}
+        self.close()  # the copy whose turn it is may be waiting for this one's locks
+        self.is_preparing = True
         try:
-            fcntl.flock(wanted, fcntl.LOCK_EX)
-            if not _lock(reading, fcntl.LOCK_EX):
-                log.warning("prepare_data waits until the other learners in this folder pause")
-            if not _lock(reading, fcntl.LOCK_EX, MOST_WAIT_S):
-                log.warning(IN_VAIN, MOST_WAIT_S)
-            owner.prepare_data()
+            with _turn(folder, "hook") as has_locks:
+                if not (has_locks and self._run):
+                    owner.prepare_data()
+                    return
+                for place in folders:
+                    self._locks[place] = _Locks(*(_open(place, name) for name in _Locks._fields))
+                self._call_or_skip(owner, folder)
+                for locks in self._locks.values():
+                    _lock(locks.setting_up, fcntl.LOCK_SH, MOST_WAIT_S)
+                    _lock(locks.reading, fcntl.LOCK_SH, MOST_WAIT_S)
         finally:
-            fcntl.flock(reading, fcntl.LOCK_UN)
-            fcntl.flock(wanted, fcntl.LOCK_UN)
+            self.is_preparing = False
+
+    def _call_or_skip(self, owner: Any, folder: Path) -> None:
+        key = self._key(owner)
+        _calls[key] += 1
+        record = _ready.enter_context(_open(folder, f"{self._run} {key} call {_calls[key]}"))
+        attributes = dict(vars(owner))
+        if _is_free(record, kind=fcntl.LOCK_EX):
+            before = _generators()
+            _call(owner, self._locks[folder])
+            record.truncate(0)
+            record.write(packed({"before": before, "after": _generators()}))
+        else:
+            tell("prepare_data is skipped, since another learner has run it here (prepare_data=)")
+            record.seek(0)
+            _advance_generators(**unpacked(record.read()))
+        sets_nothing = all(
+            name in attributes and attributes[name] is value for name, value in vars(owner).items()
+        )
+        if self._mode == "once" or (key and sets_nothing and key == self._key(owner)):
+            fcntl.flock(record, fcntl.LOCK_SH)
+        else:
+            record.close()
+
+    def _key(self, owner: Any) -> str:
+        """Return what calls have in common that can stand for each other; "" if none can."""
+        if self._mode == "auto":
+            return inputs_digest(owner, "prepare_data")
+        return type(owner).__qualname__ if self._mode == "once" else ""
 
 
-def _random_state() -> bytes:
-    return torch.get_rng_state().numpy().tobytes()
+def _call(owner: Any, locks: _Locks) -> None:
+    def stop_readers() -> None:
+        fcntl.flock(locks.overwriting, fcntl.LOCK_EX)
+        _take_from_others(locks.reading, "pause")
+        time.sleep(SETTLE_S)
+
+    try:
+        _take_from_others(locks.setting_up, "have set up their data")
+        with before_first_overwrite(stop_readers):
+            owner.prepare_data()
+    finally:
+        for file in locks:
+            fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def _take_from_others(file: IO[bytes], awaited: str) -> None:
+    if not _lock(file, fcntl.LOCK_EX):
+        tell(f"prepare_data waits until the other learners in this folder {awaited}")
+        if not _lock(file, fcntl.LOCK_EX, MOST_WAIT_S):
+            log.warning(IN_VAIN, MOST_WAIT_S)
+
+
+def _generators() -> dict[str, Any]:
+    return rng_states() | {"seed": torch.initial_seed()}
+
+
+def _advance_generators(before: dict[str, Any], after: dict[str, Any]) -> None:
+    """Leave the generators that a skipped hook uses as it has left them, for a split may follow."""
+    own = rng_states()
+    names = ["python", "numpy"]
+    has_seeded = before["seed"] != after["seed"]
+    if has_seeded or _are_equal(own["torch"], before["torch"]):  # else its seed is its own
+        names.append("torch")
+    used = {name: after[name] for name in names if not _are_equal(before[name], after[name])}
+    restore_rng(own | used)
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    if isinstance(first, list):
+        return all(map(_are_equal, first, second))
+    return torch.equal(first, second) if isinstance(first, torch.Tensor) else bool(first == second)
 
 
 @contextlib.contextmanager
@@ -174,7 +239,7 @@ def _turn(folder: Path, name: str) -> Iterator[bool]:
         try:
             file = stack.enter_context(_open(folder, name))
             if not _lock(file, fcntl.LOCK_EX):
-                log.warning("waiting for another process that prepares data in %s", Path.cwd())
+                tell(f"waiting for another process that prepares data in {Path.cwd()}")
                 fcntl.flock(file, fcntl.LOCK_EX)
             stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a fork may keep the file open
         except OSError as error:

@@ -14,8 +14,8 @@ from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import of_rank_zero
+from dd_lightning.learner.guesses.code import is_of_project
 from dd_lightning.learner.options import Identity, Options
-from dd_lightning.learner.script_code import is_of_project
 from dd_lightning.protocol import Join, Welcome
 from dd_lightning.protocol.messages import SlotGiven
 from dd_lightning.protocol.slot_link import SlotLink

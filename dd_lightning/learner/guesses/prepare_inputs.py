@@ -1,4 +1,4 @@
-"""Reads what a script's functions refer to, without running them."""
+"""`prepare_data="auto"`: whether two copies of a script would prepare the same data."""
 
 from __future__ import annotations
 
@@ -8,72 +8,20 @@ import inspect
 import logging
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pickle import Pickler
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
 
-from dd_lightning.lightnings import FABRICS, PACKAGES, is_installed
+from dd_lightning.learner.guesses.code import FRAMEWORKS, is_of_project, methods_of, names_in
 
-FRAMEWORKS = (*PACKAGES, *FABRICS, "torch.", "dd_lightning.", "builtins")
-TESTS = ("CONTAINS_OP", "POP_JUMP", "TO_BOOL", "UNARY_NOT")  # instructions
 # Code that uses one of these names can do something else in each copy of a script.
 PER_COPY = {
     *("data_slot", "given_slot", "slot", "identity", "own_path", "log_dir", "default_root_dir"),
     *("loggers", "experiment", "datamodule", "lightning_module", "getpid", "expandvars", "vars"),
 }
-
-
-def is_of_project(thing: Any) -> bool:
-    """Return whether a module, class or function is the user's own, and no library's."""
-    name = thing.__name__ if isinstance(thing, ModuleType) else thing.__module__ or ""
-    if name == "__main__":
-        return True
-    file = getattr(sys.modules.get(name), "__file__", None)
-    return bool(file and not is_installed(file) and not f"{name}.".startswith(FRAMEWORKS))
-
-
-def names_in(code: CodeType) -> Iterator[str]:
-    """Yield the attributes, globals and strings that the code and its inner functions name."""
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from names_in(constant)
-        elif isinstance(constant, str):
-            yield constant
-
-
-def methods_of(kind: type) -> Iterator[tuple[str, FunctionType]]:
-    """Yield the methods and properties of a class and its bases, except those of frameworks."""
-    for base in kind.__mro__:
-        for name, one in () if base.__module__.startswith(FRAMEWORKS) else vars(base).items():
-            if isinstance(one, property | staticmethod | classmethod | FunctionType):
-                function: Any = one.fget if isinstance(one, property) else one
-                if isinstance(function := inspect.unwrap(function), FunctionType):
-                    yield name, function
-
-
-def names_used(owner: Any, hooks: Collection[str] | None = None) -> set[str]:
-    """Return the names in these methods of an object, and in those that they call; or in all."""
-    given = getattr(owner, "__dict__", {}).items()  # as a `LambdaCallback` has its hooks
-    methods = [*methods_of(type(owner)), *(one for one in given if type(one[1]) is FunctionType)]
-    found, count = set(dict(methods) if hooks is None else hooks), -1
-    while count < (count := len(found)):
-        found.update(*(names_in(one.__code__) for name, one in methods if name in found))
-    return found
-
-
-def tests_for_equality(kind: type, attribute: str) -> bool:
-    """Return whether a method of the class tests an attribute with `==`, `!=`, `in` or `not`."""
-    for _, method in methods_of(kind):
-        steps = [one for one in dis.get_instructions(method) if one.opname != "EXTENDED_ARG"]
-        for at in (at for at, one in enumerate(steps) if one.argval == attribute):
-            use = next((one for one in steps[at:] if not one.opname.startswith("LOAD")), steps[at])
-            if use.argval in ("==", "!=") or use.opname.startswith(TESTS):
-                return True
-    return False
 
 
 def inputs_digest(owner: Any, method: str) -> str:

@@ -1,0 +1,99 @@
+"""Notices the moment before a `prepare_data` destroys a file that another process may be reading.
+
+Python reports its file operations as audit events. `torch.save` opens its file in C++, so it is
+wrapped. Other native writers, such as h5py, are not seen.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch.serialization
+
+TORCH_SAVE = "dd_lightning.torch_save"
+# The first argument of these events is the path that is lost. The target of a rename is replaced
+# atomically, which harms no reader.
+DESTROYING = {"os.remove", "os.rename", "os.truncate", "shutil.rmtree", TORCH_SAVE}
+# Another process could write anywhere.
+STARTING = {"os.fork", "os.posix_spawn", "os.system", "subprocess.Popen"}
+_watches: list[_Watch] = []
+
+
+@contextlib.contextmanager
+def before_first_overwrite(action: Callable[[], None]) -> Iterator[None]:
+    """Call `action` once, before the block rewrites or removes an older file or starts a process.
+
+    Threads that the block starts are watched too.
+    """
+    _install_audit_hook()
+    names = vars(torch.serialization)
+    open_writer = names["_open_zipfile_writer"]
+    names["_open_zipfile_writer"] = functools.partial(_audited, open_writer)
+    watch = _Watch(action)
+    _watches.append(watch)
+    try:
+        yield
+    finally:
+        _watches.remove(watch)
+        names["_open_zipfile_writer"] = open_writer
+
+
+class _Watch:
+    def __init__(self, action: Callable[[], None]) -> None:
+        self._action = action
+        self._has_acted = False
+        self._acting = threading.RLock()  # no thread writes until the action is complete
+        self._created: set[str] = set()
+        self._other_threads = set(threading.enumerate()) - {threading.current_thread()}
+
+    def see(self, event: str, arguments: tuple[Any, ...]) -> None:
+        is_harmful = event in STARTING or self._destroys(event, arguments)
+        if not is_harmful or threading.current_thread() in self._other_threads:
+            return
+        with self._acting:
+            if not self._has_acted:
+                self._has_acted = True
+                self._action()
+
+    def _destroys(self, event: str, arguments: tuple[Any, ...]) -> bool:
+        if event == "open":
+            flags = arguments[2]
+            if flags & os.O_APPEND or not flags & (os.O_WRONLY | os.O_RDWR):
+                return False
+        elif event not in DESTROYING and event != "os.mkdir":
+            return False
+        if not isinstance(arguments[0], str | bytes | os.PathLike):
+            return False
+        path = os.path.abspath(os.fsdecode(arguments[0]))
+        try:
+            size = os.path.getsize(path)
+        except OSError:
+            self._created.add(path)
+            return False
+        if path in self._created:
+            return False
+        if os.path.isdir(path):
+            return event in DESTROYING
+        return size > 0  # an empty file is a lock or a marker
+
+
+def _audited(open_writer: Callable[[Any], Any], file: Any) -> Any:
+    sys.audit(TORCH_SAVE, file)
+    return open_writer(file)
+
+
+@functools.cache
+def _install_audit_hook() -> None:
+    """Python cannot remove an audit hook, so one hook serves all watches."""
+
+    def report(event: str, arguments: tuple[Any, ...]) -> None:
+        for watch in _watches:
+            watch.see(event, arguments)
+
+    sys.addaudithook(report)
