@@ -17,6 +17,8 @@ archive `releases/NAME.PART.tar.xz` of runs, most of them interrupted. Their key
 - sealed: `sealed/` is the mirror of a launch whose folder is lost, and `recovery.key` opens it.
 - unsent: `unsent.pt` is the last work of a learner whose syncer, in `unsent/`, had gone.
 - fsdp: `sharded.ckpt/` is the folder of shards that `sharded.py` saved in the run `fsdp/`.
+- steered: `steered/` is a launch whose resume changed the learning rate and the batch size.
+- baseline: `baseline/` is a finished data-parallel run.
 """
 
 import contextlib
@@ -86,6 +88,12 @@ launcher.mirror=sealed trainer.max_steps=120 checkpoint.history=0"""
 UNSENT = """syncer --run-dir unsent learners=1 max_steps=120 algorithm.fragments=2
 algorithm.sync_every=8 timeouts.round=30 timeouts.flush=30"""
 FSDP = "syncer --run-dir fsdp learners=1 max_steps=40 algorithm.fragments=2 algorithm.sync_every=8"
+STEERED = f"""launch {TINY} hydra.run.dir=steered algorithm=auto trainer.max_steps=24
+checkpoint.history=0"""
+STEERING = """launch hydra.run.dir=steered launcher.resume=last trainer.max_steps=48
+task.module.optimizer.lr=1e-3 task.data.batch_size=4"""
+BASELINE = f"""launch {TINY} hydra.run.dir=baseline mode=simulate algorithm=data_parallel
+trainer.max_steps=32 network=us_eu task.module.gpt.dropout=0.1"""
 WAIT_S = 300
 
 
@@ -242,9 +250,10 @@ def record_shared():
     Path("shared.json").write_text(json.dumps(list(read_tape(Path("shared/tape.jsonl")))))
 
 
-def record_late():
+def record_launches(*commands):
     write_text()
-    subprocess.run([*CLI, *LATE.split()], check=True, timeout=WAIT_S)
+    for command in commands:
+        subprocess.run([*CLI, *command.split()], check=True, timeout=WAIT_S)
     shutil.rmtree("data")  # the part `kit` has the same
 
 
@@ -307,7 +316,7 @@ def first_batch():
 
 def is_spare_checkpoint(path):
     """Whether it belongs to a finished job, or is not a learner's newest. Such files are large."""
-    if path.parent.name == "checkpoints":
+    if path.parent.name == "checkpoints" and path.parts[0] != "baseline":
         return path.resolve() != path.with_name("last.ckpt").resolve()
     return path.parts[0] in ("sweep", "study", "late") and path.suffix == ".ckpt"
 
@@ -349,10 +358,12 @@ PARTS = {
     "shards": record_shards,
     "study": record_study,
     "shared": record_shared,
-    "late": record_late,
+    "late": lambda: record_launches(LATE),
     "sealed": record_sealed,
     "unsent": record_unsent,
     "fsdp": record_fsdp,
+    "steered": lambda: record_launches(STEERED, STEERING),
+    "baseline": lambda: record_launches(BASELINE),
 }
 
 
@@ -361,6 +372,7 @@ def main(name, *parts):
     commands = {"kit": KIT, "own": OWN, "mixed": MIXED, "sites": SITES, "sweep": SWEEP}
     commands |= {"thin": THIN, "shards": SHARDS, "study": STUDY, "shared": SHARED, "late": LATE}
     commands |= {"sealed": SEALED, "unsent": UNSENT, "fsdp": FSDP}
+    commands |= {"steered": STEERED, "baseline": BASELINE}
     recorded = {"commands": {key: text.split() for key, text in commands.items()}}
     recorded |= surface.describe()  # before the runs: it imports what `call` needs
     (HERE / "releases" / f"{name}.json").write_text(json.dumps(recorded, indent=1) + "\n")

@@ -35,7 +35,7 @@ from tests.warm_launcher import launch
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(400)]
 WAIT_S = 300
 ONE_OF_TWO = ("tests.together", ".", "2", "tests.compatibility.train")
-NEWEST = "4b2d5b6"  # what the others stored is opened in the slow suite
+NEWEST = "00ef89c"  # what the others stored is opened in the slow suite
 
 
 def having(command):
@@ -43,9 +43,9 @@ def having(command):
     return [pytest.param(name, marks=[pytest.mark.slow] * (name != NEWEST)) for name in names]
 
 
-since_0_2, since_0_3, since_0_4, since_0_5, since_0_6 = (
+since_0_2, since_0_3, since_0_4, since_0_5, since_0_6, since_0_7 = (
     pytest.mark.parametrize("release", having(command), indirect=True)
-    for command in ("mixed", "sites", "thin", "shared", "sealed")
+    for command in ("mixed", "sites", "thin", "shared", "sealed", "steered")
 )
 
 
@@ -456,3 +456,23 @@ def test_two_ranks_resume_from_a_folder_of_shards(release, start):
     assert_went_on("fsdp", {"h"})
     then, now = torch.load("moments_saved.pt"), torch.load("moments_loaded.pt")
     torch.testing.assert_close(now, then, rtol=0, atol=0)
+
+
+@since_0_7
+@pytest.mark.slow
+def test_a_steered_run_goes_on_with_its_changed_settings(release, start):
+    words = "launch hydra.run.dir=steered launcher.resume=last trainer.max_steps=72"
+    assert start("dd_lightning.cli", *words.split()).wait(WAIT_S) == 0, Path("errors").read_text()
+    saved = torch.load("steered/learners/0/checkpoints/last.ckpt", weights_only=True)
+    assert saved["global_step"] > 48
+    assert set(saved["lr_schedulers"][0]["base_lrs"]) == {1e-3}
+
+
+@since_0_7
+def test_a_data_parallel_run_opens_and_its_command_gives_the_same_result(release, start):
+    words = [word.replace("dir=baseline", "dir=again") for word in release["commands"]["baseline"]]
+    assert start("dd_lightning.cli", *words).wait(WAIT_S) == 0, Path("errors").read_text()
+    then, now = events("baseline", "all_reduce"), events("again", "all_reduce")
+    for field in ("loss", "t_s"):
+        assert [row[field] for row in now] == pytest.approx([row[field] for row in then], rel=1e-5)
+    assert main(["evaluate", "baseline"]) == 0
