@@ -96,7 +96,8 @@ constraints:
 
 # The quick tests of the library and the tasks at the lowest versions that they allow.
 FLOORS ?= build/floors
-LOWEST := torch==2.9.0 torchvision==0.24.0 lightning==2.5.5 pytorch-lightning==2.5.5
+LOWEST := torch==2.9.0 torchvision==0.24.0 lightning==2.5.5 pytorch-lightning==2.5.5 \
+	webdataset==0.2.86
 LIBRARY := tests/conformance $(wildcard tests/algorithm tests/learner tests/syncer) \
 	$(foreach name,algorithm inner learner loop own readme sharding strategy syncer trainer, \
 	$(wildcard tests/unit/test_$(name)*.py tests/integration/test_$(name)*.py))

@@ -19,4 +19,4 @@ task:
 
 hydra:
   mode: MULTIRUN
-  sweep: {dir: "multirun/${hydra:runtime.choices.experiment}/${now:%Y-%m-%d_%H-%M-%S}"}
+  sweep: {dir: "multirun/${hydra.runtime.choices.experiment}/${now:%Y-%m-%d_%H-%M-%S}"}

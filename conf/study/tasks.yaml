@@ -13,4 +13,4 @@ checkpoint: {every_s: 1000}
 
 hydra:
   mode: MULTIRUN
-  sweep: {dir: "multirun/${hydra:runtime.choices.experiment}/${now:%Y-%m-%d_%H-%M-%S}"}
+  sweep: {dir: "multirun/${hydra.runtime.choices.experiment}/${now:%Y-%m-%d_%H-%M-%S}"}

@@ -20,7 +20,7 @@ PLACES = {
 BUILD_TIMEOUT_S = 110
 
 
-def test_the_wheel_holds_every_yaml_and_module(tmp_path):
+def build_wheel(tmp_path):
     source = tmp_path / "source"
     source.mkdir()
     for name in PLACES:
@@ -34,7 +34,11 @@ def test_the_wheel_holds_every_yaml_and_module(tmp_path):
     )
     assert built.returncode == 0, built.stderr
     (wheel,) = tmp_path.glob("*.whl")
-    held = set(zipfile.ZipFile(wheel).namelist())
+    return wheel
+
+
+def test_the_wheel_holds_every_yaml_and_module(tmp_path):
+    held = set(zipfile.ZipFile(build_wheel(tmp_path)).namelist())
     expected = {
         f"{place}/{path.relative_to(ROOT / folder)}"
         for folder, place in PLACES.items()
