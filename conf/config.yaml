@@ -23,6 +23,9 @@ mode: processes  # processes | simulate: a simulated run in virtual time
 learners: 4  # independent learners, each a process or a group of them
 syncers: 1  # that share the model; each needs its part of the memory and of the traffic
 seed: 1  # of the data's order, initial values and all that is drawn
+network:  # beside the settings of the profile
+  rtt_ms: null  # the latency of every link, as its round-trip time; null: as the profile says
+  mbit_s: null  # the bandwidth of every link, in each direction; null: as the profile says
 budget: {tokens: null}  # schedule and end follow the merged share of so many; null: the steps
 syncer: {}  # any setting of `dd-lightning syncer`, as syncer.advertise=HOST
 merge_threads: auto  # threads that share each merge; auto: the cores that the syncer has free

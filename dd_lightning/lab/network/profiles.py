@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import combinations
 from typing import Annotated, Any, Literal, Self
 
 import msgspec
@@ -119,6 +120,8 @@ class WanProfile(msgspec.Struct, frozen=True):
     source: str = ""  # of the figures
     assumed: tuple[str, ...] = ()  # names of those that nobody measured, for readers
     syncer_mbit_s: Positive | None = None  # the syncer's own line, each way; all links share it
+    rtt_ms: NotNegative | None = None  # of every link, whatever `links` says
+    mbit_s: Positive | None = None  # the same, in each direction
 
     def __post_init__(self) -> None:
         where = f"network {self.name}"
@@ -162,7 +165,11 @@ class WanProfile(msgspec.Struct, frozen=True):
     @property
     def needs_proxy(self) -> bool:
         """Whether anything is shaped; else learners connect straight to the syncer."""
-        return bool(self.links)
+        return bool(self.links) or self._sets_every_link
+
+    @property
+    def _sets_every_link(self) -> bool:
+        return self.rtt_ms is not None or self.mbit_s is not None
 
     @property
     def syncer_line_mbit_s(self) -> float | None:
@@ -182,11 +189,17 @@ class WanProfile(msgspec.Struct, frozen=True):
             found = self.links[pair[::-1]].reversed()
         elif region == self.syncer_region and self.needs_proxy:
             found = SAME_REGION  # two machines of one region are not one machine
+        elif self._sets_every_link and not self.links:
+            found = SAME_REGION
         else:
             raise SettingError(
                 f"network {self.name} has no link between {region!r} and the syncer's region "
                 f"{self.syncer_region!r}; add network.links.{region}-{self.syncer_region}."
             )
+        if self.rtt_ms is not None:
+            found = replace(found, rtt_ms=self.rtt_ms)
+        if self.mbit_s is not None:
+            found = replace(found, up_mbit_s=self.mbit_s, down_mbit_s=self.mbit_s)
         return found.scaled(self.bandwidth_scale)
 
     def outages_of(self, region: str) -> tuple[Outage, ...]:
@@ -216,7 +229,7 @@ class WanProfile(msgspec.Struct, frozen=True):
                     " Write us-east-1 as us_east_1."
                 )
         values["learner_regions"] = values.get("learner_regions") or values.get("regions")
-        values["links"] = _read_links(values.get("links") or {})
+        values["links"] = _read_links(values.get("links") or {}, _needed_pairs(values))
         values["outages"] = tuple(
             read_struct(Outage, outage, "network.outages.")
             for outage in values.get("outages") or ()
@@ -227,11 +240,26 @@ class WanProfile(msgspec.Struct, frozen=True):
 # --- Links as they are written in YAML ------------------------------------------------------------
 
 
-def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
+def _needed_pairs(network: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the pairs for which `links.default` stands if they are not listed."""
+    regions = network.get("regions") or ()
+    links = network.get("links")
+    if isinstance(links, Mapping) and list(links) == ["default"]:
+        # The syncer's region is the second of a pair, so that `up` leads to it.
+        regions = sorted(regions, key=lambda region: region == network.get("syncer_region"))
+        return list(combinations(regions, 2)) or [(region, region) for region in regions]
+    syncer = network.get("syncer_region")
+    learners = [region for region in regions if region in network["learner_regions"]]
+    return [(region, syncer) for region in learners if region != syncer and syncer in regions]
+
+
+def _read_links(
+    config: Mapping[str, Any], needed: Iterable[tuple[str, str]] = ()
+) -> dict[tuple[str, str], Link]:
     """`a-b: {rtt_ms: 80, mbit_s: 100}`, one entry for both directions of a pair.
 
     `mbit_s` stands for `up_mbit_s` and `down_mbit_s`. The entry `default` fills in what the others
-    leave out.
+    leave out. If it is a whole link, it also stands for the `needed` pairs that are not listed.
     """
     example = "a-b: {rtt_ms: 80, mbit_s: 100}"
     if not isinstance(config, Mapping):
@@ -239,6 +267,10 @@ def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
     for key, own in config.items():
         if not isinstance(own, Mapping | None):
             raise SettingError(f"network.links.{key} is {own!r}; allowed: a mapping, as {example}.")
+    default = config.get("default") or {}
+    if "rtt_ms" in default and default.keys() & {"mbit_s", "up_mbit_s"}:
+        unlisted = {f"{a}-{b}": None for a, b in needed if f"{b}-{a}" not in config}
+        config = {**config, **{key: None for key in unlisted if key not in config}}
     links: dict[tuple[str, str], Link] = {}
     for key, own in config.items():
         where = f"network.links.{key}"
@@ -250,12 +282,20 @@ def _read_links(config: Mapping[str, Any]) -> dict[tuple[str, str], Link]:
             raise SettingError(
                 f"{where}: this pair is given twice; one entry holds both directions."
             )
-        values = {**(config.get("default") or {}), **(own or {})}
+        values = {**default, **(own or {})}
         if "mbit_s" in values:
             if "up_mbit_s" in values or "down_mbit_s" in values:
                 raise SettingError(f"{where}: give mbit_s, or up_mbit_s and down_mbit_s, not both.")
             values["up_mbit_s"] = values["down_mbit_s"] = values.pop("mbit_s")
         links[pair] = read_struct(Link, values, f"{where}.")
+    for name in default:
+        if all(name in (own or {}) for own in config.values()):
+            advice = f" network.{name} sets it for every link." * (name in ("rtt_ms", "mbit_s"))
+            warnings.warn(
+                f"network.links.default.{name} has no effect, since no link takes it from there."
+                + advice,
+                stacklevel=3,
+            )
     return links
 
 
