@@ -15,6 +15,7 @@ from dataclasses import dataclass
 SYNCER = "protocol.SyncerConfig"
 OF_FILES = {  # by file of conf/ and prefix: the classes that no `_target_` names
     "config": {"study.": "lab.report.StudyPlan"},
+    "learner/single": {"learner.": "lab.launch.settings.Learner"},
     "algorithm/auto": {"algorithm.": "protocol.AlgorithmConfig"},
     "timeouts/default": {"timeouts.": "protocol.Timeouts"},
     "network/none": {"network.links.PAIR.": "lab.network.Link"},
@@ -34,7 +35,7 @@ OF_ARGUMENTS = {  # a module's arguments that are mappings
 NOT_FOR_USERS = {
     *("algorithm", "timeouts"),  # groups, with sections of their own
     *("data_slot", "num_data_slots", "proxied", "undecided", "scale"),  # we set
-    *("free_cores", "stands_for"),  # we set
+    *("free_cores", "stands_for", "share"),  # we set
     "max_message_mib",  # deprecated
 }
 UNUSED = {  # what a shared class takes, and this task does not use or sets itself

@@ -44,6 +44,8 @@ def _serve(pipe):
         os.environ.clear()
         os.environ.update(environment)
         os.chdir(folder)
+        # A new interpreter would search these folders for a user's task.
+        sys.path += {*environment.get("PYTHONPATH", "").split(os.pathsep)} - {"", *sys.path}
         with log.open("w") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)

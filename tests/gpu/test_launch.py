@@ -64,3 +64,22 @@ def test_a_planned_launch_uses_each_sites_gpus_and_merges_its_budget(
     assert budget <= sum(one["tokens_merged"] for one in learners) < 1.25 * budget
     if log.exists():
         assert {gpu for its in contexts_in(log).values() for gpu in its} == {0, 1, 2}
+
+
+def test_a_simulated_sweep_gives_each_job_a_gpu(gpus, tmp_path):
+    gpus.need(2)
+    log = tmp_path / "contexts"
+    words = "launch -m mode=simulate trainer.accelerator=gpu learners=2 trainer.max_steps=12 "
+    words += "task.module.gpt.width=32 task.data.max_bytes=300000 task.data.validation_samples=16 "
+    words += "algorithm=auto,data_parallel evaluate.points=0 hydra.sweep.dir=sweep "
+    words += "hydra/launcher=joblib hydra.launcher.n_jobs=2"
+    command = [sys.executable, "-m", "dd_lightning.cli", *words.split()]
+    environment = gpus.environment(log) | {"CUDA_VISIBLE_DEVICES": "0,1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "this job has GPU 0" in done.stdout and "this job has GPU 1" in done.stdout
+    for job in "01":
+        loss = json.loads((tmp_path / "sweep" / job / "summary.json").read_text())["loss"]
+        assert loss["validation"] < loss["initial"]
+    if log.exists():
+        assert sorted(map(sorted, contexts_in(log).values())) == [[0], [1]]

@@ -83,12 +83,12 @@ def test_the_evaluator_appends_what_the_task_measures(run, trained):
     file = run.parents[1] / "evaluations.jsonl"
     file.write_text('{"file": "step-0-0.ckpt", "lo')  # an evaluator was killed in the middle of it
     evaluator = Evaluator(values, run.parents[1])
-    evaluator._data.prepare_data()
+    evaluator._validation.data.prepare_data()
     found = evaluator.evaluate(run, initial=True, final=False)
     (line,) = file.read_text().splitlines()
     assert json.loads(line) == {"event": "evaluation", "t_s": 0.0, **found}
     assert found["file"] == "step-1-0.ckpt" and found["initial"] and not found["final"]
-    batches = list(evaluator._data.val_dataloader())
+    batches = list(evaluator._validation.data.val_dataloader())
     with torch.no_grad():
         sizes = [len(batch["labels"]) for batch in batches]
         losses = [trained.loss(batch).item() for batch in batches]

@@ -62,7 +62,7 @@ def main(argv: list[str] | None = None) -> int:
         task = trained.values["task"]
         answers = {
             "model": str(trained.file),
-            "task": task["name"],
+            "task": task.get("name", type(trained.module).__name__),
             "parameters": sum(parameter.numel() for parameter in trained.module.parameters()),
             "validation": trained.validate(),
             **evaluate(trained.module, task, questions, arguments.cache_dir),

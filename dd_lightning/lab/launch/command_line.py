@@ -19,10 +19,11 @@ from dd_lightning.protocol import SyncerConfig
 
 FOLDERS = ("hydra.run.dir", "hydra.sweep.dir")
 NAMES_FILES = {f"task.data.{key}" for key in (*DATA_FILES, "validation")}
-# the options of a cluster's engine, and the syncer's settings
+# the options of a cluster's engine, the syncer's settings, and what only own tasks need
 OPEN_KEYS = (
     *(f"launcher.{key}" for key in ("syncer", "learner", "sites.", "parameters")),
     "launcher.frozen_parameters",
+    *("learner.data=", "task.validation_loss=", "trainer.callbacks="),
     *(f"{GROUP}.", f"{GROUP}="),
 )
 # a resume need not name the run's launcher and task again

@@ -6,9 +6,14 @@ way, because it never imports torch itself.
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import itertools
 import json
+import multiprocessing
 import os
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from dd_lightning.gpus import GPUS as GPUS
 from dd_lightning.gpus import about_unusable_gpus, gpu_files, gpu_variable, showing_only
@@ -17,6 +22,7 @@ from dd_lightning.lab.launch.supervision import EVALUATOR, learner_role
 
 COUNT, PROBLEM = "gpus", "gpu_problem"  # keys of the line that `main` prints
 MAY_USE_GPUS = ("auto", "gpu", "cuda")  # values of `accelerator`
+WORKERS_GPU = "DD_WORKERS_GPU"  # set in a sweep's worker that has taken one
 
 
 def visible_gpus(count: int | None = None) -> list[str]:
@@ -75,6 +81,36 @@ def devices_of(number: int, learners: int) -> dict[str, str]:
     """Return the environment variables that give a script its share of the GPUs, if any."""
     gpus = visible_gpus()
     return showing_only(deal_evenly(number, learners, gpus)) if gpus else {}
+
+
+def take_gpu_for_job(settings: Settings, sweep: Path, is_worker: bool) -> str:
+    """Limit a worker of a simulated sweep to a GPU of its own. Return a line to print, or "".
+
+    A worker keeps its GPU for all its jobs, because CUDA reads the variable only once. More workers
+    than GPUs share them evenly.
+    """
+    if settings.experiment.trainer.get("accelerator") not in ("gpu", "cuda"):
+        return ""
+    if WORKERS_GPU not in os.environ:
+        gpus = visible_gpus()
+        if len(gpus) < 2:
+            return ""
+        if not is_worker or multiprocessing.parent_process() is None:
+            parallel = f"hydra/launcher=joblib hydra.launcher.n_jobs={len(gpus)}"
+            return f"this job uses one of {len(gpus)} GPUs; {parallel} runs a job on each"
+        gpu = gpus[_worker_number(sweep) % len(gpus)]
+        os.environ.update(showing_only([gpu]) | {WORKERS_GPU: gpu})
+    return f"this job has GPU {os.environ[WORKERS_GPU]}"
+
+
+def _worker_number(sweep: Path) -> int:
+    """Lock the first free byte of a file. The kernel frees it when this process ends."""
+    file = os.open(sweep / ".workers", os.O_WRONLY | os.O_CREAT, 0o666)
+    for number in itertools.count():
+        with contextlib.suppress(BlockingIOError):
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, number)
+            return number
+    raise AssertionError("numbers do not end")
 
 
 def main() -> None:

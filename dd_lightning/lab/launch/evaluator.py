@@ -25,12 +25,8 @@ from torch import Tensor
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.launch.task import (
-    VALIDATION_LOSS,
-    build_data,
-    build_module,
-    validation_trainer,
-)
+from dd_lightning.lab.launch.task import task_validation
+from dd_lightning.lab.launch.validation import VALIDATION_LOSS, loss_name
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import Extra
 from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
@@ -127,13 +123,10 @@ class Evaluator:
     """Validates checkpoints of one run folder with the task's own validation_step."""
 
     def __init__(self, values: Mapping[str, Any], folder: Path) -> None:
-        pl.seed_everything(values["seed"], workers=True)
         self._folder = folder
-        self._module = build_module(values)
-        self._data = build_data(values)
-        self._trainer = validation_trainer(values)
+        self._task = values["task"]
         self._examples, self._count = Examples(folder), 0
-        self._trainer.callbacks.append(self._examples)  # type: ignore[attr-defined]
+        self._validation = task_validation(values, [self._examples])
 
     def evaluate(
         self, checkpoint: Path, initial: bool, final: bool, others: Sequence[Path] = ()
@@ -160,20 +153,20 @@ class Evaluator:
         Weights that are in no checkpoint come with their `position`: step, tokens and time.
         `extra` has the records of the tensors that are not merged.
         """
-        load_theta(self._module, theta)
-        load_own_state(self._module, (extra or {}).values())
+
+        def load(module: pl.LightningModule) -> None:
+            load_theta(module, theta)
+            load_own_state(module, (extra or {}).values())
+
+        if hasattr(self._validation.module, "configure_for"):  # its shapes follow the weights
+            self._validation.module.configure_for(theta)
         self._examples.found, self._count = [], self._count + 1
         is_early, is_next = self._count < EXAMPLES_EVERY, self._count % EXAMPLES_EVERY == 0
         self._examples.is_due = final or is_early or is_next
-        metrics = self._trainer.validate(self._module, datamodule=self._data, verbose=False)[0]
-        if VALIDATION_LOSS not in metrics:
-            raise SettingError(
-                f"the task's validation logs {', '.join(metrics) or 'nothing'}; "
-                f"it must log {VALIDATION_LOSS}"
-            )
+        metrics = self._validation.metrics(load)
         found = {
             "file": name,
-            "loss": metrics.pop(VALIDATION_LOSS),
+            "loss": metrics.pop(loss_name(metrics, self._task)),
             "metrics": metrics,
             "initial": initial,
             "final": final,

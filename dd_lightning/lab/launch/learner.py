@@ -24,7 +24,6 @@ from lightning.fabric.plugins.environments import (
 )
 from lightning.pytorch.accelerators import CUDAAccelerator
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import (
     DDPStrategy,
     FSDPStrategy,
@@ -49,9 +48,9 @@ from dd_lightning.lab.launch.task import (
     accelerator_here,
     build_data,
     build_module,
-    precision_here,
     takes_slots,
 )
+from dd_lightning.lab.launch.task_trainer import is_built_in, task_trainer
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.learner.checkpoints import remove, remove_unfinished
 from dd_lightning.learner.machine import STATE_BYTES
@@ -84,7 +83,8 @@ def main(argv: list[str] | None = None) -> None:
         log.info("left: told to end")
         # Other ranks than the first end with 0: the first one watches them, and Lightning would
         # take any other code for a crash and kill it while it writes its checkpoint.
-        if own_rank() != 0:
+        # Under torchrun all end alike, or a scheduler would take another node's pod for complete.
+        if own_rank() != 0 and not TorchElasticEnvironment.detect():
             leave_at_once(FINISHED_CODE)
         leave_at_once(MOVED_CODE if is_started_again(default=False) else LEFT_CODE)
 
@@ -140,22 +140,23 @@ def train(
     ranks = ranks_of(experiment.learner)
     accelerator = accelerator_here(experiment.trainer.get("accelerator", "auto"))
     check_gpus(accelerator, ranks["devices"])
-    precision = precision_here(values, accelerator)
     nodes = ranks.get("num_nodes", 1)
     reads_all = site is not None and site.count == 1
+    division = experiment.learner.data or ("seed" if reads_all else "shard")
     strategy = DecoupledDiLoCoStrategy(
         syncer,
         learner=learner,
         inner=inner_of(experiment.learner.name, module, ranks["devices"] * nodes, nodes),
-        data="none" if takes_slots(values) else "seed" if reads_all else "shard",
+        data="none" if takes_slots(values) else division,
         connect_timeout=max(values["timeouts"]["connect"], experiment.launcher.queue_s),
         data_slot=slot,
         validate_global=experiment.learner.validate_global,
+        # Its own checkpoints hold the module's hyperparameters, which may be any objects.
+        ckpt_weights_only=None if is_built_in(values) else False,
     )
     strategy.runtime = runtime
     if runtime is None:  # a simulated run is never resumed
         strategy.options = dataclasses.replace(strategy.options, settings=steered_in(values))
-    csv = (experiment.logger or {}).get("csv")  # the syncer's process writes all other loggers
     last = checkpoint or newest_whole(folder / CHECKPOINTS)
     if callbacks is None:
         checkpoints = Checkpoints(
@@ -171,14 +172,8 @@ def train(
             IgnoredSettings(values),
             *callbacks_of_run(values, learner, folder),
         ]
-    trainer = pl.Trainer(
-        **experiment.trainer | {"accelerator": accelerator, "precision": precision},
-        **ranks,
-        strategy=strategy,
-        default_root_dir=str(folder),
-        logger=False if csv is None else CSVLogger(str(folder), name="csv", **csv),
-        callbacks=[*slot_callbacks, OptimizerSettings(values), *callbacks],
-    )
+    first = [*slot_callbacks, OptimizerSettings(values)]
+    trainer = task_trainer(values, module, folder, first, callbacks, strategy=strategy, **ranks)
     trainer.fit(module, datamodule=by_slot.data, ckpt_path=None if last is None else str(last))
 
 

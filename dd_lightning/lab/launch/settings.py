@@ -165,6 +165,8 @@ class Learner(Struct, frozen=True, kw_only=True):
     step_floor_s: Seconds | None = None  # None: launcher.step_floor_s
     validate_global: bool = False  # a learner's validation also evaluates the newest global model
     share: Share | None = None  # of a site; None: by its data slot
+    # shard | seed | none: how the data of your own task is divided (docs/own_tasks.md)
+    data: Literal["shard", "seed", "none"] | None = None
 
 
 class Budget(Struct, frozen=True, kw_only=True):

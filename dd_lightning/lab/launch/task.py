@@ -11,7 +11,7 @@ import json
 import logging
 import sys
 import traceback
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,21 +20,28 @@ import lightning.pytorch as pl
 import torch
 import yaml
 from hydra.errors import InstantiationException
-from hydra.utils import get_object, instantiate
-from lightning.pytorch.accelerators import CUDAAccelerator
+from hydra.utils import instantiate
+from lightning.pytorch.utilities.exceptions import MisconfigurationException
+from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.nn.parameter import is_lazy
 
-from dd_lightning.algorithm import refuse
+from dd_lightning.algorithm import canonical_name, refuse
 from dd_lightning.errors import ExitCode, SettingError, report_error, wrong_setting
 from dd_lightning.lab.launch.settings import (
+    GROUPS,
     Experiment,
     at_home,
     data_files,
     data_share,
+    is_data_parallel,
     learner_values,
     with_order,
 )
 from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, FROZEN, PARAMETERS, REFUSED
+from dd_lightning.lab.launch.task_trainer import accelerator_here, is_built_in, trainer_arguments
+from dd_lightning.lab.launch.task_trainer import precision_here as precision_here
+from dd_lightning.lab.launch.validation import VALIDATION_LOSS as VALIDATION_LOSS
+from dd_lightning.lab.launch.validation import Load, Validation, loss_name, validation_trainer
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT
@@ -51,7 +58,15 @@ from dd_lightning.theta import (
 from dd_lightning.transport import parts_in
 from dd_lightning.yaml_files import read_stored
 
-VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
+TRIAL_BATCHES = 2  # of the validation before a run, as many as Lightning's sanity check has
+SET_BY_THE_LAUNCHER = {  # arguments of the Trainer, and the settings that stand for them
+    "devices": "learner=ddp learner.devices=N",
+    "num_nodes": "the launcher's options (docs/deploy/README.md)",
+    "strategy": "learner=ddp, fsdp or fsdp2",
+    "logger": "logger=NAME",
+    "default_root_dir": "hydra.run.dir",
+    "enable_checkpointing": "checkpoint.every_s",
+}
 
 
 def build_module(values: Mapping[str, Any]) -> pl.LightningModule:
@@ -75,6 +90,27 @@ def takes_slots(values: Mapping[str, Any]) -> bool:
     return {"data_slot", "num_data_slots"} <= inspect.signature(datamodule).parameters.keys()
 
 
+def has_ddp_samples(values: Mapping[str, Any]) -> bool:
+    """Whether the baseline's members draw as DDP's ranks do, and not as the learners would."""
+    is_chosen = values["learner"].get("data") in ("shard", "seed")
+    return values["learners"] > 1 and not is_chosen and not takes_slots(values)
+
+
+def task_validation(values: Mapping[str, Any], callbacks: Sequence[pl.Callback] = ()) -> Validation:
+    """Return the task's validation, with the held-out samples of the run's learners."""
+
+    def build() -> tuple[pl.LightningModule, pl.LightningDataModule]:
+        pl.seed_everything(values["seed"], workers=True, verbose=False)
+        task = build_module(values), build_data(values)
+        is_ddp = is_data_parallel(values) and has_ddp_samples(values)
+        if is_ddp or values.get("learner", {}).get("name") in GROUPS:
+            # Lightning seeds the ranks of a group again before `setup`, which may split the data.
+            pl.seed_everything(values["seed"], workers=True, verbose=False)
+        return task
+
+    return Validation(values, build, callbacks)
+
+
 def _target_of(values: Mapping[str, Any], part: str) -> Any:
     """Import what `_target_` names. A wrong name is a SettingError, and a failing module a bug."""
     path = values["task"][part]["_target_"]
@@ -92,7 +128,7 @@ def _target_of(values: Mapping[str, Any], part: str) -> Any:
 def _build(values: Mapping[str, Any], part: str, **extra: Any) -> Any:
     _target_of(values, part)
     try:
-        return instantiate(values["task"][part], _convert_="all", **extra)
+        return instantiate({"_convert_": "all", **values["task"][part]}, **extra)
     except InstantiationException as error:
         cause = error.__cause__
         if cause is None:
@@ -122,24 +158,57 @@ def check_task(values: Mapping[str, Any], num_data_slots: int) -> pl.LightningDa
     settings. Returns the data of learners without overrides, to prepare."""
     is_local = values["launcher"].get("name", "local") == "local"
     check_targets(values.get("logger") or {})
+    module = build_module(values)
+    _check_class("module", module, pl.LightningModule)
     for learner in map(str, values["learner"]["overrides"] or {}):
         own = learner_values(values, learner)
         if own["task"]["module"] != values["task"]["module"]:
             build_module(own)
-        _check_trainer(own["trainer"], is_local)
+        _check_trainer(own["trainer"], module, is_local)
         if is_local or data_files(own) == data_files(values):  # else only that learner sees them
             build_data(own, *data_share(values, learner, _slot(learner), num_data_slots))
-    build_module(values)
-    _check_trainer(values["trainer"], is_local)
-    return build_data(values, 0, num_data_slots)
+    _check_trainer(values["trainer"], module, is_local)
+    data = build_data(values, 0, num_data_slots)
+    _check_class("data", data, pl.LightningDataModule)
+    return data
+
+
+def _check_class(part: str, built: Any, wanted: type) -> None:
+    if not isinstance(getattr(built, "_orig_mod", built), wanted):  # it may be compiled
+        raise SettingError(
+            f"task.{part} is a {type(built).__name__}; allowed: a {wanted.__name__} of "
+            "`lightning.pytorch`. Import that in place of `pytorch_lightning`, if the task uses it."
+        )
+
+
+def check_validation(values: Mapping[str, Any]) -> None:
+    """Validate a user's untrained model, so that a run without a result ends before it trains."""
+    if is_built_in(values):
+        return
+    # A metric may need more than the first batches, so only the whole validation can refuse.
+    with contextlib.suppress(Exception):
+        trial = task_validation(values)
+        trial.limit_batches = TRIAL_BATCHES
+        loss_name(trial.metrics(), values["task"])
+        return
+    try:
+        loss_name(task_validation(values).metrics(), values["task"])
+    except MisconfigurationException as error:
+        raise SettingError(f"the task cannot validate the global model: {error}") from error
 
 
 def _slot(learner: str) -> int:
     return int(learner) if learner.isdecimal() else 0
 
 
-def _check_trainer(arguments: Mapping[str, Any], trains_here: bool) -> None:
+def _check_trainer(
+    arguments: Mapping[str, Any], module: pl.LightningModule, trains_here: bool
+) -> None:
     """A login node or the syncer's machine has not the learners' hardware, and does not need it."""
+    for name in sorted(arguments.keys() & SET_BY_THE_LAUNCHER.keys()):
+        fix = f"Remove it, and use {SET_BY_THE_LAUNCHER[name]}."
+        raise refuse(f"trainer.{name}", arguments[name], "none, since the launcher sets it", fix)
+    built = trainer_arguments(arguments, module)
     quiet = logging.getLogger("lightning.pytorch.utilities.rank_zero")
     level = quiet.level
     quiet.setLevel(logging.ERROR)
@@ -147,30 +216,13 @@ def _check_trainer(arguments: Mapping[str, Any], trains_here: bool) -> None:
     if not trains_here:
         here = {"accelerator": "cpu", "precision": "32-true"}  # `check_trainer` has seen both
     try:
-        pl.Trainer(**{**arguments, **here}, devices=1, logger=False, enable_checkpointing=False)
+        pl.Trainer(**{**built, **here}, devices=1, logger=False)
     except Exception as error:  # Lightning's own kinds share no base class
         raise SettingError(
             f"trainer is {dict(arguments)}, refused by Lightning: {error}"
         ) from error
     finally:
         quiet.setLevel(level)
-
-
-def accelerator_here(name: str) -> str:
-    """What `auto` is on this machine: `cuda` or `cpu`. Lightning's own would take a Mac's GPU."""
-    if name != "auto":
-        return name
-    return "cuda" if CUDAAccelerator.is_available() else "cpu"
-
-
-def precision_here(values: Mapping[str, Any], accelerator: str) -> Any:
-    """`trainer.precision`. Null is the module's `gpu_precision` on a GPU that computes in bfloat16
-    (Ampere or later), and else float32."""
-    if (given := values["trainer"].get("precision")) is not None:
-        return given
-    if accelerator not in ("cuda", "gpu") or torch.cuda.get_device_capability()[0] < 8:
-        return "32-true"
-    return getattr(get_object(values["task"]["module"]["_target_"]), "gpu_precision", "32-true")
 
 
 def prepare_task(values: Mapping[str, Any], data: pl.LightningDataModule, folder: Path) -> None:
@@ -192,6 +244,8 @@ def prepare_task(values: Mapping[str, Any], data: pl.LightningDataModule, folder
         one.prepare_data()
         if callable(account := getattr(one, "account", None)):
             account().write(folder / f"{ACCOUNT}{f'-{number}' if number else ''}.json")
+    if experiment.launcher.is_local and experiment.launcher.resume is None:
+        check_validation(values)  # a login node may be too small for it
 
 
 def count_parameters(values: Mapping[str, Any]) -> tuple[int, int]:
@@ -250,29 +304,18 @@ class Trained:
 
     def validate(self) -> dict[str, float]:
         """What the task's own validation logs, on the run's validation data."""
+        if not is_built_in(self.values):  # its `setup` may draw the split, so it begins anew
+            state = self.module.state_dict()
+            weights = {
+                canonical_name(name): value
+                for name, value in state.items()
+                if torch.is_tensor(value)
+            }
+            return task_validation(self.values).metrics(lambda own: load_theta(own, weights))
         data = build_data(self.values)
         return dict(
             validation_trainer(self.values).validate(self.module, datamodule=data, verbose=False)[0]
         )
-
-
-def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:
-    """A Trainer that writes nothing, and validates in the learners' precision with what this
-    machine has."""
-    asked = (values["trainer"].get("accelerator"), values.get("evaluate", {}).get("accelerator"))
-    accelerator = "cpu" if "cpu" in asked else accelerator_here("auto")
-    precision = precision_here(values, accelerator)
-    if accelerator == "cpu" and str(precision).startswith("transformer-engine"):
-        precision = "bf16-mixed"  # its 8-bit kernels are for GPUs
-    return pl.Trainer(
-        accelerator=accelerator,
-        precision=precision,
-        devices=1,
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    )
 
 
 def load_trained(path: Path, run: Path | None = None) -> Trained:
@@ -295,12 +338,21 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
     values = read_stored(folder / CONFIG)
     if parts_in(path) > 1:
         theta = put_together([read_checkpoint(one) for one in common_files(path)])
-        trained = untrained(values, theta.path)
-        _load_checkpoint(trained.module, theta)
-        return trained
+        return _loaded(values, theta.path, lambda module: _load_checkpoint(module, theta))
     file = _newest_file(path) if path.is_dir() else path
+    return _loaded(values, file, lambda module: _load(module, file))
+
+
+def _loaded(values: dict[str, Any], file: Path, load: Load) -> Trained:
     trained = untrained(values, file)
-    _load(trained.module, file)
+    try:
+        load(trained.module)
+    except SettingError:
+        if is_built_in(values) or not is_overridden("setup", trained.module):
+            raise
+        validation = task_validation(values)  # its layers may need the data and a Trainer
+        validation.metrics(load)
+        return Trained(validation.module.train(False), file, values)
     return trained
 
 

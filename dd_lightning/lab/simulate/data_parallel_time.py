@@ -155,7 +155,8 @@ class Ring:
             return []
         source, target = profile.region_of(sender), profile.region_of(receiver)
         legs: list[tuple[str, str, Direction]] = [(source, target, "up")]
-        if source != target and not {(source, target), (target, source)} & profile.links.keys():
+        is_listed = {(source, target), (target, source)} & profile.links.keys()
+        if source != target and profile.links and not is_listed:
             hub = profile.syncer_region  # as homes reach each other by way of the cloud
             legs = [(source, hub, "up"), (target, hub, "down")]
         seed = ((self._seed * 1_000_003 + self._groups) * 1_009 + sender) * 1_009 + receiver
@@ -430,7 +431,7 @@ class JobTape:
             state_step=step,
             data_position=member.batches,
             planned=True,
-            strategy="DataParallelStep",
+            strategy="DDPStrategy",
             ranks=1,
         )
 
@@ -474,7 +475,8 @@ class JobTape:
             member.odometer += tokens[index]
             member.merged += tokens[index]
             member.batches += self._micro_batches
-            member.losses.append(losses[index])
+            if index in losses:  # under manual optimization a step need not return one
+                member.losses.append(losses[index])
         self._unsafe.append(tokens)
         self._writer.write(
             "all_reduce",
@@ -484,7 +486,7 @@ class JobTape:
             tokens=[tokens[index] for index in step.members],
             compute_s=max(step.compute_s.values()),
             reduce_s=step.reduce_s,
-            loss=fmean(losses.values()),
+            loss=fmean(losses.values()) if losses else None,
         )
         if step.ended_s >= self._stats_s + STATS_EVERY_S:
             self._stats_s = step.ended_s

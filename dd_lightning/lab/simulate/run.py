@@ -49,7 +49,7 @@ from dd_lightning.lab.simulate.processes import (
 )
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
-from dd_lightning.lab.simulate.time import VirtualTime
+from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
 from dd_lightning.records import TAPE
 from dd_lightning.syncer import SyncerSettings, list_checkpoints
 from dd_lightning.syncer.machine import free_cores
@@ -79,6 +79,7 @@ class SimulatedRun:
                 f"launcher.resume is {settings.resume!r}; allowed under mode=simulate: null. A "
                 "simulated run is repeated exactly by its seed instead."
             )
+        open_gpu(settings.experiment.trainer.get("accelerator"))
         self._host = VirtualHost(settings, folder, view)
         prepare = functools.partial(prepare_task, settings.values, data, folder)
         self._run = Run(settings, folder, prepare, view, self._host, draw)

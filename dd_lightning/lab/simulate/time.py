@@ -75,12 +75,13 @@ class VirtualTime:
 
 @dataclass(slots=True)
 class RandomState:
-    """States of Python's, numpy's and torch's global generators.
+    """States of Python's, numpy's and torch's global generators, and of the GPU's if it is in use.
 
     The learners of a simulated run share a process, but each must draw as if it were alone in one.
     """
 
     _states: tuple[Any, Any, torch.Tensor]
+    _of_gpu: torch.Tensor | None = None
 
     @classmethod
     def current(cls) -> RandomState:
@@ -88,7 +89,8 @@ class RandomState:
         of_numpy = np.random.get_state()
         if isinstance(of_numpy, tuple):  # numpy restores a list much faster than an array
             of_numpy = (of_numpy[0], of_numpy[1].tolist(), *of_numpy[2:])
-        return cls((random.getstate(), of_numpy, torch.get_rng_state()))
+        of_gpu = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None
+        return cls((random.getstate(), of_numpy, torch.get_rng_state()), of_gpu)
 
     def restore(self) -> None:
         """Put them in place."""
@@ -96,6 +98,8 @@ class RandomState:
         random.setstate(of_python)
         np.random.set_state(of_numpy)
         torch.set_rng_state(of_torch)
+        if self._of_gpu is not None:
+            torch.cuda.set_rng_state(self._of_gpu)
 
     @contextmanager
     def used(self) -> Iterator[None]:
@@ -105,8 +109,16 @@ class RandomState:
         try:
             yield
         finally:
-            self._states = RandomState.current()._states
+            reached = RandomState.current()
+            self._states = reached._states
+            self._of_gpu = reached._of_gpu
             others.restore()
+
+
+def open_gpu(accelerator: str | None) -> None:
+    """Start CUDA before the first actor, which otherwise would share its generator with others."""
+    if accelerator in ("gpu", "cuda"):
+        torch.cuda.init()
 
 
 # -------------------------------------------------------------------------------------------------

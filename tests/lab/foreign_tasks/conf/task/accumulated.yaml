@@ -1,0 +1,3 @@
+name: accumulated
+module: {_target_: tasks_of_others.Plain}
+data: {_target_: tasks_of_others.Points, order: weighted}

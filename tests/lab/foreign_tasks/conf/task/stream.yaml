@@ -1,0 +1,3 @@
+name: stream
+module: {_target_: tasks_of_others.Plain}
+data: {_target_: tasks_of_others.Streamed}
