@@ -15,6 +15,11 @@ from dd_lightning.protocol import TensorInfo
 
 BATCH = ("task.data.batch_size", "task.data.sequence_length", "trainer.accumulate_grad_batches")
 FLOP_A_TOKEN = 6  # of a dense language model, for each parameter, forward and backward
+UNCOUNTED = (
+    "The operations of {} cannot be counted, so the plan assumes a dense language model, with "
+    f"{FLOP_A_TOKEN} for each trained parameter and token. Convolutions and frozen layers take "
+    "far more: for those, give each site's measured step_s."
+)
 
 
 def trained_tensors(values: Mapping[str, Any]) -> list[TensorInfo]:
@@ -74,14 +79,16 @@ def _count(values: Mapping[str, Any]) -> Workload:
 
     module, data = _shapes(values), values["task"]["data"]
     frozen = _frozen(module)
-    uncounted = Workload(_batch_of(values) if "sequence_length" in data else None, None, frozen)
+    trained = sum(tensor.numel() for tensor in module.parameters()) - frozen
+    tokens = _batch_of(values) if "sequence_length" in data else None
+    dense = Workload(tokens, FLOP_A_TOKEN * trained, frozen)
     if not hasattr(module, "example_pass"):
-        return replace(uncounted, caveat=f"{type(module).__name__} has no method example_pass")
+        return replace(dense, caveat=UNCOUNTED.format(type(module).__name__))
     logging.disable(logging.ERROR)  # torch logs a traceback before it raises
     try:
         cost = count_batch(module, data)
-    except Exception as error:  # its work depends on values; the plan then asks for `step_s`
-        return replace(uncounted, caveat=f"{error!r:.200}")
+    except Exception as error:  # its work depends on values
+        return replace(dense, caveat=UNCOUNTED.format(f"{type(module).__name__} ({error!r:.200})"))
     finally:
         logging.disable(logging.NOTSET)
     return Workload(

@@ -139,8 +139,8 @@ def candidates_of(
         work, measured_s = workloads.of(own), site.step_s or step_s
         if work.tokens is None:
             raise SettingError(
-                f"the task's batch cannot be counted ({work.caveat}); give --batch-tokens, and "
-                "each site's step_s."
+                "the task's batch cannot be counted; give --batch-tokens, the tokens or samples "
+                "of one GPU in a step."
             )
         said += [work.caveat] * bool(work.caveat and not measured_s)
         learner = site.learner.get("name", settings.experiment.learner.name)

@@ -27,6 +27,8 @@ MOST_H = 24  # up to which these speed-ups have been measured, with the preset `
 DAY_S = 86400
 STATE_BYTES = 16  # for each parameter: the weight, its gradient and AdamW's state, in float32
 FROZEN_BYTES = 4  # for each parameter that is not trained
+BUCKET_BYTES = 4  # for each trained parameter: DDP copies the gradients into its buckets
+AUTOCAST_BYTES = 2  # for each parameter: the copy in bfloat16 that the backward pass needs
 MOST_PLACES = 8  # at which the syncer is tried: those of the largest sites
 LEAST_FREE = 0.1  # of a GPU's memory, for activations
 SAME_TIME = 1.01  # of two places for the syncer whose days differ by less, the cheaper is better
@@ -34,25 +36,20 @@ SAME_TIME = 1.01  # of two places for the syncer whose days differ by less, the 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """What one GPU does in a step. A figure that cannot be counted is None."""
+    """What one GPU does in a step. `tokens` is None if the task does not tell them."""
 
     tokens: float | None
-    flops_a_token: float | None  # forward and backward
+    flops_a_token: float  # forward and backward
     frozen_parameters: float = 0.0
     activation_bytes: float = 0.0
     recomputed: float = 0.0  # further operations, as a share of the others
-    caveat: str = ""  # about `flops_a_token`, or why they are unknown
+    caveat: str = ""  # about `flops_a_token`
 
     def token_s(self, gpus: Gpus, mfu: float | None) -> float:
         """Return the seconds that a token takes on one of these GPUs. Raises SettingError."""
         if gpus.tflops is None:
             raise SettingError(
                 f"the speed of the GPU {gpus.kind} is unknown; give the site's step_s."
-            )
-        if self.flops_a_token is None:
-            raise SettingError(
-                f"the task's operations cannot be counted ({self.caveat}); give each site's "
-                "step_s, or --parameters for a dense language model."
             )
         return self.flops_a_token / (1e12 * gpus.tflops * (mfu or MFU / (1 + self.recomputed)))
 
@@ -70,7 +67,7 @@ class Candidate:
     step_s: float
     price: float | None  # of an hour
     egress_price: float | None  # of a GB that leaves its region
-    work: Workload = Workload(None, None)
+    work: Workload = Workload(None, 0.0)
     mbit_s: float | None = None  # of its own line
 
     @property
@@ -156,6 +153,15 @@ def largest_of(sites: Sequence[Candidate]) -> str | None:
     return None if equals else first
 
 
+def training_bytes(trained: float, frozen: float, machine: Machine) -> float:
+    """Return the bytes that training in mixed precision takes on each GPU, without activations."""
+    state = STATE_BYTES * trained + FROZEN_BYTES * frozen
+    if machine.is_sharded:  # FSDP casts and reduces one layer at a time.
+        return state / machine.ranks
+    buckets = BUCKET_BYTES * trained if machine.ranks > 1 else 0.0
+    return state + buckets + AUTOCAST_BYTES * (trained + frozen)
+
+
 def _unmeasured(config: SyncerConfig) -> tuple[str, ...]:
     preset, every = config.algorithm.preset, config.algorithm.sync_every
     differs = {f"algorithm={preset}": preset != "auto", f"an H of {every}": every > MOST_H}
@@ -218,8 +224,7 @@ class Planner:
         algorithm = self.config_for(1, steps, site.gpus.memory_gb).algorithm
         for learner in (site.learner,) if site.learner else ("ddp", "fsdp2"):
             machine = (site := replace(site, learner=learner)).machine
-            needed = STATE_BYTES * self.parameters + FROZEN_BYTES * site.work.frozen_parameters
-            needed /= machine.ranks if machine.is_sharded else 1
+            needed = training_bytes(self.parameters, site.work.frozen_parameters, machine)
             needed += device_memory(algorithm, self.parameters, machine)[0]
             free = max(site.work.activation_bytes, LEAST_FREE * machine.gpu_memory)
             if fits := needed + free <= machine.gpu_memory:

@@ -116,10 +116,19 @@ def test_a_model_fits_by_the_sites_gpus_and_its_learner(planned, estimate):
     found = planned(sites, "--parameters=8e9 budget.tokens=1e11")
     rows = {one["site"]["name"]: one for one in found["plan"]["sites"]}
     fit = {name: one["site"]["learner"] for name, one in rows.items() if one["fits"]}
-    assert fit == {"sharded": "fsdp2", "large": "ddp"} and found["fragments"] == 36
+    assert fit == {"sharded": "fsdp2", "large": "fsdp2"} and found["fragments"] == 36
     assert rows["large"]["site"]["step_s"] == pytest.approx(6 * 8e9 * 65_536 / 2250e12 / 0.4)
     assert "fits none" in estimate(sites, "--parameters=7e10 budget.tokens=1e11")[1].out
     assert "large alone" in estimate(sites, "--parameters=15e9 budget.tokens=1e11")[1].out
+
+
+def test_the_memory_includes_ddps_buckets_and_autocasts_copies(planned):
+    sites = "free: {gpus: H100:8}\nddp: {gpus: H100:8, learner: ddp}\nlone: {gpus: H200:1}"
+    free, ddp, lone = planned(sites, "--parameters=4e9 budget.tokens=1e11")["plan"]["sites"]
+    assert free["site"]["learner"] == "fsdp2" and free["fits"]
+    assert not ddp["fits"]
+    assert ddp["gpu_bytes"] == pytest.approx((68 + 16 + 8) * 1e9, rel=0.01)
+    assert lone["gpu_bytes"] == pytest.approx((68 + 8) * 1e9, rel=0.01)
 
 
 def test_links_that_leave_too_few_merges_are_the_answer(estimate):
@@ -233,9 +242,11 @@ def test_the_printed_command_launches_the_ranks_that_were_planned(planned):
     assert (values["trainer"]["max_steps"], values["budget"]["tokens"]) == (found["steps"], 1e10)
 
 
-def test_a_task_that_cannot_be_counted_needs_the_time_of_a_step(estimate):
+def test_a_task_that_cannot_be_counted_is_planned_as_a_dense_model(estimate, planned):
     code, said = estimate(TWO, "task=vision budget.tokens=1e6 --batch-tokens=8")
-    assert code == 2 and "give each site's step_s" in said.err
+    assert code == 0 and "assumes a dense language model" in said.out
+    found = planned(TWO, "task=vision budget.tokens=1e6 --batch-tokens=8")
+    assert found["step_s"] == pytest.approx(6 * found["parameters"] * 8 / 989e12 / 0.4)
     assert estimate(TWO, "task=vision budget.tokens=1e6 --batch-tokens=8 --step-s=1")[0] == 0
     assert estimate(TWO, "task=text budget.tokens=1e12")[0] == 0
 
