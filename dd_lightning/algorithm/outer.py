@@ -48,7 +48,7 @@ def build_outer_optimizer(
         parameters: Theta of the fragment.
         spec: `{lr, momentum}` for SGD, Nesterov where momentum > 0; a missing one takes its
             default (0.7, 0.9). Or `{_target_: torch.optim.Adam, lr: ...}`, other keys being
-            arguments of that optimizer.
+            arguments of that optimizer. Its `lr` or `momentum` is left out if it is None.
 
     Raises:
         ValueError: unknown keys, lr <= 0, momentum outside [0, 1), or no such optimizer.
@@ -68,6 +68,12 @@ def build_outer_optimizer(
             nesterov=momentum > 0,
             fused=True,  # one pass over memory
         )
+    # A Hydra file cannot remove the keys that it inherits, but it can set them to null.
+    settings = {
+        key: value
+        for key, value in settings.items()
+        if value is not None or key not in DEFAULT_OUTER
+    }
     _check_ranges(settings)
     path = settings["_target_"]
     cls = import_class("outer._target_", path)
@@ -77,6 +83,10 @@ def build_outer_optimizer(
     try:
         return build("outer", cls, arguments, list(parameters))
     except ValueError as error:
+        for key in DEFAULT_OUTER:
+            if key in arguments and f"argument {key!r}" in str(error.__cause__):
+                advice = f"If your file inherits it, set `{key}: null` there."
+                raise SettingError(f"{error} {advice}") from error
         if isinstance(error, SettingError) or not cls.__module__.startswith("torch."):
             raise
         raise refuse("outer", arguments, f"what {path} takes ({error})") from error

@@ -85,7 +85,10 @@ def test_any_torch_optimizer_may_take_its_place():
         ({"momentum": 1.0}, r"outer.momentum is 1.0; allowed: .* >= 0 and < 1"),
         ({"momentum": -0.1}, "outer.momentum is -0.1"),
         ({"lr": 1, "beta": 3}, r"outer is \['beta'\]; allowed: the keys lr, momentum.*_target_"),
-        ({"_target_": "torch.optim.Adam", "momentum": 0.9}, "outer .Adam. .*keys lr, betas"),
+        (
+            {"_target_": "torch.optim.Adam", "momentum": 0.9},
+            "outer .Adam. .*keys lr, betas.*momentum: null",
+        ),
         ({"_target_": "torch.optim.Nope"}, "outer._target_ is 'torch.optim.Nope'"),
         ({"_target_": "Adam"}, "dotted path of a class"),
         ({"_target_": "torch.nn.Linear"}, "a class of torch.optim.Optimizer"),
