@@ -56,6 +56,7 @@ from .merge import outer_gradient as outer_gradient
 from .merge import radial_directional_average as radial_directional_average
 from .merge import token_weight as token_weight
 from .merge import weighted_average as weighted_average
+from .merge_context import MergeContext as MergeContext
 from .outer import DEFAULT_OUTER as DEFAULT_OUTER
 from .outer import build_outer_optimizer as build_outer_optimizer
 from .outer import check_outer as check_outer

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from dd_lightning.algorithm.checks import check_number
+from dd_lightning.algorithm.merge_context import MergeContext, asks_for_context
 from dd_lightning.algorithm.rows import merge_rows
 from dd_lightning.algorithm.structure import matrix_shape
 from dd_lightning.algorithm.sums import (
@@ -170,7 +171,8 @@ class MergeRule(Protocol):
     """A rule for one tensor; the `_target_` of `algorithm.merge` is a class of such objects.
 
     Embeddings and heads are averaged without the rule, and a lone contribution is taken as it is.
-    A rule with the attribute `merges_all = True` is called for those too.
+    A rule with the attribute `merges_all = True` is called for those too. A rule with a further
+    parameter named `context` is given a `MergeContext`.
     """
 
     def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
@@ -382,6 +384,7 @@ def merge_fragment(
     *,
     compared: Mapping[str, Tensor] | None = None,
     threads: int = 1,
+    context: MergeContext | None = None,
 ) -> MergedFragment:
     """Merge the contributions of a round, tensor by tensor in name order.
 
@@ -392,6 +395,7 @@ def merge_fragment(
             rows. A rule is not asked where only one contribution is left: the result is that one.
             `MergeRule` says how to be asked always.
         compared: `products` of the contributions by name, where they are known.
+        context: of all contributions, for a rule that asks for it.
 
     Raises:
         ValueError: contributions name different tensors, or as `weighted_average`.
@@ -405,6 +409,11 @@ def merge_fragment(
             raise ValueError(f"contributions differ in the tensors {odd}; all must name the same.")
     if merges_all := getattr(rule, "merges_all", False):
         average_names = frozenset()
+    own_rule: Any = rule
+    if context is not None and asks_for_context(rule):
+        rule = rule.__call__  # A subclass of a built-in rule must not take that rule's shortcuts.
+    else:
+        context = None
     is_lone = len(contributions) == 1 and not merges_all
     ruled = [name for name in names if name not in average_names] or names
     merged: dict[str, Source] = {}
@@ -435,8 +444,9 @@ def merge_fragment(
             assert found is not None
             factors = found.factors(rule.cancel_below)
         else:  # the user's own, which needs whole tensors
-            result = rule([computed(source) for source in sources], weights)
-            merged[name] = Whole(_checked(result, sources[0], name, rule))
+            asked = {} if context is None else {"context": context.select(name, kept)}
+            result = own_rule([computed(source) for source in sources], weights, **asked)
+            merged[name] = Whole(_checked(result, sources[0], name, own_rule))
             squares[name] = float(products([merged[name]]))
             continue
         merged[name] = WeightedSum(sources, factors)

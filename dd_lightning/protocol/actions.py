@@ -222,3 +222,4 @@ class MergeResult:
     cosine: float | None = None  # mean over pairs of contributions; None without a pair
     outer_step: tuple[float, float] | None = None  # of `measure_step`: cosine, length
     evidence: tuple[tuple[str, str], ...] = ()  # learner to what the guard found, in words
+    logged: tuple[tuple[str, float], ...] = ()  # what the merge rule has logged, by name

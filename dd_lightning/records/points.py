@@ -175,6 +175,7 @@ class Points(Observer):
             self._add(ROUND, number, {"learner": learner}, weight=weight, weight_share=share)
         for learner, norm in (event.get("norms") or {}).items():
             self._add(ROUND, number, {"learner": learner}, contribution_norm=norm)
+        self._add(ROUND, number, {"subset": "merge"}, **event.get("logged", {}))
 
     def on_state(self, event: Event) -> None:
         self._count_training(event, event["state"] in ("training", "finishing"))

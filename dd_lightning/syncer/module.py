@@ -22,6 +22,7 @@ from torch.utils.data import IterableDataset
 
 from dd_lightning.algorithm import (
     MERGE_RULES,
+    MergeContext,
     MergedFragment,
     Move,
     Source,
@@ -222,11 +223,22 @@ class Merger:
         order = [index for index, one in enumerate(everyone) if one in weighty]
         compared = {name: matrix[order][:, order] for name, matrix in compared.items()}
         agreement, cosine, outer_norm, gradients = None, None, 0.0, {}
+        staleness = {
+            # merges between the base and this one; those undone by a restore do not count
+            candidate.learner: max(0, before.version[1] - candidate.contribution.header.base[1])
+            for candidate in candidates
+        }
+        context = MergeContext(
+            name="",
+            learners=tuple(candidate.learner for candidate in weighty),
+            tokens=tuple(candidate.header.tokens for candidate in weighty),
+            staleness=tuple(staleness[candidate.learner] for candidate in weighty),
+        )
         if weighty and job.reanchor:
             self._reanchor(weighty, parameters, held, optimizer)
         elif weighty:
             weighty, compared = fit_own_work(weighty, compared, job, self._algorithm)
-            merged = self._merged(weighty, compared, job.warm_up.gain)
+            merged = self._merged(weighty, compared, job.warm_up.gain, context)
             gradients, agreement, cosine, outer_norm = merged
             if self._algorithm.outer.get("momentum") == AUTO:
                 weights = [one.contribution.weight for one in weighty]
@@ -256,15 +268,12 @@ class Merger:
             seconds=self._timer() - started,
             outer_norm=outer_norm,
             rejected=tuple(sorted(rejected.items())),
-            staleness=tuple(
-                # merges between the base and this one; those undone by a restore do not count
-                (one.learner, max(0, before.version[1] - one.contribution.header.base[1]))
-                for one in candidates
-            ),
+            staleness=tuple(staleness.items()),
             norms=tuple((one.learner, one.norm) for one in candidates),
             cosine=cosine,
             outer_step=outer_step,
             evidence=tuple((learner, one.evidence) for learner, one in findings.items()),
+            logged=tuple(context.means().items()),
         )
         return Merged(job, result, published)
 
@@ -331,7 +340,11 @@ class Merger:
         return moves
 
     def _merged(
-        self, candidates: list[Candidate], compared: Mapping[str, Tensor], gain: float
+        self,
+        candidates: list[Candidate],
+        compared: Mapping[str, Tensor],
+        gain: float,
+        context: MergeContext,
     ) -> MergedFragment:
         merged = merge_fragment(
             [one.moves for one in candidates],
@@ -340,6 +353,7 @@ class Merger:
             self.theta.layout.averaged,
             compared=compared,
             threads=self._threads,
+            context=context,
         )
         held = [one.contribution for one in candidates]
         steps, weights = [one.header.steps for one in held], [one.weight for one in held]

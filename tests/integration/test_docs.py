@@ -59,5 +59,5 @@ def test_the_tutorial_runs_as_printed(tmp_path):
     assert summary["loss"]["validation"] < 0.5 * summary["loss"]["initial"]
     (first, *_) = read_tape(tmp_path / "sine" / "tape.jsonl")
     algorithm = first["config"]["algorithm"]
-    assert algorithm["merge"] == {"_target_": "my_rules.Median"}
+    assert algorithm["merge"] == {"_target_": "my_rules.StalenessWeighted"}
     assert algorithm["outer"] == {"_target_": "my_rules.SignSGD", "lr": 0.01}
