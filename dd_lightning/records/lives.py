@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import NamedTuple
 
 from dd_lightning.records.bounded import drop_oldest
@@ -94,11 +95,11 @@ class Life:
         """Time spent in inner steps."""
         return sum(one.seconds_stepping for one in (self.earlier, *self.incarnations.values()))
 
-    def allocated_s(self, start_s: float, end_s: float) -> float:
+    def allocated_s(self, start_s: float, end_s: float, pauses: Iterable[Interval] = ()) -> float:
         """Return the time in which it could have made steps, as `Times.allocated` defines it."""
         if self.stepped and list(self.incarnations.values())[-1].finished:
             _, end_s = self.stepped[-1].interval
-        return max(0.0, end_s - max(start_s, self.first_join_s))
+        return unpaused_s(max(start_s, self.first_join_s), end_s, pauses)
 
 
 @savable
@@ -124,12 +125,21 @@ class Lives(Observer):
         self.forgotten = Forgotten()
         self.wire_bytes = {"up": 0, "down": 0}  # of all learners
         self._trained: list[Interval] = []  # by processes that are no longer kept
+        self._ends_s: list[float] = []  # when the run has ended; a resume may have followed
         self._epoch = 0
 
     def trained(self) -> list[Interval]:
         """Return the disjoint intervals in which at least one learner was training, in order."""
         kept = [one.interval for life in self.learners.values() for one in life.stepped]
         return _union([*self._trained, *kept])
+
+    def pauses(self) -> list[Interval]:
+        """Return the times from the last step before an end to the first step after its resume."""
+        gaps = [(before[1], after[0]) for before, after in pairwise(self.trained())]
+        return [gap for gap in gaps if any(gap[0] <= end_s <= gap[1] for end_s in self._ends_s)]
+
+    def on_run_end(self, event: Event) -> None:
+        self._ends_s.append(event["t_s"])
 
     def on_syncer_start(self, event: Event) -> None:
         self._epoch = event["epoch"]
@@ -165,7 +175,7 @@ class Lives(Observer):
         if life.planned and (trained := self.trained()):
             last_sign_s = max(one.last_sign_s for one in life.incarnations.values())
             total.planned_stepping_s += life.seconds_stepping
-            total.planned_allocated_s += life.allocated_s(trained[0][0], last_sign_s)
+            total.planned_allocated_s += life.allocated_s(trained[0][0], last_sign_s, self.pauses())
         self._sum_old_processes(life, keep=0)
         del self.learners[event["learner"]]
 
@@ -246,7 +256,7 @@ class Lives(Observer):
 class Times(NamedTuple):
     """How a run used its time, in seconds, from the first step's start to the last one's end."""
 
-    window: float  # its length
+    window: float  # its length, without the pauses before resumes, which are allocated to nobody
     alive: dict[str, float]  # by learner, from each process's first step to its last sign of life
     # Sum over planned learners. Each is allocated from the window's start, or from its join if that
     # was later, to its own last step if it finished, else to the window's end. One that never came
@@ -267,12 +277,20 @@ def times(lives: Lives, planned: int | None) -> Times:
     }
     counted = [life for life in lives.learners.values() if life.planned]
     never_came = max(0, (planned or 0) - len(counted) - gone.planned)
-    allocated = gone.planned_allocated_s + never_came * (end - start)
+    pauses = lives.pauses()
+    window = unpaused_s(start, end, pauses)
+    allocated = gone.planned_allocated_s + never_came * window
     for life in counted:
-        allocated += life.allocated_s(start, end)
+        allocated += life.allocated_s(start, end, pauses)
     covered = sum(until_s - since_s for since_s, until_s in trained)
     stepping = gone.planned_stepping_s + sum(life.seconds_stepping for life in counted)
-    return Times(end - start, alive, allocated, stepping, covered)
+    return Times(window, alive, allocated, stepping, covered)
+
+
+def unpaused_s(start_s: float, end_s: float, pauses: Iterable[Interval]) -> float:
+    """Return the seconds between two moments that lie in no pause."""
+    overlaps = (min(end_s, until_s) - max(start_s, since_s) for since_s, until_s in pauses)
+    return max(0.0, end_s - start_s - sum(overlap for overlap in overlaps if overlap > 0))
 
 
 def _union(intervals: Iterable[Interval]) -> list[Interval]:

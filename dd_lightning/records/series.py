@@ -5,6 +5,7 @@ The curves of a long run are downsampled. Totals, means and the longest round st
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Mapping
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dd_lightning.records.bounded import Downsampled, drop_oldest
 from dd_lightning.records.faults import Faults
 from dd_lightning.records.follower import savable
-from dd_lightning.records.lives import MOST_PROCESSES
+from dd_lightning.records.lives import MOST_PROCESSES, unpaused_s
 from dd_lightning.records.quality import EXAMPLES, own_metric
 from dd_lightning.records.run_steps import RunSteps
 from dd_lightning.records.tape import Event, Observer, finite
@@ -28,6 +29,7 @@ MOST_ROWS = 2048  # of a curve of the whole run
 MOST_OWN_ROWS = 256  # of a learner's own curve, and of the spans in its lane
 MOST_MARKED = 120  # rounds whose contributions are kept
 MOST_WARNINGS = 1000  # different texts
+MOST_LOGGED = 4096  # names under which a merge rule logs
 FORGOTTEN = ""  # in `Series.shares`: all learners that are gone for good
 CODEC_BITS = {"none": 32, "bf16": 16, "int8": 8, "auto": 4, "int4": 4, "int2": 2, "int1": 1}
 Curve = Downsampled[tuple[float, float]]  # time and value
@@ -95,6 +97,8 @@ class Series(Observer):
         self.evaluated_steps: dict[float, int] = {}  # the run's step, by an evaluation's time
         self.run_steps = RunSteps()
         self._stopped_s: float | None = None
+        self._is_resuming = False  # nobody has joined since the last of `stops`
+        self._logged: dict[str, tuple[float, int]] = {}  # by the merge rule: sum and count
         # by learner: since when it was in which state; None: nothing is shown
         self._states = defaultdict[str, list[tuple[float, str | None]]](list)
         # by learner and connection: time, bytes up, down
@@ -136,6 +140,44 @@ class Series(Observer):
         """Whether learners are gone for good, which have no lane and no curve any more."""
         return FORGOTTEN in self.shares
 
+    @property
+    def merge_means(self) -> dict[str, float]:
+        """The mean over all merges of each number that the merge rule has logged."""
+        return {name: total / count for name, (total, count) in self._logged.items()}
+
+    def running_s(self, at_s: float) -> float:
+        """Convert a time of the event log to a clock that stands still while the run is stopped."""
+        return unpaused_s(0.0, at_s, self.stops)
+
+    def without_stops(self) -> Series:
+        """Return the series with its curves and lanes on the clock of `running_s`.
+
+        `stops` and `faults` keep the times of the event log, by which a reader finds them there.
+        """
+        if not self.stops:
+            return self
+        clock = self.running_s
+        moved = copy.copy(self)
+
+        def retimed(rows: Any, columns: int = 1) -> Any:
+            result = copy.copy(rows)
+            result[:] = [(*map(clock, row[:columns]), *row[columns:]) for row in rows]
+            return result
+
+        for name in ("contributors", "durations", "versions", "agreements", "mean_train_loss"):
+            setattr(moved, name, retimed(getattr(self, name)))
+        for name in ("train_losses", "contributed", "_states"):
+            by_learner = copy.copy(getattr(self, name))
+            by_learner.update({learner: retimed(rows) for learner, rows in by_learner.items()})
+            setattr(moved, name, by_learner)
+        moved.transfers = retimed(self.transfers, columns=2)
+        moved.evaluated = [Evaluated(*row) for row in retimed(self.evaluated)]
+        moved.metric_at = dict(retimed(list(self.metric_at.items())))
+        moved.evaluated_steps = dict(retimed(list(self.evaluated_steps.items())))
+        moved.first_step_s = self.first_step_s and clock(self.first_step_s)
+        moved.end_s = clock(self.end_s)
+        return moved
+
     def on_run(self, event: Event) -> None:
         self.config = event["config"]
 
@@ -147,6 +189,7 @@ class Series(Observer):
         if self._stopped_s is not None:
             self.stops.append((self._stopped_s, event["t_s"]))
             self._stopped_s = None
+            self._is_resuming = True
 
     def on_run_end(self, event: Event) -> None:
         if self._stopped_s is None:
@@ -194,6 +237,11 @@ class Series(Observer):
         if agreement is not None and len(members) > 1:
             self.agreements.add((at_s, agreement))
             self._agreement_sum += agreement
+        for name, value in event.get("logged", {}).items():
+            if finite(value) is not None:
+                logged_sum, count = self._logged.get(name, (0.0, 0))
+                self._logged[name] = (logged_sum + value, count + 1)
+        drop_oldest(self._logged, MOST_LOGGED)
 
     def on_all_reduce(self, event: Event) -> None:
         self.versions.add((event["t_s"], event["step"], event["step"]))
@@ -277,6 +325,9 @@ class Series(Observer):
 
     def on_join(self, event: Event) -> None:
         learner = event["learner"]
+        if self._is_resuming and event.get("cause") == "re-attach" and not event.get("former"):
+            self.stops.pop()  # The learners have trained on, so only the syncer was away.
+        self._is_resuming = False
         _ = self._states[learner]  # it has a lane, also if it never makes a step
         self._wire[learner][self._epoch, event["generation"]] = (event["t_s"], 0, 0)
         drop_oldest(self._wire[learner], MOST_PROCESSES)

@@ -38,6 +38,7 @@ def write_figures(
 ) -> list[Path]:
     """Write all figures of a run into `folder`; returns their paths."""
     folder.mkdir(parents=True, exist_ok=True)
+    series = series.without_stops()
     with style.house_style():
         figures = {"metric": draw_metric(series)} if series.metric_at else {}
         figures |= {
@@ -66,13 +67,13 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
         axes.xaxis.set_major_formatter(engineering())
     else:
         points = [(one.at_s, one.loss) for one in series.evaluated]
-        time_axis(axes)
+        time_axis(axes, bool(series.stops))
     axes.set_ylabel("validation loss")
     if not points:
         draw_empty(axes, "no evaluation in the event log")
         return figure
     xs, ys = zip(*points, strict=True)
-    drawn = sorted(points if against_tokens else [*points, *_breaks(series)], key=itemgetter(0))
+    drawn = sorted(points, key=itemgetter(0))
     axes.plot(
         *zip(*drawn, strict=True), color=style.BLUE, marker="o", markersize=6 if len(xs) < 60 else 0
     )
@@ -95,11 +96,6 @@ def draw_metric(series: Series) -> Figure:
     return figure
 
 
-def _breaks(series: Series) -> list[tuple[float, float]]:
-    """Return points that break a curve over time where the run was stopped."""
-    return [(fmean(stop), float("nan")) for stop in series.stops]
-
-
 MOST_NAMED = 4  # curves, where there are more learners than colours
 MOST_POINTS = 1000  # of a curve; more are drawn as means of their neighbours
 
@@ -109,7 +105,7 @@ def draw_train_loss(series: Series) -> Figure:
     import numpy as np
 
     figure, (axes,) = new_figure()
-    time_axis(axes)
+    time_axis(axes, bool(series.stops))
     axes.set_ylabel("training loss (mean of 20 steps)")
     if not series.train_losses:
         draw_empty(axes, "no training loss in the event log")
@@ -128,7 +124,7 @@ def draw_train_loss(series: Series) -> Figure:
         gaps = [(one.began_s, np.nan) for one in lanes.get(name, ()) if one.state == AWAY]
         look = {"color": colour, "marker": marker, "markersize": 4 if len(points) < 60 else 0}
         look |= {"linewidth": 1.5, "zorder": 3} if name in named else {"linewidth": 0.6}
-        lines += axes.plot(*zip(*sorted([*points, *gaps, *_breaks(series)]), strict=True), **look)
+        lines += axes.plot(*zip(*sorted([*points, *gaps]), strict=True), **look)
     sites = {name: site_of(series.config, name) for name in named}
     labels = [
         f"{name}: {_short(site)}" if site else f"learner {_short(name)}"
@@ -136,7 +132,7 @@ def draw_train_loss(series: Series) -> Figure:
     ]
     labels += [f"{len(others)} others"] if others else []
     if series.has_forgotten:  # their own curves are gone, and with them the run's beginning
-        mean = sorted([*_means(series.mean_train_loss, MOST_POINTS), *_breaks(series)])
+        mean = sorted(_means(series.mean_train_loss, MOST_POINTS))
         lines[:0] = axes.plot(*zip(*mean, strict=True), color=style.INK, linewidth=2, zorder=4)
         labels.insert(0, "mean of all")
     place = {"loc": "center left", "bbox_to_anchor": (1.0, 0.5)}
@@ -175,7 +171,7 @@ def _rows_height(learners: int) -> float:
 def draw_agreement(series: Series) -> Figure:
     """A dot for each merge of several contributions, and their mean over time."""
     figure, (axes,) = new_figure()
-    time_axis(axes)
+    time_axis(axes, bool(series.stops))
     axes.set_ylabel("agreement (1: same direction)")
     if not series.agreements:
         draw_empty(axes, "no merge had two contributions")
@@ -200,7 +196,7 @@ def _means(points: Sequence[tuple[float, float]], most: int) -> list[tuple[float
 def draw_bytes(series: Series) -> Figure:
     """Bytes per second of all learners together."""
     figure, (axes,) = new_figure()
-    time_axis(axes)
+    time_axis(axes, bool(series.stops))
     axes.set_ylabel("bytes per second")
     axes.yaxis.set_major_formatter(engineering("B/s"))
     if not series.transfers:
@@ -220,7 +216,7 @@ def draw_contributors(series: Series, num_learners: int) -> Figure:
     import numpy as np
 
     figure, (axes,) = new_figure()
-    time_axis(axes)
+    time_axis(axes, bool(series.stops))
     axes.set_ylabel("contributors of a merge")
     if not series.contributors:
         draw_empty(axes, "no merge in the event log")
@@ -273,7 +269,7 @@ def draw_timeline(series: Series) -> Figure:
     else:
         draw_empty(middle, "no merge")
         draw_empty(bottom, "version 0")
-    time_axis(bottom)
+    time_axis(bottom, bool(series.stops))
     for axes in (top, middle):
         axes.tick_params(axis="x", labelbottom=False)
     figure.align_ylabels()
@@ -312,7 +308,10 @@ def _draw_lanes(axes: Axes, lanes: Mapping[str, Sequence[Span]], series: Series)
 def _draw_faults(axes: Axes, learners: Sequence[str], series: Series) -> None:
     """A mark in the learner's lane; a line through all lanes for faults of the syncer."""
     happened = series.faults.happened()[:MOST_MARKS]
-    marks = [(one.at_s, learners.index(one.target)) for one in happened if one.target in learners]
+    clock = series.running_s
+    marks = [
+        (clock(one.at_s), learners.index(one.target)) for one in happened if one.target in learners
+    ]
     if marks:
         times, rows = zip(*marks, strict=True)
         look = {"markersize": 12, "color": style.PURPLE, "markeredgecolor": style.INK}
@@ -320,15 +319,15 @@ def _draw_faults(axes: Axes, learners: Sequence[str], series: Series) -> None:
     across = [one.at_s for one in happened if one.target not in learners]
     for index, at_s in enumerate(across):
         label = None if index or marks else "fault"
-        axes.axvline(at_s, color=style.PURPLE, linestyle="--", linewidth=2, label=label)
+        axes.axvline(clock(at_s), color=style.PURPLE, linestyle="--", linewidth=2, label=label)
     for index, at_s in enumerate(series.faults.restarts[:MOST_MARKS]):
         label = None if index else "syncer restarts"
-        axes.axvline(at_s, color=style.ORANGE, linestyle=":", linewidth=2, label=label)
+        axes.axvline(clock(at_s), color=style.ORANGE, linestyle=":", linewidth=2, label=label)
     for index, at_s in enumerate(series.faults.rollbacks[:MOST_MARKS]):
         label = None if index else "rollback"
-        axes.axvline(at_s, color=style.BROWN, linestyle="-.", linewidth=2, label=label)
-    for index, stop in enumerate(series.stops[:MOST_MARKS]):
-        axes.axvspan(*stop, color=style.PALE, zorder=0, label=None if index else "run stopped")
+        axes.axvline(clock(at_s), color=style.BROWN, linestyle="-.", linewidth=2, label=label)
+    for index, (at_s, _) in enumerate(series.stops[:MOST_MARKS]):
+        axes.axvline(clock(at_s), color=style.GREY, zorder=1, label=None if index else "pause")
 
 
 def _draw_durations(

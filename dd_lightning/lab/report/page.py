@@ -87,6 +87,7 @@ def answer(summary: Summary, series: Series) -> str:
         _about_loss,
         _about_metric,
         _about_time,
+        _about_stops,
         _about_faults,
         _about_bytes,
         _about_syncers,
@@ -107,7 +108,7 @@ def _about_stand_in(summary: Summary, series: Series) -> str:
 
 def _about_loss(summary: Summary, series: Series) -> str:
     learners = _counted(summary["learners"], "learner") + _regions(series.config)
-    within = f"in {format_seconds(summary['seconds'])}"
+    within = f"in {format_seconds(series.running_s(summary['seconds']))}"
     first, last = summary["loss"]["initial"], summary["loss"]["validation"]
     if last is None:
         merges = _counted(summary["rounds"], "merge")
@@ -158,6 +159,13 @@ def _about_time(summary: Summary, series: Series) -> str:
         longest_s = max(quorum_s + grace_s for _, quorum_s, grace_s in series.durations)
         text += f"; no round took longer than {format_seconds(longest_s)}"
     return text
+
+
+def _about_stops(summary: Summary, series: Series) -> str:
+    if not series.stops:
+        return ""
+    stopped = format_seconds(sum(until_s - since_s for since_s, until_s in series.stops))
+    return f"The run was stopped for {stopped}, which these numbers and the charts leave out"
 
 
 def _about_faults(summary: Summary, series: Series) -> str:

@@ -113,8 +113,8 @@ def _follow_reader(svg: str) -> str:
     return svg[:start] + style + svg[start:]
 
 
-def time_axis(axes: Axes) -> None:
-    axes.set_xlabel("time since the run's start (s)")
+def time_axis(axes: Axes, has_pauses: bool = False) -> None:
+    axes.set_xlabel("time without pauses (s)" if has_pauses else "time since the run's start (s)")
 
 
 def engineering(unit: str = "") -> Any:
