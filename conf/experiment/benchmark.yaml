@@ -18,7 +18,8 @@ study:
   fixed: [learners, budget, trainer.max_steps, trainer.accumulate_grad_batches, task.module.gpt,
           task.data.source, task.data.max_bytes, task.data.tokenizer, task.data.batch_size,
           task.data.split, task.data.validation_samples, task.data.validation_half, simulate,
-          network.links, network.learner_regions, network.bandwidth_scale, chaos.faults]
+          network.links, network.learner_regions, network.bandwidth_scale, network.rtt_ms,
+          network.mbit_s, chaos.faults]
 simulate: {step_s: 0.25, jitter: 0.05}
 trainer: {max_steps: 480}
 evaluate: {every_s: 1e6, points: 6}

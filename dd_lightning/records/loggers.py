@@ -62,6 +62,7 @@ FIRST_RETRY_S, LAST_RETRY_S = 1.0, 60.0  # the pause after a logger's failure do
 MOST_REMEMBERED = 4096  # notes, curves and waiting evaluations
 RESULTS = ("evaluation", "fault", "run_end")  # events that even a logger in a hurry gets
 SWEEP = "sweep_id"  # a parameter in Aim that all runs in one folder share
+CHOICES = "choices"  # of Hydra's groups; the launcher adds them to a logger's settings
 RUN_STEP = "run_step"  # the x axis of every curve in Aim, which calls it "Steps"
 
 # --- Opening and closing --------------------------------------------------------------------------
@@ -85,7 +86,7 @@ def check_loggers(loggers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[st
                 f"settings have a logger of Lightning as {TARGET}."
             )
         kind, given = LOGGER_KINDS[name], given or {}
-        for setting in sorted(set(given) - set(kind.settings)):
+        for setting in sorted(set(given) - {*kind.settings, CHOICES}):
             allowed = ", ".join(kind.settings) or "no settings"
             raise SettingError(f"logger.{name}.{setting} is unknown; allowed: {allowed}.")
         if importlib.util.find_spec(name) is None:  # each package has the name of its logger
@@ -438,7 +439,12 @@ class AimWriter:
         # A run that 0.3 or earlier began goes on with its own axes and contexts.
         self._is_older = "axis" not in run.get("run", {"axis": RUN_STEP})
         run.name = info.name
+        choices = info.settings.get(CHOICES) or {}
+        if choices:
+            run[CHOICES] = dict(choices)
         for tag in info.tags:
+            if tag.startswith("algorithm=") and "algorithm" in choices:
+                tag = f"algorithm={choices['algorithm']}"  # not the preset that it builds on
             if tag not in run.tags:
                 run.add_tag(tag)
         for name, values in (("config", info.config), ("hparams", hparams_of(info.config))):

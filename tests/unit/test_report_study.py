@@ -300,7 +300,7 @@ def test_what_is_drawn_by_default():
         ({"measures": []}, r"study.measures is \[\]"),
         ({"measures": "goodput"}, "study.measures is 'goodput'; allowed: a list"),
         ({"line": "learners"}, "Did you mean study.lines"),
-        ({"measures": ["seconds_to_loss"]}, "study.target_loss is null"),
+        ({"measures": ["seconds_to_tokens"]}, "study.target_tokens is null"),
         ({"arm": "x", "arms": {"y": {}}}, "study.arm is 'x'; allowed: y"),
         ({"draw": ["goodput"] * 4}, "length <= 3"),
         ({"timeline": [3, 1]}, "study.timeline is"),

@@ -57,6 +57,7 @@ from dd_lightning.lab.launch import (
 )
 from dd_lightning.lab.launch.command_line import check_learners, with_open_keys
 from dd_lightning.lab.launch.extension import refuse_fixed
+from dd_lightning.lab.launch.own_code import own_code
 from dd_lightning.lab.launch.refusals import check_flags, check_headers, one_line
 from dd_lightning.lab.launch.resumed_changes import (
     check_changed_task,
@@ -76,6 +77,8 @@ from dd_lightning.lab.launch.view import (
     setting_as_typed,
 )
 from dd_lightning.lab.report import JOB, StudyPlan, check_objective, objective_of
+from dd_lightning.lab.report.aim_view import with_choices
+from dd_lightning.lab.report.code_versions import record_code
 from dd_lightning.lab.report.stored_settings import only_draws
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
@@ -249,6 +252,7 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
 def _play(folder: Path, values: dict[str, Any]) -> Any:
     """Start or resume the run in `folder`; returns as `_conclude`."""
     settings = _settings_of(folder, values)
+    record_code(folder, own_code(settings.values), is_resumed=settings.resume is not None)
     try:
         outcome = _execute(settings, folder)
     except ChildFailed as error:  # before anything runs: its data could not be made
@@ -330,6 +334,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
     else:
         experiment = HydraConfig.get().runtime.choices.get("experiment")
         values = with_order(name_aim_experiment(values, experiment), "mixed")
+        values = with_choices(values, HydraConfig.get().runtime.choices, own_code(values))
     settings = check_settings(values)
     if settings.resume is None and (folder / TAPE).exists():
         raise SettingError(

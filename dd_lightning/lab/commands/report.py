@@ -59,9 +59,11 @@ def _changes_in(words: Sequence[str]) -> dict[str, Any]:
 
 
 def _print_study(study: StudyReport) -> None:
-    """Print the answer, table, notes and files. A terminal gets the columns that fit."""
+    """Print the answer, notes, table and files. A terminal gets the columns that fit."""
     console = Console(markup=False, highlight=False, emoji=False, soft_wrap=not sys.stdout.isatty())
     console.print(f"\n{study.json['answer']}\n")
+    for note in study.json["notes"]:
+        console.print(f"note: {note}\n")
     if sys.stdout.isatty():
         columns, room = {}, console.width + 2
         for head in study.rows[0]:
@@ -76,8 +78,6 @@ def _print_study(study: StudyReport) -> None:
         print(study.table)
     for reason in study.json["reasons"]:
         console.print(reason)
-    for note in study.json["notes"]:
-        console.print(f"note: {note}")
     print(*study.files, sep="\n")
 
 

@@ -3,7 +3,8 @@
 A job of a sweep is its resolved configuration, not its number: `job.json` in a folder of the sweep
 says whose it is. So the same command with the same `hydra.sweep.dir`, also with values added, skips
 what has finished. A job that failed or was cut short is played anew in an emptied folder; with
-`launcher.resume=last` it continues from its checkpoints instead.
+`launcher.resume=last` it continues from its checkpoints instead. If the user's code was edited
+after a job has finished, the job runs again in another folder.
 
 Another release has other defaults, so its jobs are known by their overrides, and nothing of them is
 deleted.
@@ -11,6 +12,7 @@ deleted.
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import fcntl
 import hashlib
@@ -31,6 +33,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from hydra.core.hydra_config import HydraConfig
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, read_write
 from omegaconf.errors import OmegaConfBaseException
@@ -39,11 +42,13 @@ from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.extension import is_extended, with_changes
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
+from dd_lightning.lab.launch.own_code import own_code
 from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.site_settings import merged, with_sites
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
 from dd_lightning.lab.report import JOB
+from dd_lightning.lab.report.code_versions import edited_since
 from dd_lightning.lab.report.measures import StudyPlan, as_list, more_is_better
 from dd_lightning.lab.report.stored_settings import (
     changes_job,
@@ -156,18 +161,27 @@ def job_folder(number: int, *, _root_: DictConfig) -> str:
     except (OmegaConfBaseException, SettingError):  # the job will say so, in a folder of its own
         values = OmegaConf.to_container(config, resolve=False)
     overrides = list(_root_.hydra.overrides.task)
-    return find_or_take(Path(str(_root_.hydra.sweep.dir)), number, fingerprint(values), overrides)
+    sweep = Path(str(_root_.hydra.sweep.dir))
+    return find_or_take(sweep, number, fingerprint(values), overrides, own_code(values))
 
 
 OmegaConf.register_new_resolver(RESOLVER, job_folder, replace=True)
 
 
-def find_or_take(sweep: Path, number: int, sha256: str, overrides: Collection[str]) -> str:
+def find_or_take(
+    sweep: Path,
+    number: int,
+    sha256: str,
+    overrides: Collection[str],
+    code: Mapping[str, str] | None = None,
+) -> str:
     """The name of the folder with the job's mark, else of the first free one from `number` on.
 
-    Safe where jobs start at the same time.
+    Safe where jobs start at the same time. A folder that has finished with other `code` is left
+    as it is.
     """
     marks = sorted(sweep.glob(f"*/{JOB}"))
+    marks = [mark for mark in marks if not _outdated_modules(mark.parent, code or {})]
     own = [mark.parent for mark in marks if _owner(mark) == sha256]
     own = own or [mark.parent for mark in marks if _can_adopt(mark, overrides)]
     if own:  # several where two that are the same began at once
@@ -177,6 +191,30 @@ def find_or_take(sweep: Path, number: int, sha256: str, overrides: Collection[st
         if not (folder / TAPE).exists() and take(folder, sha256, overrides):
             return folder.name
     raise AssertionError("numbers do not end")
+
+
+def _outdated_modules(folder: Path, code: Mapping[str, str]) -> list[str]:
+    """Return the modules that were edited since a finished run. An unfinished run has none."""
+    edited = edited_since(folder, code)
+    return edited if edited and read_status(folder) == "finished" else []
+
+
+def _tell_of_edits(folder: Path, values: Mapping[str, Any]) -> None:
+    """Say so if this job has already finished with an earlier version of the user's code."""
+    code = own_code(values)
+    if edited := _outdated_modules(folder, code):  # hydra.sweep.subdir has chosen this folder
+        print(
+            f"warning: {folder} is from before an edit of {', '.join(edited)}. To run the new "
+            "code, give another hydra.sweep.dir, or leave hydra.sweep.subdir at its default.",
+            file=sys.stderr,
+        )
+    if read_status(folder) == "finished":
+        return
+    sha256 = fingerprint(values)
+    for mark in sorted(folder.parent.glob(f"*/{JOB}")):
+        if _owner(mark) == sha256 and (edited := _outdated_modules(mark.parent, code)):
+            print(f"runs again: {mark.parent} is from before an edit of {', '.join(edited)}")
+            return
 
 
 def take(folder: Path, sha256: str, overrides: Collection[str]) -> bool:
@@ -290,6 +328,7 @@ def own_folder(
             fcntl.flock(mark, fcntl.LOCK_EX)
         if _can_adopt(folder / JOB, overrides):
             _adopt(folder, values, overrides)
+        _tell_of_edits(folder, values)
         yield
 
 
@@ -448,6 +487,7 @@ class SaysHowToGoOn(Callback):
 
     def on_multirun_start(self, config: DictConfig, **_: Any) -> None:
         """Called by Hydra."""
+        HydraConfig.instance().set_config(copy.deepcopy(config))  # for `${hydra:...}` in the folder
         os.environ[PID] = str(os.getpid())
         os.environ[SWEPT] = " ".join(swept_names(config.hydra))
         sweep = str(config.hydra.sweep.dir)
@@ -466,7 +506,7 @@ class SaysHowToGoOn(Callback):
 
             folder = Path(config.hydra.sweep.dir)
             study = report_study(folder, runs_in(folder))
-            print("", study.table, *study.json["notes"], sep="\n")
+            print("", *study.json["notes"], study.table, sep="\n")
         report = shlex.join(["dd-lightning", "report", str(config.hydra.sweep.dir)])
         curves = dashboard_lines(config.logger or {}, Path(config.hydra.sweep.dir))
         print(f"the table and figures: {report}", *curves, sep="\n", flush=True)

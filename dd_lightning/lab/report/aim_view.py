@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import urllib.request
+import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import Grouping
 from dd_lightning.lab.report.measures import StudyRun
 from dd_lightning.lab.report.stored_settings import flatten, given_values, is_condition, swept_names
@@ -24,6 +26,7 @@ MOST_LOGGED = 4  # charts of what the training step logs
 BOOKMARK = "Loss and speed"
 PINNED = "projects/pinned-sequences/"
 TIMEOUT_S = 60.0
+CHOICES = "logger.aim.choices"  # Aim has them as the parameter `choices`
 STANDARD_DEVIATION, MEAN = 2, 0  # as Aim's pages number the ways to aggregate
 
 
@@ -44,6 +47,21 @@ class Shown:
     conditions: Sequence[str] = ()
     settings: Sequence[str] = ()
     sweep: str | None = None
+
+
+def with_choices(
+    values: dict[str, Any], choices: Mapping[str, Any], code: Mapping[str, str]
+) -> dict[str, Any]:
+    """Tell a run's Aim logger the choices of Hydra's groups, and the version of the user's code.
+
+    A choice such as `algorithm=mine` is the user's name for a method, and no setting holds it.
+    """
+    aim = (values["logger"] or {}).get("aim")
+    if not isinstance(aim, dict) or "_target_" in aim:
+        return values
+    named = {group: name for group, name in choices.items() if name and group.isidentifier()}
+    named[CODE] = f"{zlib.crc32(json.dumps(code).encode()):08x}"
+    return {**values, "logger": {**values["logger"], "aim": {**aim, "choices": named}}}
 
 
 def shown_of(folder: Path) -> Shown:
@@ -75,7 +93,7 @@ def shown_of(folder: Path) -> Shown:
         for name in sorted(
             {*swept_names(read_stored(record)["hydra"])} - {*grouping.swept, "seed"}
         ):
-            keys = [one for one in (name, f"{name}.name", f"{name}.preset") if one in configs[-1]]
+            keys = [one for one in _naming_keys(name) if one in configs[-1]]
             (conditions if is_condition(name) else settings).extend(keys[:1])
             sweep = sweep if keys else None  # later runs would be averaged with unlike ones
     if not settings:  # only conditions were swept, so they are what is compared
@@ -87,18 +105,31 @@ def shown_of(folder: Path) -> Shown:
     return Shown(str(folder), hashes, str(repo), conditions, settings, sweep)
 
 
+def _naming_keys(name: str) -> tuple[str, ...]:
+    return name, f"{CHOICES}.{name}", f"{name}.name", f"{name}.preset"
+
+
+def _parameter(key: str) -> str:
+    """Return the name that Aim's pages have for a key of the configuration."""
+    if key.startswith(CHOICES):
+        return f"run.params.choices{key.removeprefix(CHOICES)}"
+    return f"run.params.config.{key}"
+
+
 def _keys_for(name: str, values: Sequence[str], configs: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return keys of the runs' configurations that change with a swept setting, and only with it.
 
     A choice of a Hydra group, such as `network=lan`, is no key itself.
     """
+    if name == CODE:
+        return [f"{CHOICES}.{CODE}"]
     keys: list[str] = []
 
     def count(*more: str, given: Sequence[str] = ("",) * len(values)) -> int:
         rows = zip(given, configs, strict=True)
         return len({repr([value, *map(one.get, (*keys, *more))]) for value, one in rows})
 
-    for key in (name, f"{name}.name", f"{name}.preset", *(key for one in configs for key in one)):
+    for key in (*_naming_keys(name), *(key for one in configs for key in one)):
         if count(key) > count() and count(key, given=values) == len(set(values)):
             keys.append(key)
         if count() == len(set(values)):
@@ -154,6 +185,9 @@ def _metrics(server: str, shown: Shown) -> list[str]:
         curves = _call(server, f"runs/{key}/info/?sequence=metric")["traces"]["metric"]
     names = [one["name"] for one in curves if one["context"] == VALIDATION]
     logged = sorted({one["name"] for one in curves if TRAIN.items() <= one["context"].items()})
+    logged[:0] = sorted(
+        curve["name"] for curve in curves if curve["context"] == {"subset": "merge"}
+    )
     own = [name] if (name := own_metric(names)) else []
     if shown.sweep or len(shown.hashes) > 1:
         return [*(own or OVERVIEW[1:2]), OVERVIEW[0]]
@@ -180,7 +214,7 @@ def _explorer(shown: Shown, metrics: Sequence[str]) -> dict[str, Any]:
     if shown.sweep:
         is_sweep, query = True, f"{query} or ({shown.sweep})"
     conditions, settings = (
-        [f"run.params.config.{key}" for key in keys] for keys in (shown.conditions, shown.settings)
+        [_parameter(key) for key in keys] for keys in (shown.conditions, shown.settings)
     )
     methods = {"area": STANDARD_DEVIATION, "line": MEAN}
     return {

@@ -1,7 +1,8 @@
 """Which runs of a sweep may be averaged: those whose stored settings differ only in the seed.
 
 The command line says what was meant to vary. Each run's `config.yaml` says what did vary, also
-through an edited file, another release or a setting that follows others.
+through an edited file, another release or a setting that follows others. Its `code.json` says
+which version of the user's code it ran.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from dd_lightning.lab.report.code_versions import CODE, version_names
 from dd_lightning.lab.report.measures import StudyRun
 from dd_lightning.lab.report.stored_settings import changes_result, flatten, is_below
 from dd_lightning.yaml_files import read_stored
@@ -32,12 +34,13 @@ class Grouping:
     def __init__(self, runs: Sequence[StudyRun], by_seed: bool = False) -> None:
         self._runs = runs
         self._stored = {id(run): _stored_settings(run) for run in runs}
+        self._code = version_names([run.folder for run in runs])
         self._seeds = _following_the_seed(runs)
         self.edited: list[str] = []
         given = dict.fromkeys(name for run in runs for name in run.given if name != SEED)
         self.swept = [
             name
-            for name in (*given, *[SEED] * by_seed)
+            for name in (*given, *[SEED] * by_seed, CODE)
             if changes_result(name) and len(self._divide([name])) > 1
         ]
         while found := [name for row in self._divide(self.swept) for name in self._differing(row)]:
@@ -48,6 +51,8 @@ class Grouping:
 
     def value(self, run: StudyRun, name: str) -> Any:
         """Return the value of a setting, whether the command line gave it for this run or not."""
+        if name == CODE:
+            return self._code[run.folder]
         if name in run.given and name not in self.edited:
             return run.given[name]
         return self._stored[id(run)].get(name, UNSET)
@@ -58,8 +63,8 @@ class Grouping:
         Settings inside a swept group, such as the links of `network`, are left out.
         """
         found: dict[str, list[str]] = {}
-        for cause in self.swept:
-            for alike in self._divide(one for one in self.swept if one != cause):
+        for cause in (name for name in self.swept if name != CODE):
+            for alike in self._divide(one for one in self.swept if one not in (cause, CODE)):
                 for name in self._differing(alike, shared_only=True):
                     if not is_below(name, [cause]) and cause not in found.get(name, ()):
                         found.setdefault(name, []).append(cause)

@@ -28,6 +28,9 @@ from dd_lightning.records.summary import total_of
 JOB = "job.json"  # in the folder of a run: what the launcher records of a job of a sweep
 LOSS = "validation_loss"
 SPEED_UP = "speed_up"  # needs the other runs of a study, so `read_study` fills it in
+TIME_TO_LOSS = "seconds_to_loss"
+OF_MERGES = "merge."  # begins the measure of a number that the merge rule logs
+LOGGED = ("metrics.", OF_MERGES)
 COSTS = ("seconds", "bytes", "faults")  # of a run, against which its loss is drawn
 TOKENS = ("tokens", "tokens_merged")  # every table has one of them
 HAPPENED = ("effective_h", "bits", "tokens_merged_share")  # which a setting only asks for
@@ -53,7 +56,7 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
 
     # what the study asks, in one sentence; null: made from what was swept
     question: str | None = None
-    # setting on the horizontal axis, by its dotted name; null: the first swept one
+    # setting on the horizontal axis, by its dotted name; null: the first swept number
     x: str | None = None
     # label of that axis, with the unit; null: the setting's name
     x_label: str | None = None
@@ -75,21 +78,25 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
     stored: str | None = None
     # settings, or groups of them, in which a run must equal stored ones to stand beside them
     fixed: tuple[str, ...] = ()
-    # for the measures seconds_to_loss and seconds_to_tokens
+    # for the measure seconds_to_loss; null: the highest final loss of the runs
     target_loss: float | None = None
+    # for the measure seconds_to_tokens
     target_tokens: float | None = None
-    # a value of x, with whose runs all others are compared, seed by seed
+    # a swept value, with whose runs all others are compared, seed by seed
     baseline: str | int | float | None = None
     # [from, to] in seconds: draw who computes, waits and sends; needs launcher.step_log
     timeline: tuple[float, float] | None = None
     # named groups of settings and the chosen one, which the experiment's own file refers to
     arm: str | None = None
     arms: dict[str, Any] | None = None
+    # what figures and sentences call a swept value, as {data_parallel: DDP}
+    labels: dict[str, str] | None = None
 
     def __post_init__(self) -> None:
         for setting in ("measures", "draw", "maximize", "minimize"):
             for name in getattr(self, setting):
-                self.check_measure(name, f"study.{setting} has")
+                if name != TIME_TO_LOSS:  # A study can choose that target, but a single run cannot.
+                    self.check_measure(name, f"study.{setting} has")
         if both := {*self.maximize} & {*self.minimize}:
             raise SettingError(
                 f"study.maximize and study.minimize both have {min(both)}; allowed: one."
@@ -112,9 +119,9 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
             who: how the message begins, as "study.draw has".
         """
         allowed = [one for one in MEASURES if one not in left_out]
-        if name not in allowed and not name.startswith("metrics."):
+        if name not in allowed and not name.startswith(LOGGED):
             raise SettingError(
-                f"{who} {name!r}; allowed: {', '.join(allowed)}, metrics.NAME."
+                f"{who} {name!r}; allowed: {', '.join(allowed)}, metrics.NAME, merge.NAME."
                 f"{did_you_mean(name, allowed)}"
             )
         target = TARGETS.get(name)
@@ -153,7 +160,7 @@ class StudyRun:
     @classmethod
     def read(cls, folder: Path, config: Mapping[str, Any], **given: Any) -> StudyRun:
         """The run in a folder that has a summary."""
-        series = read_results(folder).series
+        series = read_results(folder).series.without_stops()
         plan = read_struct(StudyPlan, config.get("study"), "study.")
         summary = json.loads((folder / SUMMARY).read_text())
         return cls(summary, series, plan, folder=folder, config=config, **given)
@@ -251,10 +258,14 @@ def _agreement(run: StudyRun) -> float | None:
     return run.series.mean_agreement
 
 
+def _seconds(run: StudyRun) -> float:
+    return run.series.running_s(run.summary["seconds"])
+
+
 def _training_seconds(run: StudyRun) -> float | None:
     """From the first step to the run's end: without the start-up, but with the last merges."""
     began_s = run.series.first_step_s
-    return None if began_s is None else run.summary["seconds"] - began_s
+    return None if began_s is None else _seconds(run) - began_s
 
 
 def _faults(run: StudyRun) -> float:
@@ -318,7 +329,7 @@ MEASURES: dict[str, Measure] = {
     "goodput": Measure("goodput (%)", "goodput", PERCENT, ".1f"),
     "uptime": Measure("uptime (%)", "uptime", PERCENT, ".1f"),
     "tokens_merged_share": Measure("tokens merged (%)", "tokens_merged_share", PERCENT, ".1f"),
-    "seconds": Measure("time of the run (s)", "seconds", form=".1f"),
+    "seconds": Measure("time of the run (s)", _seconds, form=".1f"),
     "training_seconds": Measure("training time (s)", _training_seconds, form=".1f"),
     "seconds_to_loss": Measure("time to the loss (s)", seconds_to_loss, form=".1f"),
     "seconds_to_tokens": Measure("time to the tokens (s)", _seconds_to_tokens, form=".1f"),
@@ -350,7 +361,10 @@ NEITHER = ("rounds", "contributors", "agreement", "steps", "tokens")
 
 
 def measure_of(name: str) -> Measure:
-    """One of `MEASURES`, or `metrics.NAME`: any metric that the task logs."""
+    """One of `MEASURES`, a task's `metrics.NAME`, or the mean of a merge rule's `merge.NAME`."""
+    if name.startswith(OF_MERGES):
+        logged = name.removeprefix(OF_MERGES)
+        return Measure(metric_label(logged), lambda run: run.series.merge_means.get(logged))
     if name.startswith("metrics."):
         return Measure(metric_label(name.removeprefix("metrics.")), name, form=".4f")
     return MEASURES[name]
@@ -377,7 +391,7 @@ def more_is_better(name: str, plan: StudyPlan) -> bool | None:
         return name in plan.maximize
     if name.startswith("metrics."):
         return direction_of(name.removeprefix("metrics."))
-    return None if name in NEITHER else name in MAXIMIZED
+    return None if name in NEITHER or name.startswith(OF_MERGES) else name in MAXIMIZED
 
 
 # --- The objective of a sweep: what a finished run returns to its sweeper -------------------------

@@ -13,7 +13,7 @@ from typing import Any
 
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.grouping import SEED, VERSION, version_of
-from dd_lightning.lab.report.measures import MEASURES, StudyPlan, StudyRun
+from dd_lightning.lab.report.measures import LOGGED, MEASURES, StudyPlan, StudyRun
 from dd_lightning.lab.report.stored_settings import flatten, is_below, typed_value
 from dd_lightning.masking import mask
 from dd_lightning.yaml_files import read_text
@@ -51,6 +51,8 @@ def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyR
         return [], []
     stored = read_rows(benchmark_file() if plan.stored == BENCHMARK else Path(plan.stored), plan)
     tasks = [fixed_settings(one, plan) for one in stored]
+    # A fixed setting that the stored runs lack was added later, and was null for them.
+    tasks = [dict.fromkeys(plan.fixed) | task if task else task for task in tasks]
     for run in own:
         task = fixed_settings(run, plan)
         differences = (
@@ -77,7 +79,7 @@ def read_rows(file: Path, plan: StudyPlan) -> list[StudyRun]:
     wrong = f"study.stored is {str(file)!r}; allowed: a study_runs.csv as `report` writes it"
     if columns[:1] != ["run"] or SEED not in columns:
         raise SettingError(f"{wrong}, with commas and the columns run and seed.")
-    measures = [name for name in columns if name in MEASURES or name.startswith("metrics.")]
+    measures = [name for name in columns if name in MEASURES or name.startswith(LOGGED)]
     runs = []
     for row in reader:
         row |= {name: row[name].removeprefix("'") for name in columns if FORMULA.match(row[name])}

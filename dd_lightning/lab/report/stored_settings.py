@@ -98,7 +98,17 @@ def titles(settings: Iterable[str]) -> list[str]:
     return [one if names.count(name) > 1 else name for one, name in zip(whole, names, strict=True)]
 
 
+def class_name(value: Any) -> Any:
+    """Return `rules.Trim(share=0.1)` for settings with a `_target_`, or else the value itself."""
+    if not isinstance(value, Mapping) or "_target_" not in value:
+        return value
+    name = str(value["_target_"])
+    arguments = ", ".join(f"{key}={value[key]}" for key in value if key != "_target_")
+    return f"{name}({arguments})" if arguments else name
+
+
 def labelled(title: str, value: Any) -> str:
     """Return a label such as `sync_every=8`, or only the value if it is a name such as `lan`."""
+    value = class_name(value)
     is_clear = isinstance(value, str) and value not in ("", "none", "auto", "all", "default")
     return value if is_clear else f"{title}={value}"

@@ -6,6 +6,7 @@ Runs of a group differ in their seed only. Tables show means and spreads over th
 from __future__ import annotations
 
 import json
+import math
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -18,6 +19,7 @@ import yaml
 from msgspec import structs
 
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.report.code_versions import CODE, UNEDITED, have_same_code
 from dd_lightning.lab.report.grouping import SEED, UNSET, VERSION, Grouping, version_of
 from dd_lightning.lab.report.measures import (
     COLUMNS,
@@ -26,6 +28,7 @@ from dd_lightning.lab.report.measures import (
     JOB,
     LOSS,
     SPEED_UP,
+    TIME_TO_LOSS,
     TOKENS,
     StudyPlan,
     StudyRun,
@@ -40,8 +43,10 @@ from dd_lightning.lab.report.stored_rows import (
     for_spreadsheet,
     stored_beside,
 )
-from dd_lightning.lab.report.stored_settings import given_values, labelled, titles
+from dd_lightning.lab.report.stored_settings import class_name, given_values, labelled, titles
+from dd_lightning.lab.report.study_defaults import common_loss, with_default_measures
 from dd_lightning.lab.report.study_speed_up import speed_ups
+from dd_lightning.lab.report.style import LINES
 from dd_lightning.masking import mask
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import TAPE
@@ -108,7 +113,29 @@ class Study:
     @property
     def x(self) -> str | None:
         """The setting on the horizontal axis; None if nothing was swept."""
-        return self.plan.x or next(iter(self.swept), None)
+        if self.plan.x:
+            return self.plan.x
+        for name in self.swept:
+            if name != self.plan.lines and self.is_number(name):
+                lines = {self.name_of(group, [name]) for group in self.groups}
+                return name if len(lines) <= len(LINES) else self.swept[0]
+        return next(iter(self.swept), None)
+
+    def is_number(self, setting: str) -> bool:
+        """Whether all values of a swept setting have a place on a numeric axis."""
+        values = [group.settings[setting] for group in self.groups]
+        return all(type(value) in (int, float) and math.isfinite(value) for value in values)
+
+    def title_of(self, measure: str) -> str:
+        """Return what a column or an axis calls a measure."""
+        if measure == TIME_TO_LOSS and self.plan.target_loss is not None:
+            return f"time to a loss of {self.plan.target_loss:.4g} (s)"
+        return measure_of(measure).label
+
+    def label_of(self, value: Any) -> Any:
+        """Return the user's label for a swept value, or else the value."""
+        value = class_name(value)
+        return (self.plan.labels or {}).get(str(value), value)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -138,8 +165,9 @@ class Study:
         for title, (name, value) in zip(
             titles(group.settings), group.settings.items(), strict=True
         ):
-            if name not in without and not (value == UNSET and group.is_stored):
-                words.append(labelled(title, value))
+            says_nothing = (value == UNSET and group.is_stored) or (name, value) == (CODE, UNEDITED)
+            if name not in without and not says_nothing:
+                words.append(labelled(title, self.label_of(value)))
         return ", ".join(words) or "these settings"
 
 
@@ -164,19 +192,31 @@ def read_study(folders: Iterable[Path], changes: Mapping[str, Any] | None = None
     plan = read_struct(
         StudyPlan, {**(newest.config.get("study") or {}), **(changes or {})}, "study."
     )
+    has_default_measures = plan.measures == COLUMNS
     for run in (newest, *runs):
         plan = with_task_directions(plan, run.config.get("task") or {})
     plan = _with_objective(plan, newest)
     if plan.measures == COLUMNS and (metric := own_metric(newest.summary["metrics"])):
         plan = structs.replace(plan, measures=(LOSS, f"metrics.{metric}", *COLUMNS[1:]))
-    equal_tokens = _equal_tokens(runs)
-    for run in runs:
-        run.plan, run.equal_tokens = plan, equal_tokens
     stored, notes = stored_beside(runs, plan)
     grouping = Grouping([*stored, *runs], by_seed=SEED in (plan.x, plan.lines))
     _check_names(plan, runs, grouping)
+    if has_default_measures:
+        plan = with_default_measures(plan, runs, grouping.swept)
+    if plan.target_loss is None and TIME_TO_LOSS in (*plan.measures, *plan.drawn):
+        if stored:
+            plan.check_measure(TIME_TO_LOSS, "a study with stored rows has")
+        plan = structs.replace(plan, target_loss=common_loss(runs))
+    equal_tokens = _equal_tokens(runs)
+    for run in runs:
+        run.plan, run.equal_tokens = plan, equal_tokens
     moved = grouping.moved()
     groups = tuple(_group(row, grouping, plan, list(moved)) for row in grouping.rows)
+    if CODE in grouping.swept:
+        notes.append(
+            "Your code was edited between these runs, so each version has its own rows; v1 is the "
+            "oldest. To drop a version, delete the folders that study_runs.csv lists for it."
+        )
     if grouping.edited:
         notes.append(
             f"Runs of the same command differ in {', '.join(grouping.edited)}, so they are not "
@@ -326,7 +366,13 @@ def compare(study: Study) -> list[Compared]:
     baseline = study.plan.baseline
     if baseline is None or study.x is None:
         return []
-    given = list(dict.fromkeys(group.settings.get(study.x) for group in study.groups))
+    holders = (
+        name
+        for name in (study.x, *study.swept)
+        if any(group.settings.get(name) == baseline for group in study.groups)
+    )
+    setting = next(holders, study.x)
+    given = list(dict.fromkeys(group.settings.get(setting) for group in study.groups))
     if (
         baseline not in given
         and study.plan.fixed
@@ -343,8 +389,12 @@ def compare(study: Study) -> list[Compared]:
     for group in study.groups:
         fell = Spread.of(group.values["initial_loss"] - group.values[LOSS])
         in_spreads = fell.mean / fell.std if fell is not None and fell.std else None
-        wanted = {**group.settings, study.x: baseline}
-        fitting = [one for one in study.groups if one.settings == wanted]
+        wanted = {**group.settings, setting: baseline, CODE: None}
+        fitting = [
+            other
+            for other in study.groups
+            if {**other.settings, CODE: None} == wanted and _have_same_code(group, other)
+        ]
         fitting += [  # stored runs know only the settings that their own study has swept
             one
             for one in study.groups
@@ -357,6 +407,11 @@ def compare(study: Study) -> list[Compared]:
     return found
 
 
+def _have_same_code(first: Group, second: Group) -> bool:
+    pairs = zip(first.runs, second.runs, strict=False)
+    return all(have_same_code(run.folder, other.folder) for run, other in pairs)
+
+
 # --- Tables ---------------------------------------------------------------------------------------
 
 
@@ -366,11 +421,11 @@ def table_of(study: Study) -> list[dict[str, str]]:
     rows, settings = [], list(dict.fromkeys((*study.swept, *study.plan.settings, *moved)))
     for group, compared in zip_longest(study.groups, compare(study)):
         runs = len(group.runs)
-        values = [str({**group.moved, **group.settings}[name]) for name in settings]
+        values = [str(study.label_of({**group.moved, **group.settings}[name])) for name in settings]
         row = dict(zip(titles(settings), values, strict=True))
         row["runs"] = f"{runs} stored" if group.is_stored else str(runs)
         for name in study.plan.tabled:
-            row[measure_of(name).label] = cell(name, group.measures[name], runs)
+            row[study.title_of(name)] = cell(name, group.measures[name], runs)
         if compared is not None and "initial_loss" in study.plan.measures:
             many = compared.fell_in_spreads
             row["loss fell by"] = cell(LOSS, compared.fell, runs)
@@ -449,4 +504,5 @@ def study_as_json(study: Study) -> dict[str, Any]:
             "measures": {name: one and asdict(one) for name, one in spreads.items()},
         }
         rows.append(row if compared is None else row | {"compared": asdict(compared)})
-    return {"swept": list(study.swept), "measures": list(study.columns), "rows": rows}
+    target = {"target_loss": study.plan.target_loss} if TIME_TO_LOSS in study.columns else {}
+    return {"swept": list(study.swept), "measures": list(study.columns), "rows": rows, **target}

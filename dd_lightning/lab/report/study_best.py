@@ -10,6 +10,7 @@ from dd_lightning.lab.report.measures import HAPPENED, measure_of, more_is_bette
 from dd_lightning.lab.report.stored_settings import is_condition
 from dd_lightning.lab.report.study import Group, Spread, Study, cell
 from dd_lightning.protocol.status import SPARSE_FACTOR
+from dd_lightning.records.quality import assumed_direction
 
 CLEAR_GAP = 2.0  # standard deviations between seeds
 NOTABLE = 0.05  # a smaller relative difference in what happened explains nothing
@@ -47,15 +48,23 @@ def ties(one: Group, other: Group, measure: str) -> bool:
     return gaps is not None and abs(gaps.mean) <= CLEAR_GAP * (gaps.std or 0.0)
 
 
-def contests(study: Study) -> list[Contest]:
+def ranks_highest_first(study: Study, measure: str) -> bool | None:
+    """Return the measure's stated direction, or else the one that a metric's name suggests."""
+    stated = more_is_better(measure, study.plan)
+    if stated is None and measure.startswith("metrics."):
+        return assumed_direction(measure.removeprefix("metrics."))
+    return stated
+
+
+def contests(study: Study, measure: str | None = None) -> list[Contest]:
     """Return a contest for each network, kind of faults or other condition that was swept.
 
     If the study has swept no such setting, the values of `study.lines` are the conditions. If it
     has swept nothing else, they are compared with each other. There are no contests for a measure
-    whose direction is unknown.
+    whose direction is unknown. The default measure is the first drawn one.
     """
-    name, swept = study.plan.drawn[0], [one for one in study.swept if one != SEED]
-    if (is_maximized := more_is_better(name, study.plan)) is None:
+    name, swept = measure or study.plan.drawn[0], [one for one in study.swept if one != SEED]
+    if (is_maximized := ranks_highest_first(study, name)) is None:
         return []
     settings = [*filter(is_condition, swept)] or [one for one in swept if one == study.plan.lines]
     settings = settings if len(settings) < len(swept) else []
@@ -78,7 +87,7 @@ def verdict(study: Study, contest: Contest) -> str:
     name, first = study.plan.drawn[0], contest.ranked[0]
     value, label = cell(name, first.measures[name], len(first.runs)), measure_of(name).label
     names = listed([study.name_of(group, contest.settings) for group in contest.best])
-    extreme = f"{'highest' if more_is_better(name, study.plan) else 'lowest'} {label}"
+    extreme = f"{'highest' if ranks_highest_first(study, name) else 'lowest'} {label}"
     if len(contest.ranked) == 1:
         said = f"only {names} has a {label} ({value})"
     elif len(contest.best) == len(contest.ranked):

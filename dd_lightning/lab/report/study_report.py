@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import csv
 import itertools
+import math
+import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +16,13 @@ from dd_lightning.files import write_atomically
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report import style
 from dd_lightning.lab.report.latex import latex_table
-from dd_lightning.lab.report.measures import COSTS, LOSS, MEASURES, StudyRun, measure_of
+from dd_lightning.lab.report.measures import (
+    COSTS,
+    LOSS,
+    MEASURES,
+    StudyRun,
+    measure_of,
+)
 from dd_lightning.lab.report.page import render_page
 from dd_lightning.lab.report.series import SPANS
 from dd_lightning.lab.report.stored_settings import labelled, short
@@ -30,6 +38,7 @@ from dd_lightning.lab.report.study import (
 )
 from dd_lightning.lab.report.study_best import contests
 from dd_lightning.lab.report.study_curves import WIDE_RANGE, draw_curves
+from dd_lightning.lab.report.study_effects import settings_without_effect
 from dd_lightning.lab.report.study_text import (
     study_answer,
     study_notes,
@@ -78,7 +87,9 @@ def report_study(
     rows, notes = table_of(study), study_notes(study)
     table = markdown(rows)
     texts = {"study.md": table, "study.csv": groups_csv(study), "study_runs.csv": runs_csv(study)}
-    texts["study.md"] += "".join(f"\n{note}\n" for note in notes)
+    above = list(settings_without_effect(study))
+    texts["study.md"] = "\n\n".join([*above, table])
+    texts["study.md"] += "".join(f"\n{note}\n" for note in notes if note not in above)
     texts["study.tex"] = latex_table(rows, len(study.swept), notes)
     for name, text in texts.items():
         write_atomically(folder / name, text)
@@ -114,14 +125,16 @@ def report_study(
 
 def draw_measures(study: Study) -> Figure:
     """A panel for each measure that the plan names."""
+    from matplotlib.figure import Figure
+
     drawn = study.plan.drawn
-    figure, panels = new_figure((1.0,) * len(drawn), height=1.2 + 3.0 * len(drawn))
+    figure = Figure(figsize=(max(8.0, 5.8 * len(drawn)), 4.2))
+    panels = figure.subplots(1, len(drawn), squeeze=False)[0]
     for panel, name in zip(panels, drawn, strict=True):
         _draw_measure(panel, study, name)
     lines = {study.line_of(group) for group in study.groups}
     if len(lines) > 1:
         _legend_above(figure, *panels[0].get_legend_handles_labels())
-    panels[-1].set_xlabel(study.plan.x_label or _axis_label(study.x or "run"))
     return figure
 
 
@@ -135,10 +148,12 @@ def _legend_above(figure: Figure, handles: Sequence[Any], labels: Sequence[str])
 def _draw_measure(axes: Axes, study: Study, name: str) -> None:
     """A small dot for each run, and a line through the means of its groups."""
     measure = measure_of(name)
-    axes.set_ylabel(measure.label)
+    axes.set_ylabel(study.title_of(name))
+    axes.set_xlabel(study.plan.x_label or _axis_label(study.x or "run"))
     values = list(dict.fromkeys(_x_of(study, group) for group in study.groups))
     if all(isinstance(value, int | float) for value in values):
         values.sort()
+    is_numeric = study.x is not None and study.is_number(study.x)
     lines: dict[str, list[Group]] = {}
     for group in study.groups:
         lines.setdefault(study.line_of(group), []).append(group)
@@ -146,15 +161,38 @@ def _draw_measure(axes: Axes, study: Study, name: str) -> None:
         colour, marker = LINES[index % len(LINES)]
         means = []
         for group in groups:
-            x = values.index(_x_of(study, group))
+            x = _x_of(study, group) if is_numeric else values.index(_x_of(study, group))
             dots = measure.scale * group.values[name].dropna()
             axes.plot([x] * len(dots), dots, marker, color=colour, alpha=0.45, markersize=6)
             if len(dots):
                 means.append((x, dots.mean()))
         xs, ys = zip(*sorted(means), strict=True) if means else ((), ())
         axes.plot(xs, ys, color=colour, marker=marker, markersize=10, label=line or None)
-    axes.set_xticks(range(len(values)), [str(value).replace("_", " ") for value in values])
-    axes.set_xlim(-0.5, len(values) - 0.5)
+    if is_numeric:
+        _number_axis(axes, values)
+    else:
+        words = [str(value).replace("_", " ") for value in values]
+        wrapped = [
+            textwrap.fill(word, max(8, 45 // len(words)), break_long_words=False) for word in words
+        ]
+        axes.set_xticks(range(len(values)), wrapped)
+        axes.set_xlim(-0.5, len(values) - 0.5)
+
+
+LEAST_TICK_GAP = 0.1  # of the axis; the labels of closer values would overlap
+
+
+def _number_axis(axes: Axes, values: Sequence[float]) -> None:
+    """Scale the axis for these rising values, and mark each of them if their labels have room."""
+    places = values
+    if 0 < WIDE_RANGE * values[0] < values[-1]:
+        style.log_x_axis(axes)
+        axes.set_xlabel(f"{axes.get_xlabel()}, log scale")
+        axes.xaxis.set_major_formatter("{x:g}")
+        places = [math.log(value) for value in values]
+    least_gap = LEAST_TICK_GAP * (places[-1] - places[0])
+    if all(after - before >= least_gap for before, after in itertools.pairwise(places)):
+        axes.set_xticks(values, [f"{value:g}" for value in values])
 
 
 MOST_WORDS, MOST_LETTERS = 5, 60  # that fit side by side below a chart
@@ -193,7 +231,7 @@ def draw_ranking(study: Study) -> Figure:
                 axes.plot(dots, [place] * len(dots), "|", color=colour, alpha=0.5, markersize=9)
             means = [dots.mean() for dots in values]
             axes.plot(means, places, marker, color=colour, markersize=7, label=line)
-        axes.set_xlabel(measure.label)
+        axes.set_xlabel(study.title_of(name))
         if 0 < WIDE_RANGE * axes.dataLim.x0 < axes.dataLim.x1:
             style.log_x_axis(axes)
     panels[0].set_yticks(range(len(names)), names)
@@ -206,13 +244,14 @@ def draw_ranking(study: Study) -> Figure:
 
 def _x_of(study: Study, group: Group) -> Any:
     value = group.settings[study.x] if study.x else ""
-    return value if isinstance(value, int | float) else str(value)
+    return value if isinstance(value, int | float) else str(study.label_of(value))
 
 
 def _axis_label(setting: str) -> str:
     """`delay_ms` as `delay (ms)`."""
     words = short(setting)
-    for ending, unit in (("_ms", "ms"), ("_s", "s"), ("_mbit_s", "Mbit/s")):
+    words = {"rtt_ms": "round-trip time_ms", "mbit_s": "bandwidth_mbit_s"}.get(words, words)
+    for ending, unit in (("_ms", "ms"), ("_mbit_s", "Mbit/s"), ("_s", "s")):
         if words.endswith(ending):
             return f"{words.removesuffix(ending).replace('_', ' ')} ({unit})"
     return words.replace("_", " ")
@@ -447,9 +486,10 @@ def render_study(study: Study, folder: Path, figures: Sequence[Path]) -> str:
         question=study_question(study),
         answer=study_answer(study),
         figures={TITLES[path.stem]: path for path in figures},
+        first_figure=TITLES[figures[0].stem] if figures else None,
         warnings=study_notes(study),
         warnings_title="Before you quote this table",
         large_figures=_is_ranking(study),
-        first_parts=[why, *tables] if why["texts"] else tables,
+        first_parts=[*tables, why] if why["texts"] else tables,
         values={"study": study_as_json(study)},
     )

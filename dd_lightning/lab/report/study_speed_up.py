@@ -13,6 +13,7 @@ from typing import Protocol
 
 import pandas as pd
 
+from dd_lightning.lab.report.code_versions import have_same_code
 from dd_lightning.lab.report.measures import LOSS, StudyRun
 from dd_lightning.lab.report.stored_settings import changes_result, flatten, is_below
 
@@ -86,6 +87,8 @@ def _best_of_each_length(alone: Sequence[Row], run: StudyRun) -> list[tuple[floa
         if is_below(name, SAME) and changes_result(name) and FREE.isdisjoint(name.split("."))
     }
     for row in alone:
+        if not have_same_code(row.runs[0].folder, run.folder):
+            continue
         for settings in (flatten(one.config) for one in row.runs if one.summary["seed"] == seed):
             # a stored run knows only some of its settings
             if all(settings.get(name, value) == value for name, value in task.items()):

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 
 from dd_lightning.lab.report.grouping import SEED, UNSET
-from dd_lightning.lab.report.measures import LOSS, StudyRun, measure_of
+from dd_lightning.lab.report.measures import (
+    LOSS,
+    TIME_TO_LOSS,
+    StudyRun,
+    measure_of,
+    more_is_better,
+)
 from dd_lightning.lab.report.series import STEPPING
 from dd_lightning.lab.report.stored_settings import titles
 from dd_lightning.lab.report.study import Group, Spread, Study, cell
@@ -14,12 +21,15 @@ from dd_lightning.lab.report.study_best import (
     MOST_NAMED,
     contests,
     listed,
+    ranks_highest_first,
     reasons,
     verdict,
 )
+from dd_lightning.lab.report.study_effects import settings_without_effect
 
 SAME_COST = 0.02  # tokens, times and bytes that differ by a smaller share count as equal
 LATE_SHARE = 0.1  # of the run: a learner that begins later has missed a part that matters
+SAME_DATA = re.compile("(train on|read) the same (batches|samples)")  # in a run's warning
 MOST_ANSWERS = 4  # conditions that each get a sentence of the answer
 
 
@@ -30,7 +40,8 @@ def study_question(study: Study) -> str:
     if not study.swept:
         return "How far do runs of one configuration differ by their seed?"
     verb = "does" if len(study.swept) == 1 else "do"
-    return f"How {verb} {listed(titles(study.swept))} affect the {_subject(study)}?"
+    timed = " and the time to a loss" if TIME_TO_LOSS in study.plan.drawn[1:] else ""
+    return f"How {verb} {listed(titles(study.swept))} affect the {_subject(study)}{timed}?"
 
 
 def study_answer(study: Study) -> str:
@@ -64,10 +75,47 @@ def _answer(study: Study) -> str:
     sentences = [verdict(study, one) for one in found[:MOST_ANSWERS]]
     if len(found) > MOST_ANSWERS:
         sentences.append("The other conditions follow below.")
+    sentences.extend(_assumed_direction(study))
+    sentences.extend(_time_to_loss(study))
+    sentences.extend(_rough_times(study))
     seeds = (set(group.values[name].dropna().index) for group, _ in ranked)
     if len(set.intersection(*seeds)) < 2:
         sentences.append("A single seed cannot tell whether that is chance.")
     return " ".join([*sentences, *(_costs(study) if len(found) == 1 else ())])
+
+
+def _assumed_direction(study: Study) -> Iterator[str]:
+    name = study.plan.drawn[0]
+    if more_is_better(name, study.plan) is None:
+        is_maximized = ranks_highest_first(study, name)
+        yield (
+            f"This assumes from its name that a {'higher' if is_maximized else 'lower'} "
+            f"{_subject(study)} is better. If it is not, add "
+            f"'study.{'minimize' if is_maximized else 'maximize'}=[{name}]'."
+        )
+
+
+def _time_to_loss(study: Study) -> Iterator[str]:
+    if TIME_TO_LOSS not in (*study.plan.measures, *study.plan.drawn):
+        return
+    if study.plan.target_loss is None:
+        yield "No run has lowered its validation loss, so there is no time to a loss."
+        return
+    target = f"validation loss of {study.plan.target_loss:.4g}"
+    if study.plan.drawn[0] == TIME_TO_LOSS:
+        yield f"These are the times to a {target}."
+        return
+    winners = []
+    for contest in contests(study, TIME_TO_LOSS)[:MOST_ANSWERS]:
+        first = contest.ranked[0]
+        names = listed([study.name_of(group, contest.settings) for group in contest.best])
+        where = f" with {contest.condition}" if contest.condition else ""
+        tie = "a tie, " if len(contest.best) > 1 else ""
+        seconds = cell(TIME_TO_LOSS, first.measures[TIME_TO_LOSS], len(first.runs))
+        winners.append(f"by {names}{where} ({tie}{seconds} s)")
+    yield f"Counting the start-up, a {target} was " + (
+        f"reached first {listed(winners)}." if winners else "not reached."
+    )
 
 
 def _subject(study: Study) -> str:
@@ -108,11 +156,14 @@ def _shortfall(ranked: Sequence[tuple[Group, Spread]]) -> float:
 def study_notes(study: Study) -> list[str]:
     """Return a sentence for each thing, beside the swept settings, in which the rows differ."""
     parts = (
+        settings_without_effect,
         _absent_learners,
+        _same_data,
         _moved,
         _unequal_tokens,
         _late_learners,
         _start_up,
+        _resumed,
         _unequal_seeds,
         _ruined,
         _stand_ins,
@@ -133,6 +184,19 @@ def _lacks_learner(run: StudyRun) -> bool:
     learners = run.summary.get("per_learner") or {}  # a stored row has none
     trained = sum(one.get("steps") != 0 for one in learners.values())
     return 0 < trained < (run.config.get("learners") or 0)
+
+
+def _same_data(study: Study) -> Iterator[str]:
+    names = [
+        study.name_of(group)
+        for group in study.groups
+        if any(SAME_DATA.search(text) for run in group.runs for text in run.series.warnings)
+    ]
+    if names:
+        yield (
+            f"With {listed(names)}, several learners trained on the same data, which wastes their "
+            "work. The reports of these runs say what to change."
+        )
 
 
 def _moved(study: Study) -> Iterator[str]:
@@ -191,6 +255,28 @@ def _start_up(study: Study) -> Iterator[str]:
         yield (
             f"Up to {max(shares):.0%} of a run's time passed before its first step. The training "
             "time leaves that out; the time of the run and the loss curves include it."
+        )
+
+
+def _resumed(study: Study) -> Iterator[str]:
+    folders = [run.folder.name for group in study.groups for run in group.runs if run.series.stops]
+    if folders:
+        yield (
+            f"These runs were stopped and resumed: {listed(folders)}. Their times leave out the "
+            "pause, but include the start-up after it."
+        )
+
+
+def _rough_times(study: Study) -> Iterator[str]:
+    target = study.plan.target_loss
+    if target is None or TIME_TO_LOSS not in study.columns:
+        return
+    curves = [run.series.evaluated for group in study.groups for run in group.runs]
+    if any(len(curve) > 1 and curve[1].loss < target for curve in curves):
+        yield (
+            f"Some runs were below a loss of {target:.4g} at their first evaluation in training, "
+            "so their time to it is rough. Choose a lower study.target_loss, or evaluate more "
+            "often (evaluate.points in a simulation, else evaluate.every_s)."
         )
 
 

@@ -115,12 +115,12 @@ def test_aim_is_found_from_anywhere_and_is_ready_for_a_sweeps_later_runs(tmp_pat
 
 
 def test_a_metric_of_a_users_own_has_a_best_row_only_once_its_direction_is_stated(tmp_path):
-    name = "metrics.val_acc"
+    name = "metrics.val_hits"
     for rate, accuracy in enumerate((0.51, 0.94)):
         add_run(tmp_path, f"rate={rate}", rate=rate, objective=name)
         file = tmp_path / str(rate) / "summary.json"
         file.write_text(
-            json.dumps(json.loads(file.read_text()) | {"metrics": {"val_acc": accuracy}})
+            json.dumps(json.loads(file.read_text()) | {"metrics": {"val_hits": accuracy}})
         )
     study = read(tmp_path)[0]
     assert f"study.maximize=[{name}]" in study_answer(study) and "rate=" not in study_answer(study)

@@ -1,0 +1,67 @@
+"""Records which version of the user's code a run has used, and names the versions in a study."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from dd_lightning.files import write_atomically
+
+CODE_FILE = "code.json"
+CODE = "code"  # the column of a study that tells the versions apart
+UNEDITED = "unedited"  # in that column: the run uses none of the edited modules
+
+
+def read_code(folder: Path) -> dict[str, list[str]]:
+    """Return the digests of each module. A run that was resumed after an edit has several.
+
+    The result is empty for a run of 0.7.0 or earlier, and for one without code of the user.
+    """
+    file = folder / CODE_FILE
+    return json.loads(file.read_text()) if file.is_file() else {}
+
+
+def record_code(folder: Path, code: Mapping[str, str], is_resumed: bool) -> None:
+    """Store the digests of the modules with which the run is about to start."""
+    history = read_code(folder) if is_resumed else {}
+    for module, digest in code.items():
+        digests = history.setdefault(module, [])
+        if digests[-1:] != [digest]:
+            digests.append(digest)
+    if history or (folder / CODE_FILE).exists():
+        write_atomically(folder / CODE_FILE, json.dumps(history, indent=1))
+
+
+def edited_since(folder: Path, code: Mapping[str, str]) -> list[str]:
+    """Return the modules of `code` that differ from those of the run's last start."""
+    history = read_code(folder)
+    return [module for module in code if module in history and history[module][-1] != code[module]]
+
+
+def have_same_code(first: Path, second: Path) -> bool:
+    """Return whether two runs agree in all modules that both have used."""
+    other = read_code(second)
+    return all(other.get(name, digests) == digests for name, digests in read_code(first).items())
+
+
+def version_names(folders: Sequence[Path]) -> dict[Path, str]:
+    """Name each run's versions of the edited modules, such as `my_rules v2`; v1 is the oldest."""
+    recorded = [folder for folder in folders if (folder / CODE_FILE).is_file()]
+    recorded.sort(key=lambda folder: (folder / CODE_FILE).stat().st_mtime_ns)
+    histories = {folder: read_code(folder) for folder in recorded}
+    versions: dict[str, dict[str, str]] = {}
+    for history in histories.values():
+        for module, digests in history.items():
+            known = versions.setdefault(module, {})
+            for digest in digests:
+                known.setdefault(digest, f"v{len(known) + 1}")
+    names = {}
+    for folder in folders:
+        edited = [
+            f"{module} {' then '.join(versions[module][digest] for digest in digests)}"
+            for module, digests in sorted(histories.get(folder, {}).items())
+            if len(versions[module]) > 1
+        ]
+        names[folder] = ", ".join(edited) or UNEDITED
+    return names

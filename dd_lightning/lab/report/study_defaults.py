@@ -1,0 +1,39 @@
+"""Chooses the measures of a study, and the loss that is timed, where its plan leaves them open."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import structs
+
+from dd_lightning.lab.report.measures import OF_MERGES, TIME_TO_LOSS, StudyPlan, StudyRun
+from dd_lightning.lab.report.stored_settings import is_below
+
+MOST_LOGGED_COLUMNS = 4  # of the numbers that merge rules have logged
+
+
+def with_default_measures(
+    plan: StudyPlan, runs: Sequence[StudyRun], swept: Sequence[str]
+) -> StudyPlan:
+    """Add what merge rules have logged and, in a study of networks, the time to a loss."""
+    logged = dict.fromkeys(OF_MERGES + name for run in runs for name in run.series.merge_means)
+    measures = [*plan.measures, *list(logged)[:MOST_LOGGED_COLUMNS]]
+    drawn = plan.draw
+    compares_networks = any(is_below(name, ["network"]) for name in swept)
+    # Stored rows have no curves, and different tasks have no common loss.
+    can_be_timed = plan.stored is None and "task" not in swept and common_loss(runs) is not None
+    if plan.target_loss is not None or (compares_networks and can_be_timed):
+        measures.insert(1, TIME_TO_LOSS)
+        drawn = drawn or tuple(dict.fromkeys(measures[:2]))
+    return structs.replace(plan, measures=tuple(dict.fromkeys(measures)), draw=drawn)
+
+
+def common_loss(runs: Sequence[StudyRun]) -> float | None:
+    """Return the highest final loss of the finished runs that have lowered their loss."""
+    losses = []
+    for run in runs:
+        initial = run.summary["loss"]["initial"]
+        final = run.summary["loss"]["validation"]
+        if run.summary["status"] == "finished" and None not in (initial, final) and final < initial:
+            losses.append(final)
+    return max(losses, default=None)

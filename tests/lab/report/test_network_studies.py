@@ -1,0 +1,108 @@
+"""What a study of networks answers and draws by default, and which assumptions it states."""
+
+import itertools
+import json
+
+import pytest
+
+from dd_lightning.cli import main
+from dd_lightning.lab.report.aim_view import with_choices
+from dd_lightning.lab.report.study import runs_csv
+from dd_lightning.lab.report.study_report import draw_measures
+from dd_lightning.lab.report.study_text import study_answer
+from tests.lab.report.test_best_settings import logged_to_aim
+from tests.lab.report.test_fair_studies import add_run, read
+
+pytestmark = pytest.mark.unit
+
+
+def change_summary(folder, **fields):
+    file = folder / "summary.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | fields))
+
+
+def add_sweep(folder, latencies=(10, 100, 400), **fields):
+    """Write runs whose loss halves from 50 s to 100 s, ending at 2 for `mine` and 3 for `base`."""
+    for number, (method, rtt_ms) in enumerate(itertools.product(("mine", "base"), latencies)):
+        loss = 2.0 if method == "mine" else 3.0
+        config = {"network": {"rtt_ms": rtt_ms}, "logger": {"aim": {}}}
+        config = with_choices(config, {"algorithm": method}, {})
+        add_run(folder, f"algorithm={method} network.rtt_ms={rtt_ms}", loss=loss, **config)
+        change_summary(folder / str(number), loss={"initial": 9.0, "validation": loss}, **fields)
+
+
+def test_the_timed_loss_is_one_that_all_runs_reach_unless_they_diverge(tmp_path):
+    add_sweep(tmp_path)
+    add_run(tmp_path, "algorithm=wild network.rtt_ms=10", loss=50.0)
+    change_summary(tmp_path / "6", loss={"initial": 9.0, "validation": 50.0})
+    study, rows, _ = read(tmp_path)
+    assert [row["time to a loss of 3 (s)"] for row in rows[::3]] == ["75.0", "100.0", "–"]
+    assert "loss of 3 was reached first by mine with rtt_ms=10 (75.0 s)" in study_answer(study)
+    assert "loss of 1 was not reached" in study_answer(read(tmp_path, target_loss=1.0)[0])
+    assert "time to a loss of 3 (s)" not in read(tmp_path, measures=["bytes"])[1][0]
+    assert read(tmp_path, baseline="base")[1][0]["behind base"] == "-1.0000"
+
+
+@pytest.mark.parametrize(
+    ("latencies", "scale"), [((400, 10, 100), "log"), ((0, 100, 400), "linear"), ((5, 6), "linear")]
+)
+def test_numbers_have_a_true_axis_and_methods_the_users_names(tmp_path, latencies, scale):
+    add_sweep(tmp_path, latencies)
+    loss, time = draw_measures(read(tmp_path, labels={"base": "DDP"})[0]).axes
+    lines, labels = loss.get_legend_handles_labels()
+    assert labels == ["mine", "DDP"]
+    assert list(lines[0].get_xdata()) == sorted(latencies)
+    assert (time.get_xscale(), time.get_ylabel()) == (scale, "time to a loss of 3 (s)")
+    assert logged_to_aim(tmp_path).settings == ["logger.aim.choices.algorithm"]
+
+
+def test_the_figure_comes_first_and_a_setting_without_effect_before_the_table(tmp_path, capsys):
+    add_sweep(tmp_path, parameters_sha256="same")
+    assert main(["report", str(tmp_path), "study.curves=[]"]) == 0
+    note = "Changing network.rtt_ms had no effect:"
+    page = (tmp_path / "study.html").read_text()
+    assert page.index("<img") < page.index('"answer"') < page.index(note) < page.index("<table")
+    for text in (capsys.readouterr().out, (tmp_path / "study.md").read_text()):
+        assert text.index(note) < text.index("| algorithm")
+        assert "algorithm had no effect" not in text
+
+
+def test_other_weights_or_another_time_are_an_effect(tmp_path):
+    add_sweep(tmp_path, parameters_sha256="same")
+    change_summary(tmp_path / "0", parameters_sha256="other")
+    assert "rtt_ms had no effect with base:" in read(tmp_path)[2]
+    change_summary(tmp_path / "5", seconds=101.0)
+    assert "no effect" not in read(tmp_path)[2]
+
+
+def test_learners_with_the_same_data_are_named(tmp_path):
+    add_sweep(tmp_path, [10])
+    row = {"event": "warning", "t_s": 1, "text": "learners 0 and 1 train on the same batches"}
+    with (tmp_path / "1/tape.jsonl").open("a") as tape:
+        print(json.dumps(row), file=tape)
+    assert "With base, several learners trained on the same data" in read(tmp_path)[2]
+
+
+@pytest.mark.parametrize(("rtt_ms", "rows"), [(None, 3), (100, 1)])
+def test_a_setting_that_stored_rows_lack_must_be_null(tmp_path, rtt_ms, rows):
+    for method in "ab":
+        add_run(tmp_path / "then", f"method={method}", steps=9)
+    file = tmp_path / "stored.csv"
+    file.write_text(runs_csv(read(tmp_path / "then", fixed=["steps"])[0]))
+    add_run(tmp_path / "now", "method=c", steps=9, rtt_ms=rtt_ms)
+    assert len(read(tmp_path / "now", stored=str(file), fixed=["steps", "rtt_ms"])[1]) == rows
+
+
+@pytest.mark.parametrize(
+    ("metric", "best"),
+    [("val_accuracy", 1), ("val/acc", 1), ("val_mae", 0), ("recall_error", 0), ("val/loss", 0)],
+)
+def test_a_direction_that_a_name_suggests_is_stated(tmp_path, metric, best):
+    for rate in (0, 1):
+        add_run(tmp_path, f"rate={rate}")
+        change_summary(tmp_path / str(rate), metrics={metric: 0.5 + rate / 10})
+    names = [f"metrics.{metric}"]
+    said = study_answer(read(tmp_path, measures=names)[0])
+    assert f"rate={best} had the" in said and "assumes from its name" in said
+    said = study_answer(read(tmp_path, measures=names, minimize=names)[0])
+    assert "rate=0 had the lowest" in said and "assumes" not in said
