@@ -12,32 +12,58 @@ from contextlib import closing
 
 import pytest
 
+from dd_lightning.lab.api import load_results
 from dd_lightning.lab.report import read_study
+from dd_lightning.lab.report.aim_view import shown_of
 from dd_lightning.lab.report.study_curves import AXES, curve_of
 from dd_lightning.records import runs_in
-from tests.pages import DOCS, ROOT, arguments_of, fenced
+from tests.lab.report.manual_files import write_manual_files
+from tests.pages import DOCS, ROOT, arguments_of
 from tests.sweeps import stamps
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.slow]
 PAGE = DOCS / "studies.md"
 
 
-@pytest.mark.timeout(1200)
-def test_the_worked_study_runs_as_printed(tmp_path):
-    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
-    names = re.findall(r"ave this as `(.+?)`", PAGE.read_text())
-    for name, body in zip(names, fenced(PAGE, "yaml"), strict=True):
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).write_text(body)
+@pytest.fixture
+def python(tmp_path):
+    """Write the manual's files into an empty folder, and return a way to run Python there."""
+    write_manual_files(tmp_path)
 
-    def call(words):
-        command = [sys.executable, "-m", "dd_lightning.cli", *words]
+    def run(*words):
         environment = os.environ | {"DD_DATA": str(ROOT / "data"), "OMP_NUM_THREADS": "1"}
         done = subprocess.run(
-            command, cwd=tmp_path, env=environment, capture_output=True, text=True
+            [sys.executable, *words], cwd=tmp_path, env=environment, capture_output=True, text=True
         )
         assert done.returncode == 0, done.stderr[-2000:]
         return done.stdout
+
+    return run
+
+
+@pytest.mark.timeout(1200)
+def test_the_latency_study_runs_as_printed(python, tmp_path):
+    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
+    launch, report, dashboard = arguments_of(PAGE, "dd-lightning")[4:7]
+    python("-m", "dd_lightning.cli", *launch)
+    said = python("-m", "dd_lightning.cli", *report)
+    assert "reached first by" in said and "DDP" in said and "no effect" not in said
+    runs, _ = load_results(tmp_path / report[1])
+    assert list(runs.status) == ["finished"] * 18 and runs.seconds_to_loss.notna().all()
+    for _, baseline in runs[runs.algorithm == "data_parallel"].groupby("seed"):
+        assert baseline.validation_loss.nunique() == 1
+        assert baseline.sort_values("network.rtt_ms").seconds_to_loss.diff().min() > 0
+    shown = shown_of(tmp_path / dashboard[1])
+    assert shown.conditions == ["network.rtt_ms"]
+    assert shown.settings == ["logger.aim.choices.algorithm"]
+
+
+@pytest.mark.timeout(1200)
+def test_the_worked_study_runs_as_printed(python, tmp_path):
+    pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
+
+    def call(words):
+        return python("-m", "dd_lightning.cli", *words)
 
     launch, dashboard, report, shape = arguments_of(PAGE, "dd-lightning")[:4]
     said, sweep = call(launch), tmp_path / report[1]

@@ -1,0 +1,150 @@
+"""The experiment kit for Python programs and notebooks: compose, launch, and read the results."""
+
+from __future__ import annotations
+
+import copy
+import os
+import sys
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import Any
+
+import hydra
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.hydra_config import HydraConfig
+from hydra.errors import HydraException
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf, open_dict, read_write
+
+from dd_lightning.errors import SettingError
+from dd_lightning.files import write_atomically
+from dd_lightning.lab.commands.launch import RunFailed, allow_engine_options, run_experiment
+from dd_lightning.lab.commands.shared_flags import as_settings, quoted
+from dd_lightning.lab.hydra_files import use_our_yaml_reader
+from dd_lightning.lab.launch import check_run_folder, close_fork_server
+from dd_lightning.lab.launch.own_code import MAIN, reread_code, targets_in
+from dd_lightning.lab.launch.refusals import one_line
+from dd_lightning.lab.launch.sweep import CURVE_POINTS, holds_run
+from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
+from dd_lightning.lab.report.tables import Results, load_results
+from dd_lightning.masking import mask
+
+__all__ = ["Results", "RunFailed", "compose", "launch", "load_results"]
+
+
+def compose(*overrides: str, config_dir: str | os.PathLike[str] | None = None) -> DictConfig:
+    """Return the configuration that `dd-lightning launch` would compose. You may change it.
+
+    Args:
+        overrides: settings as on the command line, such as `"network.rtt_ms=100"`.
+        config_dir: your own folder of configurations, as for `--config-dir`.
+
+    Raises:
+        SettingError: a setting is unknown, or the folder does not exist.
+    """
+    if not all(isinstance(word, str) for word in overrides):
+        raise SettingError("compose takes each override as a string. For a list: compose(*list).")
+    words = as_settings(allow_engine_options(overrides))
+    if config_dir is not None:
+        path = Path(config_dir).expanduser().resolve()
+        if not path.is_dir():
+            raise SettingError(f"config_dir is {str(path)!r}; allowed: a folder that exists.")
+        words.append(f"hydra.searchpath=[{quoted(f'file://{path}')}]")
+    use_our_yaml_reader()
+    callers_hydra = GlobalHydra.instance().hydra
+    GlobalHydra.instance().clear()
+    try:
+        with hydra.initialize_config_module("dd_lightning.conf", version_base="1.3"):
+            return hydra.compose("config", words, return_hydra_config=True)
+    except HydraException as error:
+        raise SettingError(one_line(error)) from None
+    finally:
+        GlobalHydra.instance().hydra = callers_hydra
+
+
+def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str]) -> Path:
+    """Make one run as `dd-lightning launch` does, and return its folder when it has ended.
+
+    Args:
+        config: the result of `compose`, or of `hydra.compose` on the module `dd_lightning.conf`.
+        folder: the run's folder. Runs below a common folder make a study.
+
+    Raises:
+        SettingError: a setting is wrong, or the folder holds a run already.
+        RunFailed: a process of the run has failed.
+    """
+    check_run_folder("folder", str(folder))
+    path = Path(folder).expanduser().resolve()
+    whole = copy.deepcopy(config) if isinstance(config, DictConfig) else DictConfig(dict(config))
+    with read_write(whole), open_dict(whole):
+        if "hydra" not in whole:
+            whole.hydra = compose().hydra
+            whole.hydra.runtime.choices = {}  # The caller's choices are unknown.
+        if whole.mode == "simulate" and whole.evaluate.get("points") is None:
+            whole.evaluate.points = CURVE_POINTS
+    settings = OmegaConf.masked_copy(whole, [str(key) for key in whole if key != "hydra"])
+    values: Any = OmegaConf.to_container(settings)
+    overrides = _still_true(list(whole.hydra.overrides.task), values)
+    _check(whole, values, overrides)
+    if not holds_run(path):
+        (path / ".hydra").mkdir(parents=True, exist_ok=True)
+        for name, record in (("config.yaml", values), ("overrides.yaml", overrides)):
+            write_atomically(path / ".hydra" / name, OmegaConf.to_yaml(mask(record)))
+    with _as_hydra_job(whole, path):
+        run_experiment(settings)
+    return path
+
+
+def _still_true(overrides: list[str], values: Mapping[str, Any]) -> list[str]:
+    """Drop the overrides that the caller has changed since, because tables would show them."""
+    settings = flatten(values)
+    given = given_values(overrides)
+    changed = [name for name, value in given.items() if settings.get(name, value) != value]
+    return [word for word in overrides if name_of(word) not in changed]
+
+
+def _check(config: DictConfig, values: Mapping[str, Any], overrides: list[str]) -> None:
+    if config.hydra.mode == RunMode.MULTIRUN:
+        raise SettingError(
+            "this configuration is a sweep, and launch() makes one run. Give it to `dd-lightning "
+            "launch`, or compose one of its runs with hydra.mode=RUN."
+        )
+    if config.launcher.get("resume") and "launcher.resume" not in given_values(overrides):
+        raise SettingError(
+            "launcher.resume is set, but not as an override. A resumed run takes only overrides, "
+            "as in compose('launcher.resume=last', 'trainer.max_steps=2000')."
+        )
+    for target in targets_in(values):
+        if target.startswith(f"{MAIN}.") and config.mode != "simulate":
+            raise SettingError(
+                f"{target} is defined in this script or notebook, which the run's processes "
+                "cannot import. Move it to a module, or use mode=simulate."
+            )
+    for module in reread_code(values):
+        warnings.warn(
+            f"{module} was edited after Python imported it. The run is recorded with the new "
+            "code, but trains with the old code unless you have reloaded the module.",
+            stacklevel=3,
+        )
+
+
+@contextmanager
+def _as_hydra_job(config: DictConfig, folder: Path) -> Iterator[None]:
+    """Set what Hydra sets for a job, and afterwards restore what a run changes in this process."""
+    with read_write(config.hydra):
+        config.hydra.mode = RunMode.RUN
+        config.hydra.run.dir = str(folder)
+        config.hydra.runtime.output_dir = str(folder)
+    with ExitStack() as stack:
+        stack.callback(setattr, HydraConfig.instance(), "cfg", HydraConfig.instance().cfg)
+        stack.callback(close_fork_server)
+        stack.enter_context(redirect_stdout(sys.stdout))  # A run wraps both, to mask secrets.
+        stack.enter_context(redirect_stderr(sys.stderr))
+        if config.mode == "simulate":
+            import torch
+
+            stack.callback(torch.set_num_threads, torch.get_num_threads())
+        HydraConfig.instance().set_config(config)
+        yield
