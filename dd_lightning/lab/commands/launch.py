@@ -56,6 +56,7 @@ from dd_lightning.lab.launch import (
     without_effect,
 )
 from dd_lightning.lab.launch.command_line import check_learners, with_open_keys
+from dd_lightning.lab.launch.devices import take_gpu_for_job
 from dd_lightning.lab.launch.extension import refuse_fixed
 from dd_lightning.lab.launch.own_code import own_code
 from dd_lightning.lab.launch.refusals import check_flags, check_headers, one_line
@@ -375,6 +376,10 @@ def _execute(settings: Settings, folder: Path) -> Outcome:
         return watch_run(engine, folder, view, settings.launcher.wait)
     if settings.experiment.mode != "simulate":
         return run_locally(settings, folder, view)
+    if HydraConfig.get().mode == RunMode.MULTIRUN:
+        about_gpu = take_gpu_for_job(settings, Path(HydraConfig.get().sweep.dir), _is_worker())
+        if about_gpu:
+            print(about_gpu, flush=True)
     import torch
 
     from dd_lightning.lab.launch import check_task
