@@ -212,6 +212,12 @@ class Member:
         return min(steps, steps * unmerged // max(1, tokens))
 
     @property
+    def is_returning(self) -> bool:
+        """Whether it has come back with its own weights, and still holds some fragment of them."""
+        versions = zip(self.versions, self.join.versions, strict=False)
+        return self.join.continues and any(held == brought for held, brought in versions)
+
+    @property
     def has_handed_in(self) -> bool:
         """Whether it has finished, and nothing that it could still hand in is outstanding."""
         return bool(self.finals) and all(final.done for final in self.finals.values())

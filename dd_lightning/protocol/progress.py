@@ -28,6 +28,7 @@ from dd_lightning.protocol.sizes import reached_by_most, size_of
 
 SAME_PACE = 0.1  # learners whose speeds differ by less count one position for each step
 RECENT_STEPS = 9  # that tell a learner's speed
+FIRST_STEPS = 4  # any of which may compile; until they are made, a learner keeps the run's pace
 JITTER_S = 0.05  # of reports: positions cannot be compared more exactly than this
 OVERTIME = 0.1  # of its schedule: so much longer a learner without its syncer trains for a budget
 HOLD_S = 3600.0  # a learner that has heard of a rollback waits about this long for its weights
@@ -157,7 +158,8 @@ class RunProgress:
         durations = list(member.steps.recent)[1:][-RECENT_STEPS:]
         if not durations and member.step > member.join.step + 1:  # a report need not have any
             durations = list(member.steps.recent)
-        pace.step_s = median(durations or [0.0])
+        typical = median if len(durations) > FIRST_STEPS else min
+        pace.step_s = typical(durations or [0.0])
         if message.position is None and member.bound:
             return  # it has not begun to train
         before = pace.position
@@ -235,9 +237,30 @@ class RunProgress:
             return
         self._advance([member for member, _, _ in stepped], now)
         for member, message, before in stepped:
-            waits = before == member.pace.position > self.target(member)  # as it was told to
-            if self.follows(member) and member.live and (not waits or self._is_in_overtime(member)):
+            if self.follows(member) and member.live and not self._waits(member, before):
                 self._correct(member, message, now)
+
+    def _waits(self, member: Member, before: int) -> bool:
+        """Return whether the learner stays at its position, as told, until the run is there."""
+        ahead = member.pace.position - self.target(member)
+        if before != member.pace.position or ahead <= 0 or self._is_in_overtime(member):
+            return False
+        return self.run.config.budget_tokens is None or not self._has_to_go_back(member)
+
+    def _tolerance(self, member: Member) -> float:
+        """Return this learner's `slack`. A budget allows more, since tokens are merged in lumps."""
+        scale, overtime = self._budget_terms(member)
+        return self.slack * (max(2.0, scale) if overtime else 1)
+
+    def _has_to_go_back(self, member: Member) -> bool:
+        """Return whether the learner is too far ahead to wait for the run.
+
+        Under a budget, the tokens that a learner brings back move the run only once they are
+        merged. Until then its lead says nothing.
+        """
+        if self.run.config.budget_tokens is not None and member.is_returning:
+            return False
+        return member.pace.position - self.target(member) > 3 * self._tolerance(member)
 
     def taken(self, member: Member, message: ClockTaken, _: Any, now: float) -> None:
         """Record from which step on the learner follows a clock; a replay does the same."""
@@ -281,7 +304,8 @@ class RunProgress:
             run.progress = max(run.progress, *(one.pace.position for one in stepped))
             return
         if run.config.budget_tokens is not None and self.follows(voters[0]) and not index:
-            run.progress = self.target(voters[0])
+            awaits_tokens = any(member.is_returning for member in voters)
+            run.progress = max(self.target(voters[0]), run.progress if awaits_tokens else 0)
             return
         reached = int(reached_by_most(sizes, lambda one: paces[one.learner].lead or 0))
         if not self.follows(voters[0]):  # a straggler's last steps do not lengthen the run
@@ -338,13 +362,12 @@ class RunProgress:
             return
         ratio, (scale, overtime) = self._slowness(member), self._budget_terms(member)
         target = self.target(member)
-        # under a budget more is allowed, since merged tokens come in lumps
-        error, slack = pace.position - target, self.slack * (max(2.0, scale) if overtime else 1)
+        error = pace.position - target
+        slack = self._tolerance(member)
         needs_overtime = overtime and (message.clock is None or self._is_in_overtime(member))
         if needs_overtime or not -slack <= error <= slack + self._bunch:
-            self._send(
-                member, now, target, ratio * scale * self._worth, error > 3 * slack, overtime
-            )
+            back = self._has_to_go_back(member)
+            self._send(member, now, target, ratio * scale * self._worth, back, overtime)
             if ratio == self._worth == 1:
                 pace.lead = run.progress
 
@@ -371,7 +394,7 @@ class RunProgress:
 
     def _slowness(self, member: Member) -> float:
         """Return how many steps the run makes in one of the learner's."""
-        if not member.pace.step_s or not self.run.step_s:
+        if len(member.steps.recent) < FIRST_STEPS or not (member.pace.step_s and self.run.step_s):
             return 1.0
         ratio = member.pace.step_s / self.run.step_s
         return 1.0 if abs(ratio - 1) < SAME_PACE else ratio

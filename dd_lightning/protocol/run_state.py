@@ -627,12 +627,17 @@ class RunState:
 
     @property
     def tokens_merged(self) -> float:
-        """Of the whole run; fragments count by their number of elements."""
+        """The tokens in the global weights; fragments count by their number of elements.
+
+        The learners' accounts cannot tell this: they lack the merges that a crash has undone, also
+        where a recovery merge has brought that training back.
+        """
         if not self.elements:
             return 0.0
         if self._total is not None and self._total[0] == self.merges:
             return self._total[1]  # asked at every message
-        self._total = (self.merges, element_weighted(self._merged_by_fragment(), self.elements))
+        tokens = [self.lineage.contents(fragment).tokens for fragment in range(len(self.elements))]
+        self._total = (self.merges, element_weighted(tokens, self.elements))
         return self._total[1]
 
     def _merged_by_fragment(self) -> list[int]:

@@ -83,8 +83,7 @@ SLOW_DISK = (
 REBUILT = (
     "the run is rebuilt from its learners. Kept: their weights, which become the global ones, "
     "their optimizers and steps. Lost: the outer momentum, distributed checkpoints, and the "
-    "event log so far. What they trained before is booked as `unrecorded`, and does not count "
-    "for budget_tokens"
+    "event log so far. Their accounts have what they trained before as `unrecorded`"
 )
 NO_MIRROR = "the last start of this run had --mirror and this one has none: that copy grows old"
 
