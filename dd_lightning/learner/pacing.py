@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from numbers import Integral
 from typing import Any
@@ -11,6 +12,8 @@ from torch.optim import Optimizer
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checks.base import warn
+from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.given_options import compare_options
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.joining import Session
 from dd_lightning.learner.optimizers import reset_state
@@ -45,6 +48,7 @@ class Pacing:
         self.own_steps = 0  # that it has made itself, over all restarts
         self.bound = "" if max_steps is None else BY_STEPS  # what ends the loop
         self._rates: StepRates | None = None  # from `start` on
+        self._given: dict[str, list[float]] = {}  # the record of `compare_options`
         self._idle_steps = 0  # that the loop has made after the run's end
 
     def count_own_steps(self) -> None:
@@ -135,10 +139,27 @@ class Pacing:
         schedules.has_strayed |= self.was_interrupted and self.max_steps is not None
         self._rates = StepRates(optimizers, schedules, self._counts)
         self._rates.peak = float(self.restored.get("peak_rate", 0.0))
+        self._given = json.loads(self.restored.get("schedules") or "{}").get("given", {})
+        if self.adapter.options.settings is None:  # a task's changed settings always win
+            self._rates.before_first_step = self._compare_options
         self.follow_schedules()
         self._reset_after_reload()
         if session.steps and not self.has_checkpoint and not any(one.state for one in optimizers):
             self._warm_up()
+
+    def _compare_options(self) -> None:
+        """Warn if the checkpoint has undone a change. The script's own hooks have run by now."""
+        schedulers = [schedule.scheduler for schedule in self.rates.schedules.all]
+        self._given, warnings = guarded(
+            "the optimizer",
+            ({}, []),
+            compare_options,
+            self._given,
+            self.rates.optimizers,
+            schedulers,
+        )
+        for text in warnings:
+            self._warn(text)
 
     def _as_schedules(self, known: Sequence[Schedule] = ()) -> list[Schedule]:
         ranks = 1 if self.group is None else self.group.size
@@ -168,6 +189,8 @@ class Pacing:
     def schedule_state(self) -> dict[str, Any]:
         """Return the entries of a checkpoint that let the schedulers follow the run after it."""
         saved = self._rates.schedules.state() if self._rates else self.restored.get("schedules", "")
+        if self._rates:  # not under a key of its own, which torch's DCP would miss in older files
+            saved = json.dumps(json.loads(saved) | {"given": self._given})
         peak = self._rates.peak if self._rates else self.restored.get("peak_rate", 0.0)
         state = {"first_step": self.first_step, "schedules": saved, "peak_rate": peak}
         return state | {"continued_at": self.start_step} if self.start_step else state

@@ -33,6 +33,7 @@ class StepRates:
         counts: Callable[[], tuple[int, int]],
     ) -> None:
         self.is_idle = False  # the run is over: steps change nothing
+        self.before_first_step: Callable[[], None] = lambda: None  # of this process
         self.peak = 0.0  # the highest `_present_factor` so far
         self.schedules, self._counts = schedules, counts
         self._warm_up = range(0)  # of own steps
@@ -60,6 +61,10 @@ class StepRates:
         self._scale = highest / self._first_rate if self._first_rate else 1.0
         if not self._first_kinds.issuperset(map(type, optimizers)):
             self._scale = OTHER_KIND * max(1.0, self._scale)
+
+    @property
+    def optimizers(self) -> Sequence[Optimizer]:
+        return self._optimizers
 
     @property
     def rate(self) -> float | None:
@@ -101,6 +106,8 @@ class StepRates:
         refuse_capture()
         self._after()  # a subclass's step calls the hooks again with `super().step()`
         (made, position), self._stepping = self._counts(), optimizer
+        if self._followed is None:
+            self.before_first_step()
         if made != self._followed:
             self._followed = made
             self.schedules.follow(made, position)
