@@ -110,12 +110,21 @@ def test_a_script_gets_its_arguments_as_typed(tmp_path):
     assert SiteFile.read(site_path(tmp_path, "a")).settings["task"]["arguments"] == arguments
 
 
+def test_a_file_opens_under_every_release_of_its_format(tmp_path):
+    file = write_run(tmp_path, ["a"])["a"]
+    assert (file.format, file.version) == (3, "0.7.0")  # which refuses any later version
+    msgspec.structs.replace(file, version="10.0").write(site_path(tmp_path, "a"))
+    assert SiteFile.read(site_path(tmp_path, "a")).settings == file.settings
+
+
 def test_a_wrong_file_is_one_line(tmp_path, capsys):
     files = write_run(tmp_path, ["new", "open"])
-    msgspec.structs.replace(files["new"], version="10.0").write(site_path(tmp_path, "new"))
+    msgspec.structs.replace(files["new"], format=9, version="10.0").write(
+        site_path(tmp_path, "new")
+    )
     site_path(tmp_path, "open").chmod(0o644)
     for path, said in [
-        (site_path(tmp_path, "new"), "site new: the run has dd-lightning 10.0"),
+        (site_path(tmp_path, "new"), "site new: its file needs dd-lightning 10.0"),
         (site_path(tmp_path, "open"), "chmod 600"),
         (tmp_path / "config.yaml", "is no site's file"),
     ]:

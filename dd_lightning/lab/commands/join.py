@@ -28,7 +28,7 @@ from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.launch.site_settings import parse_entry
 from dd_lightning.lab.sites import background
 from dd_lightning.lab.sites.runner import SiteRunner, rank_in_job
-from dd_lightning.lab.sites.site_file import FileWatch, SiteFile, write_addresses
+from dd_lightning.lab.sites.site_file import OF_A_PLAN, FileWatch, SiteFile, write_addresses
 from dd_lightning.masking import mask_output
 from dd_lightning.transport.keys import make_private_folder
 
@@ -54,6 +54,9 @@ def main(argv: list[str]) -> int:
     wait_s = file.settings["timeouts"]["connect"] if given.wait is None else given.wait
     with Interrupt() as interrupt:
         runner = SiteRunner(file, parent, wait_s, interrupt, watch)
+        for key in sorted(parse_entry(given.settings).keys() & OF_A_PLAN):
+            advice = "; learner.devices sets a task's ranks" if key == "gpus" else ""
+            runner.say(f"{key} only describes a site for a plan, and has no effect here{advice}")
         return _exit_code(runner, lambda: _carry_out(given, runner, interrupt))
 
 

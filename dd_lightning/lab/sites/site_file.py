@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import socket
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
@@ -39,8 +38,10 @@ from dd_lightning.yaml_files import read_yaml
 
 FORMAT = 3  # 1 and 2 had no `own`
 FOLDER, SUFFIX = "sites", ".site"
-# `join` cannot use these
-OF_HOME = ("ssh", "gpus", "region", "mbit_s", "step_s", "price", "egress_price")
+# The oldest release that reads this format and speaks this protocol. A file names it in place of
+# its writer, because 0.7.0 refuses a file whose `version` is above its own.
+OLDEST_READER = "0.7.0"
+OF_A_PLAN = ("gpus", "gpu_memory_gb", "region", "mbit_s", "step_s", "price", "egress_price")
 HEAD = """\
 # SECRET: the key and settings of one site of a dd_lightning run. Copy it to that site alone, by a
 # way you trust, and keep it readable by its user only (chmod 600). There: dd-lightning join FILE
@@ -51,7 +52,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
     """The file's contents; the fields from `kind` to `syncer` are a learner's key file."""
 
     format: int = FORMAT
-    version: str = __version__
+    version: str = OLDEST_READER
     kind: str
     name: str
     public: str
@@ -67,7 +68,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
     def read(cls, path: Path) -> SiteFile:
         """Read and check a site's file.
 
-        Raises SettingError for another kind of file, a newer version, or a key that others can
+        Raises SettingError for another kind of file, a newer format, or a key that others can
         read.
         """
         values = read_yaml(path)
@@ -78,11 +79,10 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
             )
         read_site(values["name"], {})
         try:
-            is_newer = _release(values.get("version")) > _release(__version__)
-            if is_newer or values["format"] not in (1, 2, FORMAT):
+            if values["format"] not in (1, 2, FORMAT):
                 raise SettingError(
-                    f"the run has dd-lightning {values.get('version')}, this site {__version__}; "
-                    "install the same version at both."
+                    f"its file needs dd-lightning {values.get('version')} or later, and this site "
+                    f"has {__version__}; install the run's version here."
                 )
             load_dial_keys(path)
             return read_struct(cls, values)
@@ -118,10 +118,14 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, settings=values, address=address, proxy=proxy)
 
     def overridden(self, entry: Mapping[str, Any]) -> SiteFile:
-        """Check the settings of a command line, and return a copy that has them."""
+        """Check the settings of a command line, and return a copy that has them.
+
+        The keys of a plan describe the site for the syncer's machine, and change nothing here.
+        """
+        entry = {key: value for key, value in entry.items() if key not in OF_A_PLAN}
         site = read_site(self.name, entry)
-        for key in sorted(entry.keys() & OF_HOME):
-            raise SettingError(f"site {self.name}: {key} is a setting of `launch` and `add-site`.")
+        if "ssh" in entry:
+            raise SettingError(f"site {self.name}: ssh is a setting of `launch` and `add-site`.")
         check_site(self.settings, self.name, site)
         if (rate := value_at(entry, f"{OPTIMIZER}.lr")) and has_one_rate(self.settings):
             entry = merged({"task": {"module": {"optimizer": {"muon_lr": rate}}}}, entry)
@@ -154,10 +158,6 @@ def with_site(settings: Mapping[str, Any], name: str, site: Site) -> dict[str, A
         held_out = data.get("validation", False)
         values["task"]["data"] = values["task"]["data"] | {"validation": held_out}
     return values
-
-
-def _release(version: object) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", str(version))[:3]]
 
 
 def site_path(run: Path, name: str) -> Path:

@@ -104,7 +104,12 @@ def test_no_code_comes_over_the_connection(file, changes):
         current_settings(file, changes)
 
 
-@pytest.mark.parametrize("word", ["price=3", "mbit_s=9", "gpus=H100:8", "setup=activate"])
+def test_join_accepts_the_keys_of_a_plan_and_keeps_its_ranks(file):
+    words = ["price=3", "mbit_s=9", "gpus=H100:8", "gpu_memory_gb=80"]
+    assert file.overridden(parse_entry(words)) == file.overridden({})
+
+
+@pytest.mark.parametrize("word", ["ssh=host", "setup=activate"])
 def test_join_refuses_what_it_cannot_use(file, word):
     with pytest.raises(SettingError, match=word.partition("=")[0]):
         file.overridden(parse_entry([word]))

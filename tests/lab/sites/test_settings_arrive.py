@@ -25,7 +25,7 @@ from dd_lightning.lab.launch.task import build_data
 from dd_lightning.lab.sites.home import HomeHost
 from dd_lightning.lab.sites.runner import SiteRunner
 from dd_lightning.lab.sites.site_file import (
-    OF_HOME,
+    OF_A_PLAN,
     SiteFile,
     site_path,
     write_addresses,
@@ -76,7 +76,7 @@ def test_every_accepted_setting_has_a_case():
     cases += FROZEN
     others = [key for key in CHANGEABLE if not any(is_among(one, [key]) for one in cases)]
     assert others == ["launcher.recovery_key"]  # which test_takeover.py uses
-    refused = {*OF_HOME, "gpu_memory_gb"}  # which needs `gpus`
+    refused = {*OF_A_PLAN, "ssh"}
     assert {*Site.__struct_fields__} - refused <= {*OF_A_SITE, *OVERRIDABLE}
 
 
