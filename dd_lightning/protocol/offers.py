@@ -9,6 +9,7 @@ from __future__ import annotations
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.downloads import Downloads
 from dd_lightning.protocol.holding import Event
+from dd_lightning.protocol.lineage import NEAR
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.participation import has_late_work
 from dd_lightning.protocol.run_state import Round, RunState
@@ -65,6 +66,33 @@ class Offers:
         else:
             member.outbox.offer(fragment)
 
+    def keep_returned_work(self, round_: Round, replaces: bool) -> list[str]:
+        """Return the learners that add the work of an outage to this closing round's result.
+
+        Their uploads were too late for it, or it `replaces` the version on which they have trained.
+        They upload that work in the next round.
+        """
+        run = self.run
+        fragment = round_.fragment
+        keeping = []
+        for member in run.live if run.links.adapts else ():
+            is_passed_over = replaces or member.learner in round_.roster
+            is_in = round_.holds(member.learner, member.generation)
+            if is_passed_over and not is_in and self._holds_an_outage(member, fragment):
+                run.links.part(member).kept.add(fragment)
+                keeping.append(member.learner)
+        return keeping
+
+    def _holds_an_outage(self, member: Member, fragment: int) -> bool:
+        """Whether the learner has come back with rounds of work that may be added to a version."""
+        run = self.run
+        return (
+            member.join.versions[fragment : fragment + 1] == (member.versions[fragment],)
+            and member.unmerged_steps(fragment) >= NEAR * run.config.algorithm.sync_every
+            and not (member.finals or run.links.is_stale(member, fragment))
+            and not run.survivors.carries(member, fragment)
+        )
+
     def merged(self, round_: Round) -> None:
         """Offer the round's result to every learner that is not to upload its own weights first."""
         run, fragment = self.run, round_.fragment
@@ -75,7 +103,7 @@ class Offers:
             # earlier generation, and it closed before this one could contribute.
             asked = member.learner in round_.roster
             asked = asked and (round_.number >= member.first_round or not never_waits)
-            if never_waits and not (asked or is_in) and self._has_just_returned(member, fragment):
+            if never_waits and not (asked or is_in) and self._has_just_returned(member, round_):
                 holding.change(member, fragment, Event.MISSED)
             if not is_in and holding.is_withheld(member, fragment):
                 run.survivors.weigh(member)
@@ -96,15 +124,19 @@ class Offers:
             if is_in or not self._overwrites_late_work(member, fragment):
                 self.downloads.offer(member, fragment)
 
-    def _has_just_returned(self, member: Member, fragment: int) -> bool:
+    def _has_just_returned(self, member: Member, round_: Round) -> bool:
         """Whether the learner came back with work on the version that has just been replaced.
 
         It is then treated as if it had come back after that merge.
         """
+        fragment = round_.fragment
         epoch, newest = self.run.versions[fragment]
         held = member.versions[fragment]
+        skips_versions = round_.source is not None
         return (
-            member.join.versions[fragment : fragment + 1] == (held,) == ((epoch, newest - 1),)
+            member.join.versions[fragment : fragment + 1] == (held,)
+            and held[0] == epoch
+            and (held[1] == newest - 1 or skips_versions)
             and member.account.pending(fragment) > 0
             and not (member.finals or fragment in member.outbox.needed)
             and not self.downloads.keeps(member, fragment)

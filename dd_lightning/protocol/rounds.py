@@ -443,8 +443,9 @@ class Rounds:
     def _plan_downloads(self, round_: Round, made: Next, now: float) -> DownloadPlan:
         run = self.run
         skips_versions = made.number > run.versions[round_.fragment][1] + 1  # no change leads there
+        returned = self.offers.keep_returned_work(round_, skips_versions)
         plan = DownloadPlan() if skips_versions else self.downloads.plan(round_.number, now)
-        keeping = set(plan.keeping)
+        keeping = {*plan.keeping, *returned}
         if round_.reanchor and run.links.adapts:  # whole uploads may take many steps
             for learner, held in round_.contributions.items():
                 if run.members[learner].step > held.header.step + run.config.algorithm.sync_every:

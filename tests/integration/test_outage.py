@@ -119,14 +119,11 @@ def test_two_learners_are_cut_off_and_nothing_of_their_work_is_lost(run, seconds
 def what_was_trained_in_the_outage_is_accounted(
     run: Run, learner: str, generation: int, whole: float
 ) -> None:
-    """It is merged; a fragment whose contribution missed the grace window has it as `absent`."""
+    """It is merged, also where its first upload has missed the grace window."""
     since = [one for one in run.of("contribution", learner) if one["generation"] == generation]
     held = [one for one in since if one["steps"] > whole]
     merged = {one["fragment"] for one in held if one["verdict"] == "accepted"}
-    assert merged, held
-    lost = [event for event in run.of("lost", learner) if event["cause"] == "absent"]
-    large = {event["fragment"] for event in lost if event["tokens"] > 0.9 * held[0]["tokens"]}
-    assert merged | large == {0, 1}
+    assert merged == {0, 1}, held
 
 
 def tcp_tries_again(outage_s: float) -> float:
