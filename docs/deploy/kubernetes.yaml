@@ -18,12 +18,10 @@ spec:
           completions: 1
           completionMode: Indexed
           backoffLimit: 100
-          podFailurePolicy:
+          podFailurePolicy:  # no FailJob, which would also delete the learners that train on
             rules:
               - action: Ignore  # an eviction is no failure
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: FailJob  # a wrong setting
-                onExitCodes: {operator: In, values: [2]}
           template:
             spec:
               restartPolicy: Never
@@ -36,6 +34,12 @@ spec:
                   args:
                     - |
                       [ -e /run/dd/tape.jsonl ] && resume=launcher.resume=last
+                      # A restored copy takes the run over. A folder that was left behind must not.
+                      mkdir -p /run/dd; id=$(stat -c '%i %W' /run/dd)
+                      if [ -n "$resume" ] && grep -sqvx "$id" /run/dd/.folder-id; then
+                        resume+=" launcher.recovery_key=/run/dd/keys/recovery.key"
+                      fi
+                      echo "$id" > /run/dd/.folder-id
                       chmod -f 600 /run/dd/keys/*.key /run/dd/sites/*  # fsGroup has opened them
                       set -m; trap 'kill $!' TERM
                       dd-lightning run --sites site-0,site-1,site-2,site-3 --folder /run/dd $resume \

@@ -15,8 +15,11 @@ file_mounts:
   /checkpoints: {name: "my-dd-${SITE}", store: s3, mode: MOUNT_CACHED}
   ~/wheels: ./wheels  # from `pip wheel`, see README.md
 setup: |  # the machine's own Python may be older than 3.11
-  pip install uv && uv venv --python 3.12 ~/venv && source ~/venv/bin/activate
-  uv pip install "$(echo ~/wheels/dd_lightning-*.whl)[kit]"  # and what your project needs
+  set -e
+  pip install uv
+  uv venv --clear --python 3.12 ~/venv  # every `sky launch` runs this again
+  source ~/venv/bin/activate
+  uv pip install "$(ls -t ~/wheels/dd_lightning-*.whl | head -n 1)[kit]"  # and what your project needs
 run: |
   source ~/venv/bin/activate; umask 077
   printenv SITE_FILE > ~/my.site

@@ -10,12 +10,21 @@ resources:
 file_mounts:
   ~/wheels: ./wheels  # from `pip wheel`, see README.md
 setup: |  # the machine's own Python may be older than 3.11
-  pip install uv && uv venv --python 3.12 ~/venv && source ~/venv/bin/activate
-  uv pip install "$(echo ~/wheels/dd_lightning-*.whl)[kit]" s3fs
+  set -e
+  pip install uv
+  uv venv --clear --python 3.12 ~/venv  # every `sky launch` runs this again
+  source ~/venv/bin/activate
+  uv pip install "$(ls -t ~/wheels/dd_lightning-*.whl | head -n 1)[kit]" s3fs
 run: |
   source ~/venv/bin/activate
   while :; do
     [ -e ~/run/tape.jsonl ] && resume=launcher.resume=last
+    # A restored copy takes the run over. A folder that was left behind must not.
+    mkdir -p ~/run; id=$(stat -c '%i %W' ~/run)
+    if [ -n "$resume" ] && grep -sqvx "$id" ~/run/.folder-id; then
+      resume+=" launcher.recovery_key=$HOME/run/keys/recovery.key"
+    fi
+    echo "$id" > ~/run/.folder-id
     dd-lightning run --sites us,eu --folder ~/run $resume \
       launcher.listen=tcp://0.0.0.0:29400 launcher.mirror=s3://my-bucket/run \
       train.py --checkpoints /checkpoints

@@ -130,12 +130,16 @@ def test_the_pods_commands_train_outlive_a_lost_volume_and_stop(tmp_path):
         learners[0].until(lambda: both_train(1))
         home.process.terminate()
         home.ends_with(75)
+        home = pod("syncer")  # after this eviction the mirror has a start that the copy lacks
+        home.until(lambda: both_train(2))
+        home.process.terminate()
+        assert "taking over" not in home.ends_with(75)
         last = status_of(run)["checkpoint"]["file"]
         shutil.rmtree(run)
         shutil.copytree(tmp_path / "backup", run)
         (run / "keys" / "syncer.key").chmod(0o660)  # as fsGroup does
         home = pod("syncer")
-        home.until(lambda: both_train(2))
+        home.until(lambda: both_train(3))
         assert last in (run / "tape.jsonl").read_text()
         assert main(["stop", str(run)]) == 0
         for one in (*learners, home):
