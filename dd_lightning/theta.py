@@ -24,7 +24,7 @@ from dd_lightning.transport import as_real, tensor_of
 
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
 # Of that state. 1 had no number, no output heads and no tensors outside the layout; 2 no progress.
-FORMAT = 7
+FORMAT = 8
 PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`
 
 

@@ -42,6 +42,13 @@ class SavingAttachment(Attachment):
         if is_first and self.saved and isinstance(message, msg.Welcome) and message.resumes:
             self.core.resume(self.saved)
 
+    def move(self, position):
+        churn = self.fleet.churn
+        if self.training and position < self.position and not churn.rollbacks:
+            poorest = min(self.toy.theta, key=torch.sum)
+            churn.judge.set_back(position, poorest, churn.most_step)
+        super().move(position)
+
     def save(self):
         held, link = self.core.join_state(), self.link
         of_run = (self.rollbacks, link.first_join.rolled_back_to, link.sizes)
@@ -77,6 +84,10 @@ class Unequal(Churn):
         # those that bring a good part of the tokens, and of which any may set the run's pace
         self.large = [(tokens, step_s) for tokens, step_s in sizes if tokens / step_s > rate / 5]
         self.judge = Judge(6 * self.sync_every * rate * max(step_s for _, step_s in self.large))
+        self.budget = config.get("budget_tokens")
+        self.most_step = rate * max(step_s for _, step_s in self.large)  # tokens in a run's step
+        if self.budget:
+            self.most_step = self.budget / steps
 
     def start(self, site, spec):
         tokens, step_s = self.sizes[site]
@@ -128,16 +139,22 @@ class Unequal(Churn):
             least = 0.6 * self.steps * min(tokens for tokens, _ in self.large)
             for weights in syncer.theta:
                 self.judge.ended(weights, least, self.said([""]))
+            mean = torch.stack(syncer.theta).mean(0)
+            self.judge.counted(syncer.core.run.tokens_merged, mean)
+            if self.budget:
+                self.judge.counted(self.budget, mean)
         return self
 
 
-def drawn_unequal(seed, steps=400):
+def drawn_unequal(seed, steps=400, has_budget=False):
     """Return a run whose batches differ up to a hundredfold, and whose speeds up to tenfold."""
     r = random.Random(seed)
     sizes = [(1000, 1.0)]
     sizes += [(r.choice([10, 10, 100, 500, 1000]), r.choice([0.3, 1.0, 3.0])) for _ in "ab"]
     sizes = r.sample(sizes[: (count := r.randint(2, 3))], count)
-    run = Unequal(sizes, r.choice([1, 1, 2]), steps, seed, r.choice([10**6, 10**9]))
+    budget = int(steps * sum(tokens / step_s for tokens, step_s in sizes)) if has_budget else None
+    syncers = r.choice([1, 1, 2])
+    run = Unequal(sizes, syncers, steps, seed, r.choice([10**6, 10**9]), budget_tokens=budget)
     for at_s in sorted(r.uniform(0.1, 0.6) * steps for _ in range(2)):
         events = [(0.5, "take_over", r.choice([5, 100]), *r.choices([0, 50, 150], k=count))]
         events.append((0.2, "stop_and_resume", r.choice([5, 150]), r.choice([0, 60])))

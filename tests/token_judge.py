@@ -42,6 +42,21 @@ class Judge:
         assert self.most_dropped <= named + self.usual, (self.most_dropped, warnings)
         assert weights.sum() >= least - named - self.usual, (shown(weights), least, warnings)
 
+    def counted(self, count, weights):
+        """The run's count of tokens is that of its weights."""
+        held = float(weights.sum())
+        assert abs(count - held) <= self.usual, (count, shown(weights))
+
+    def scheduled(self, position, weights, least_step, most_step):
+        """The schedule is where the weights are. A step stands for that range of tokens."""
+        held = float(weights.sum())
+        assert position * least_step - self.usual <= held, (position, shown(weights))
+        assert held <= position * most_step + self.usual, (position, shown(weights))
+
+    def set_back(self, position, weights, most_step):
+        """A machine's schedule never goes back behind the training that its weights hold."""
+        self.scheduled(position, weights, 0, most_step)
+
 
 def shown(weights):
     return {machine: round(tokens) for machine, tokens in enumerate(weights.tolist()) if tokens}

@@ -81,8 +81,9 @@ def _revoke(arguments: argparse.Namespace) -> int:
         return 0
     print(
         f"revoked in {', '.join(map(str, files))}: learner {', '.join(learners)}\n"
-        "A syncer that reads this list puts them out within seconds. If it has a copy (--allow), "
-        "replace that.\nTo let one in again, delete its key file and use `dd-lightning keys add`. "
+        "A syncer that reads this list puts them out within seconds, and no longer waits for them. "
+        "If it has a copy (--allow), replace that.\n"
+        "To let one in again, delete its key file and use `dd-lightning keys add`. "
         "A launcher then renews that site's file."
     )
     return 0
@@ -110,7 +111,7 @@ def _parser() -> argparse.ArgumentParser:
     for name, about in (
         ("new", "keys of a new run: syncer, learners, operator, allow-list"),
         ("add", "keys of more learners of a run, added to its allow-list"),
-        ("revoke", "take learners off the allow-list, which puts them out of a running run"),
+        ("revoke", "take learners off the allow-list, so that the run goes on without them"),
     ):
         action = actions.add_parser(
             name,

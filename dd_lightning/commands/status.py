@@ -1,6 +1,6 @@
-"""Show the progress, learners and problems of a running run, from any machine.
+"""Show the progress, learners and problems of a run, from any machine.
 
-The exit code is 1 if no syncer answers, and 3 if the run has problems.
+The exit code is 1 if no syncer answers, as after the run's end, and 3 if the run has problems.
 
 Examples:
   dd-lightning status runs/a --watch
@@ -28,7 +28,7 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.records import SUMMARY, clean, plain_line, render
-from dd_lightning.records.overview import TimeLeft, overview
+from dd_lightning.records.overview import ENDED, TimeLeft, overview
 from dd_lightning.records.whole_status import whole_status
 from dd_lightning.transport import (
     OPERATOR,
@@ -133,6 +133,7 @@ class Asker:
         if not timeout_s > 0:
             raise SettingError(f"--timeout is {timeout_s:g}; allowed: seconds above 0.")
         self.timeout_s = timeout_s
+        self.target = target
         addresses = addresses_of(target)
         key = None if key is None else local_path("--key", key)
         if key is None:  # what the launcher made in a run folder
@@ -254,13 +255,35 @@ class Asker:
         try:
             return self.ask(what)
         except OSError as error:
-            print(_unreachable(self._where, error), file=sys.stderr)
+            ending = "" if isinstance(error, Declined) else _ending(self.target)
+            print(ending or _unreachable(self._where, error), file=sys.stderr)
             return None
 
 
 def _apart(answers: Sequence[Answer]) -> tuple[list[dict[str, Any]], list[OSError]]:
     bodies = [answer for answer in answers if isinstance(answer, dict)]
     return bodies, [answer for answer in answers if isinstance(answer, OSError)]
+
+
+def _ending(target: str) -> str:
+    """Return a line on how the run in this folder has ended; "" unless its last status says so."""
+    if "://" in target:
+        return ""
+    try:
+        status = json.loads((Path(each_syncer(target)[0]) / "syncer" / "status.json").read_bytes())
+    except (OSError, ValueError):
+        return ""
+    if status.get("state") not in ENDED:
+        return ""
+    folder = shlex.quote(target)
+    step = status.get("progress", status["run_clock"])  # absent before 0.3.0
+    advice = f"For its results: dd-lightning report {folder}"
+    if status["state"] != "finished":
+        advice = f"A resume continues it. {advice}"
+    return (
+        f"the run has {ENDED[status['state']]} at step {step:,}, with "
+        f"{status['tokens_merged']:,.0f} tokens. {advice}"
+    )
 
 
 def _unreachable(address: str, error: OSError) -> str:
@@ -314,6 +337,7 @@ def _watch(asker: Asker, status: dict[str, Any]) -> Iterator[tuple[dict[str, Any
         except OSError as error:
             away_s = time.monotonic() - heard_s
             away = f"the syncer is away since {away_s:.0f} s: {_one_line(error)}"
+            away = _ending(asker.target) or away
 
 
 def main(argv: list[str]) -> int:

@@ -139,7 +139,7 @@ class LearnerSession:
         self._first.comm.start()
         self._wait_until_admitted(self._first)
         if self._first.start_step > self._first.join.start_step and not self._first.join.step:
-            log.warning(
+            log.info(
                 "the others are at step %d: this learner begins there, and ends with them. "
                 "Their weights replace its own",
                 self._first.start_step,
@@ -210,7 +210,7 @@ class LearnerSession:
                 say_at_s += SAID_EVERY_S
                 came = sum(one.version != NOTHING_HELD for one in syncer.core.fragments)
                 text = "waiting for the global weights from %s: %d of %d fragments have come"
-                log.warning(text, syncer.link.address, came, syncer.core.num_fragments)
+                log.info(text, syncer.link.address, came, syncer.core.num_fragments)
             self._wait_for_delivery(syncer, "loading the parameters")
             if self._boundary() and not syncer.core.loaded:
                 reach("learner.half_loaded")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec import structs
 
 from dd_lightning.protocol.accounts import Account
+from dd_lightning.protocol.attendance import REFUSED
 from dd_lightning.protocol.config import FIXED
 from dd_lightning.protocol.first_upload import FirstUpload
 from dd_lightning.protocol.forgetting import forget_replaced, was_forgotten
@@ -33,6 +34,7 @@ from dd_lightning.version import __version__
 MOST_IDS = 64  # learner ids whose refusals are counted apart
 OTHERS = "(others)"  # all further ids together
 REVOKED = "its key was revoked"  # cause of a generation's end
+MENDED_BY_A_RESTART = ("meaning", "length", "short", "ran ahead", "initial")  # kinds of warnings
 MOST_EPOCHS = 1 << 40
 PART_MISSING = (
     "this syncer has no checkpoint of its part of the model, and the first syncer's part is "
@@ -243,6 +245,7 @@ class Admission:
     ) -> None:
         """`retry_s`: joining again may help for so long. `redial`: another syncer may take it."""
         self.run.refusals += 1
+        self.run.attendance.explain(message.learner, REFUSED, reason)
         self.refused.tick(now)
         minutes, learner = self.refused.minutes, message.learner
         if learner not in minutes and len(minutes) >= MOST_IDS:
@@ -267,6 +270,8 @@ class Admission:
             assert self._layout is not None  # there was no objection
             run.set_layout(self._layout)
         run.first_run = message.first_run
+        for kind in () if same_process else MENDED_BY_A_RESTART:
+            run.withdraw(f"{kind} {learner}")
         if allowed := run.meaning.admit(message):
             run.warn_once(f"meaning {learner}", allowed)
         resumptions = (plugin.resume(message, now) for plugin in run.plugins)
@@ -327,6 +332,7 @@ class Admission:
                 run.record_apply(member, message.generation, done, incarnation=message.incarnation)
         run.members[learner] = member
         run.sessions[session] = (learner, generation)
+        run.attendance.joined(learner, is_new_process=not same_process)
         run.lost_at.pop(learner, None)
         run.ever_joined = True
         had_rested, run.rests_since_s = run.rests_since_s is not None, None
@@ -560,7 +566,8 @@ class Admission:
         was_finishing = member.state == FINISHING
         member.state = state
         run.shortfalls.left(member)
-        if cause == REVOKED or (state == GONE and was_finishing):
+        run.attendance.left(member, cause, now)
+        if state == GONE and was_finishing:
             run.sizes.forget(member.learner)
         for given in run.early.values():  # no round takes what an ended generation sent ahead
             given.pop(member.learner, None)
@@ -573,7 +580,7 @@ class Admission:
             run.write_row("leave", **fields)
         else:
             if cause == REVOKED:
-                run.revoked_s = now
+                run.attendance.revoke(member.learner, now)
             elif cause not in ("re-attached", "taken over"):
                 run.lost_at[member.learner] = now
             run.write_row("dead", **fields)

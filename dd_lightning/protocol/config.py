@@ -280,7 +280,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def absence_s(self) -> float:
-        """For how long a learner that is away counts in the size of the run's steps."""
+        """For how long at least the run's clock waits for a large learner that is away."""
         return self.recovery or max(RECOVERY_S, self.queue_s)
 
     @property

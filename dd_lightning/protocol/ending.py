@@ -510,6 +510,8 @@ class RunEnding:
         if not self.is_moving and (never_came := self.planned.never_came):
             run.warn_once("never came", never_came)
             reason += f"; {never_came}"
+        if status == "finished" and (shortfall := self.planned.say_shortfall()):
+            reason += f"; {shortfall}"
         run.actions.append(Done(status, reason))
 
     def _close_accounts(self) -> None:
@@ -533,8 +535,7 @@ class RunEnding:
         if now < run.revoked_s + run.config.timeouts.resume and not run.is_plan_done:
             return None  # an operator may be replacing the key of the last learner
         if now < self.schedule.first_joins_by():
-            run.warn_once(
-                "absent",
+            run.note_once(
                 f"every learner that came has finished; {len(run.slots)} of "
                 f"{self.schedule.planned_learners} have joined. The run waits for the others until "
                 f"timeouts.start = {run.config.timeouts.start:g} s after the first began to train",
@@ -553,7 +554,8 @@ class RunEnding:
         return bool(missing or not run.started) and now < self.schedule.reanchor_by(now)
 
     def _absent_since_resume(self) -> set[str]:
-        return self.run.slots.keys() - self.run.finished_learners - self.run.members.keys()
+        run = self.run
+        return run.slots.keys() - run.finished_learners - run.members.keys() - run.revoked
 
     def _outcome(self) -> tuple[str, str]:
         """Of a run that nobody trains."""

@@ -48,10 +48,11 @@ def _forget(run: RunState, learner: str) -> None:
     run.lost_at.pop(learner, None)
     for known in [*run.learner_tables, *run.contains]:
         known.pop(learner, None)
+    run.revoked.discard(learner)
     run.finished_learners.discard(learner)
     if run.initial_from == learner:
         run.initial_from = None
     run.begins_anew.discard(learner)
     run.sessions = {name: bound for name, bound in run.sessions.items() if bound[0] != learner}
-    for key in [one for one in run.problems if one.partition(" ")[2] == learner]:
+    for key in [one for one in run.warned if one.partition(" ")[2] == learner]:
         run.end_problem(key)

@@ -19,6 +19,7 @@ class LearnerSettings:
     def __init__(self, run: WatchedRun, loss_watch: LossWatch) -> None:
         self._run, self._loss_watch = run, loss_watch
         self.known: dict[str, dict[str, str]] = run.by_learner({})
+        self._unconfirmed: dict[str, None] = run.by_learner({})  # changed, and without a step since
 
     def joined(self, member: Member) -> None:
         """Record what has changed for a learner that has been placed in its schedule."""
@@ -35,3 +36,13 @@ class LearnerSettings:
                 step = max(join.step + join.start_step, member.start_step)
             run.write_row("settings_taken", learner=learner, keys=keys, step=step)
             run.note(f"from step {step} on, learner {learner} has its new {', '.join(keys)}")
+            self._unconfirmed[learner] = None
+
+    def stepped(self, member: Member) -> None:
+        """Say the learning rate after a change, which a checkpoint may have undone."""
+        if member.learner in self._unconfirmed and member.pace.rate is not None:
+            del self._unconfirmed[member.learner]
+            self._run.note(
+                f"after that change, learner {member.learner} has the learning rate "
+                f"{member.pace.rate:.3g} at step {member.pace.position}"
+            )

@@ -140,6 +140,7 @@ class LinkedRun(WatchedRun, Protocol):
     def max_steps(self) -> int | None: ...
     def in_state(self, *states: str) -> list[Member]: ...
     def warn_once(self, key: str, text: str) -> None: ...
+    def withdraw(self, key: str) -> None: ...
 
 
 class Links:
@@ -225,6 +226,8 @@ class Links:
         self.of(member).codec_s = codec_s
         if codec_s > LEAST_S and member.took_part and codec_s > self.planned_s:
             self._warn_of_cpu(member)
+        elif 2 * codec_s <= self.planned_s:
+            self.run.withdraw(f"cpu {member.learner}")
 
     def cpu_limit(self, member: Member) -> str:
         """Return cause and advice if a learner's CPU delays its transfers more than its link."""
@@ -300,6 +303,8 @@ class Links:
             text = too_few_merges(planned, self.stretch, shares)
             if text and not any(map(self.cpu_limit, active)):  # that cause has its own warning
                 run.warn_once("few merges", text)
+        else:
+            run.withdraw("few merges")
         return True
 
     def _least_down_s(self, member: Member, now: float) -> float:

@@ -8,6 +8,7 @@ from dd_lightning.protocol.fates import some_names
 from dd_lightning.protocol.run_state import RunState
 
 WAITING = "queue"  # key of the warning
+FAR_SHORT = 0.5  # of the expected tokens
 
 
 class PlannedLearners:
@@ -20,20 +21,42 @@ class PlannedLearners:
     @property
     def never_came(self) -> str:
         """A clause for the run's last line; empty if all planned learners have joined."""
-        run, count = self.run, self._count
+        run = self.run
+        count = len(run.attendance.names()) if run.config.planned else self._count
         if not (unseen := self._unseen()):
             return ""
         came = f"{min(len(run.generations), count)} of {count} planned learners came"
         return f"{came} (never came: {some_names(unseen, 8)})"
 
+    def say_shortfall(self) -> str:
+        """Say how far a finished run has fallen short of its tokens because learners were absent.
+
+        Returns a clause for the run's last line if that is far, and else "".
+        """
+        run = self.run
+        if not run.forgone_tokens or run.config.budget_tokens:
+            return ""
+        expected = run.tokens_merged + run.forgone_tokens
+        share = run.tokens_merged / expected
+        absent = run.attendance.absent().keys() & run.generations.keys()
+        text = (
+            f"the run fell short while {some_names(absent) or 'a learner'} was absent: the model "
+            f"has {run.tokens_merged:,.0f} tokens, {share:.0%} of the expected {expected:,.0f}"
+        )
+        if share < FAR_SHORT:
+            run.warn_once("fell short", f"{text}. To train the rest, resume it with more steps")
+            return text
+        if absent:
+            run.note(text)
+        return ""
+
     def are_awaited(self, now: float, since_s: float | None = None) -> bool:
         """Decide whether a run without learners keeps waiting, and say for whom and how long."""
         run = self.run
-        missing = [*sorted(run.slots.keys() - run.finished_learners), *self._unseen()]
-        is_done = run.has_met_budget if run.config.budget_tokens else run.is_plan_done
+        missing = [*sorted(run.slots.keys() - run.finished_learners - run.revoked), *self._unseen()]
         queue_s = run.config.timeouts.queue_s
         if (
-            is_done
+            run.is_done
             or not (self._count and missing and queue_s)
             or (run.config.algorithm.clock == "own" and not run.config.planned)
         ):
@@ -61,8 +84,5 @@ class PlannedLearners:
         """List the planned learners that never joined, by name or else by data slot."""
         run = self.run
         if run.config.planned:
-            return [name for name in run.config.planned if name not in run.generations]
-        free = sorted(set(range(self._count)) - set(run.slots.values()))
-        return [
-            f"the learner of data slot {n}" for n in free[: max(0, self._count - len(run.slots))]
-        ]
+            return sorted(run.attendance.names() - run.generations.keys() - run.revoked)
+        return [f"the learner of data slot {slot}" for slot in run.attendance.unnamed_slots()]

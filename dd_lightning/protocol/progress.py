@@ -31,6 +31,7 @@ RECENT_STEPS = 9  # that tell a learner's speed
 FIRST_STEPS = 4  # any of which may compile; until they are made, a learner keeps the run's pace
 JITTER_S = 0.05  # of reports: positions cannot be compared more exactly than this
 OVERTIME = 0.1  # of its schedule: so much longer a learner without its syncer trains for a budget
+GOES_ON = "schedule goes on"  # key of a warning
 HOLD_S = 3600.0  # a learner that has heard of a rollback waits about this long for its weights
 
 
@@ -93,6 +94,11 @@ class RunProgress:
         jitter = int(JITTER_S / self.run.step_s) if self.run.step_s else 0
         return max(2, self.run.config.algorithm.sync_every // 3, jitter)
 
+    @property
+    def step_worth(self) -> float:
+        """How far a step of the present learners moves the run; below 1 if all are small."""
+        return self._worth
+
     def follows(self, member: Member) -> bool:
         """Return whether the learner's schedule follows the run's progress."""
         return self.run.config.algorithm.shares_clock and member.bound == BY_STEPS
@@ -143,7 +149,7 @@ class RunProgress:
         length = next(others, run.config.max_steps)
         if length not in (None, own) and run.config.budget_tokens is None:
             run.warn_once(
-                f"length {member.learner} {own}",
+                f"length {member.learner}",
                 f"learner {member.learner} has max_steps={own}, the run has {length}: their "
                 "schedules differ, and they do not end together. Give all the same max_steps.",
             )
@@ -310,6 +316,10 @@ class RunProgress:
         reached = int(reached_by_most(sizes, lambda one: paces[one.learner].lead or 0))
         if not self.follows(voters[0]):  # a straggler's last steps do not lengthen the run
             reached = min(reached, max(one.pace.position for one in run.members.values()))
+        if reached > run.progress and not run.sizes.are_all_present:
+            trained = self._tokens_per_s * run.step_s / self._worth
+            forgone = max(0.0, run.sizes.step_tokens - trained)
+            run.forgone_tokens += (reached - run.progress) * forgone
         run.progress = max(run.progress, reached)
         if index:
             self._compare_with_first(voters, reached)
@@ -332,8 +342,17 @@ class RunProgress:
         if self._worth < before == 1 and not run.config.part[0]:
             run.note(
                 f"only small learners train while {some_names(away)} is away, so {1 / worth:.0f} "
-                f"of their steps count as one step of the run, for at most "
-                f"{run.config.timeouts.absence_s:g} s, unless you set timeouts.recovery"
+                "of their steps count as one step of the run. That lasts until it returns or its "
+                f"key is revoked, and at most {run.sizes.patience_s:.0f} s"
+            )
+        lacking = [] if run.sizes.are_all_present else run.sizes.lacking(run.live)
+        if not lacking:
+            run.end_problem(GOES_ON)
+        elif before < self._worth == 1 and not run.sizes.missing(voters, math.inf):
+            run.warn_once(
+                GOES_ON,
+                f"the schedule no longer waits for {some_names(lacking)}, so the run will fall "
+                "short of its tokens. To prevent that, stop it until that learner can train",
             )
 
     def _compare_with_first(self, voters: Sequence[Member], reached: int) -> None:

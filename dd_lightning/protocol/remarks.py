@@ -19,12 +19,22 @@ class Remarks(SyncerPlugin):
     def __init__(self) -> None:
         self.handlers = {Remark: self._remark, UnsavedBuffers: self._compare}
         self._said: Counter[str] = Counter()
+        self._standing: dict[str, set[str]] = {}  # the warnings of each learner's present process
         self._digests: dict[str, dict[tuple[str, str], str]] = {}  # by learner, name and shape
 
     def attach(self, core: Any) -> None:
         super().attach(core)
         self.run.by_learner(self._said)
         self.run.by_learner(self._digests)
+        self.run.by_learner(self._standing)
+
+    def joined(self, member: Member, now: float) -> None:
+        """Withdraw the warnings of a learner's former process. A new one repeats what holds."""
+        if member.join.generation:
+            return
+        former = self._standing.pop(member.learner, set())
+        for key in former.difference(*self._standing.values()):
+            self.run.withdraw(key)
 
     def _remark(self, member: Member, message: Remark, _: Any, now: float) -> None:
         text = "".join(one if one.isprintable() else " " for one in message.text)
@@ -33,8 +43,8 @@ class Remarks(SyncerPlugin):
             if text not in self.run.notes and self._said[member.learner] < MOST_REMARKS:
                 self._said[member.learner] += 1
                 self.run.note(text)
-        elif key not in self.run.warned and self._said[member.learner] < MOST_REMARKS:
-            self._said[member.learner] += 1
+        elif len(self._standing.setdefault(member.learner, set())) < MOST_REMARKS:
+            self._standing[member.learner].add(key)
             self.run.warn_once(key, f"learner {member.learner}: {text}")
 
     def _compare(self, member: Member, message: UnsavedBuffers, _: Any, now: float) -> None:

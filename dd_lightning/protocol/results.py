@@ -68,6 +68,7 @@ class Results:
                 fragment, merge.downloads, [run.members[c.learner] for c in used]
             )
             self.rounds.cancelled = 0
+            run.withdraw("cancelled")
             record_merge(run, round_, merge, result, used, now)
             self._count_lone_merges(used)
             self.rounds.choice.merged(merge, result)

@@ -24,6 +24,7 @@ GO_ON = (
     "past",
     "training",
     "sizes",
+    "attendance",
     "health",
     "config",
 )

@@ -26,6 +26,7 @@ from dd_lightning.protocol.accounts import (
     ledger_rows,
 )
 from dd_lightning.protocol.actions import Action, Record, Send, Warn
+from dd_lightning.protocol.attendance import Attendance
 from dd_lightning.protocol.config import SyncerConfig
 from dd_lightning.protocol.health import Health
 from dd_lightning.protocol.layout import Layout, first_transfer_s, whole_state_s
@@ -412,6 +413,7 @@ class RunState:
         self.positions = DataPositions()
         self.ever_joined = False
         self.lost_at: dict[str, float] = {}  # learner id to when its generation ended unplanned
+        self.revoked: set[str] = set()  # learners that the operator has declared gone
         self.revoked_s = -math.inf  # when a learner's key was last revoked
         self.finished_learners: set[str] = set()
         self.is_plan_done = False  # by some learner: it has finished, and not stopped early
@@ -422,6 +424,7 @@ class RunState:
         self.accounts: dict[str, Account] = {}  # by incarnation
         self.past: dict[str, PastLives] = {}  # by learner: accounts that need no row of their own
         self._total: tuple[int, float] | None = None  # tokens_merged after so many merges
+        self.forgone_tokens = 0.0  # that absent learners would have trained in the steps so far
         # rounds
         self.started = False  # rounds may open
         self.clock = RunClock(config.quorum)
@@ -447,7 +450,9 @@ class RunState:
         # what operators see
         self.problems: set[str] = set()  # keys of the warnings that last, and need somebody
         self.warned: dict[str, str] = {}  # in the order they were said
+        self._withdrawn: deque[str] = deque(maxlen=MOST_SAID)  # keys that are not said again
         self.notes: list[str] = []
+        self.attendance = Attendance(self)
         self.health, self.loss_watch = Health(self), LossWatch(self)
         self.learner_settings = LearnerSettings(self, self.loss_watch)
         self.refusals = 0
@@ -524,14 +529,24 @@ class RunState:
         del self.notes[:-MOST_SAID]
         self.write_row("note", text=text)
 
+    def note_once(self, text: str) -> None:
+        if text not in self.notes:
+            self.note(text)
+
     def warn_once(self, key: str, text: str) -> None:
         """Tell the operator, once per key."""
         if key not in self.warned:
             self.warned[key] = text
             for old in [one for one in self.warned if one not in self.problems][:-MOST_SAID]:
                 del self.warned[old]
-            self.actions.append(Warn(text))
-            self.write_row("warning", text=text)
+            if key not in self._withdrawn:
+                self.actions.append(Warn(text))
+                self.write_row("warning", text=text)
+
+    def withdraw(self, key: str) -> None:
+        """Take a warning out of the status. If it holds again, only the status shows it."""
+        if self.warned.pop(key, None) is not None and key not in self._withdrawn:
+            self._withdrawn.append(key)
 
     def report_problem(self, key: str, text: str) -> None:
         """Warn once; the run is unwell until `end_problem`."""
@@ -539,12 +554,10 @@ class RunState:
         self.warn_once(key, text)
 
     def end_problem(self, key: str, text: str = "") -> None:
-        """If there was such a problem, it is over; `text` says so on the tape."""
-        if key in self.problems:
-            self.problems.remove(key)
-            del self.warned[key]
-            if text:
-                self.write_row("warning", text=text)
+        """Take a problem or a warning out of the status, if it is there. `text` becomes a note."""
+        self.problems.discard(key)
+        if self.warned.pop(key, None) is not None and text:
+            self.note(text)
 
     def book_loss(self, account: Account, fragment: int, tokens: int, cause: str) -> None:
         """An account has lost tokens: every loss is on the tape."""
@@ -624,6 +637,11 @@ class RunState:
         """Whether all tokens that the run was given have been merged."""
         budget = self.config.budget_tokens
         return budget is not None and self.tokens_merged >= budget
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the run has reached its budget of tokens, or else its last step."""
+        return self.has_met_budget if self.config.budget_tokens else self.is_plan_done
 
     @property
     def tokens_merged(self) -> float:
@@ -741,6 +759,8 @@ class RunState:
             "reanchor": sorted(self.reanchor),
             **self.lineage.state(),
             "gaps": self.shortfalls.state(),
+            "attendance": self.attendance.state(),
+            "forgone_tokens": self.forgone_tokens,
             "sizes": self.sizes.state(),
             "rolled_back_to": self.rolled_back_to and list(self.rolled_back_to),
             "stopped": all(member.released for member in self.live) and not self.lost_at,
@@ -810,3 +830,5 @@ class RunState:
         for table in (*self.contains, *self.learner_tables):  # a rollback brings back older ones
             for forgotten in table.keys() - self.generations.keys():
                 del table[forgotten]
+        self.attendance.restore(state.get("attendance", {}))  # it also has those that never joined
+        self.forgone_tokens = state.get("forgone_tokens", 0.0)

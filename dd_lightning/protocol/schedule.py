@@ -34,9 +34,12 @@ class Schedule:
         self.first_training_s: float | None = None
         self.epoch_began_s: float | None = None  # `now` counts from the run's first start
         self._had_finished = set(run.finished_learners)  # at the checkpoint: nobody waits for them
+        self._were_revoked = set(run.revoked)
 
     def open_due(self, now: float) -> None:
         """Open every round that may open now, in order."""
+        if "start" in self.run.warned and len(self.run.training) >= self.run.config.min_learners:
+            self.run.end_problem("start")
         self._keep_places(now)
         while self._next_is_due(now):
             self.opened_s = now
@@ -133,6 +136,7 @@ class Schedule:
         if run.restored_training is not None:
             back = {member.learner for member in run.live if member.state != JOINING}
             back |= {member.learner for member in run.in_state(GONE)} - self._had_finished
+            back |= run.revoked - self._were_revoked
             steps = max((member.step - member.join.step for member in training), default=0)
             if run.was_stopped and steps >= run.config.algorithm.sync_every:
                 return True  # nobody holds newer weights, and a longer wait would make a long round
@@ -165,7 +169,8 @@ class Schedule:
         a short run is over before a slow machine has joined. In the past if none is missing."""
         run = self.run
         began_s = self.epoch_began_s if self.first_training_s is None else self.first_training_s
-        if began_s is None or len(run.slots) >= self.planned_learners or run.has_met_budget:
+        settled = len(run.slots.keys() | run.revoked)
+        if began_s is None or settled >= self.planned_learners or run.has_met_budget:
             return -math.inf
         return began_s + run.config.timeouts.start
 

@@ -152,6 +152,8 @@ class Shortfalls:
             if tokens > (NEAR + 1) * round_tokens(run):
                 self._lost[fragment] = (step, reached, tokens)
             elif not self._lost:
+                for key in [key for key in run.warned if key.startswith("lacks ")]:
+                    run.end_problem(key)
                 run.note("the steps that the model lacked are recovered")
         self._has_later_merges |= source is not None and source.inherited > before
         if self._has_later_merges:

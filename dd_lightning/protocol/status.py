@@ -1,15 +1,16 @@
 """What is told about a run while it goes on: advice to the operator, and the run's status.
 
-Advice names its remedy, and is given once: who contributes to too few rounds and why; fragments
-that are merged less often than every H steps; merged fragments that reach their learners so late
-that much of the work is overwritten.
+Advice names its remedy. It is said once, and the status shows it for as long as it holds: who
+contributes to too few rounds and why; fragments that are merged less often than every H steps;
+merged fragments that reach their learners so late that much of the work is overwritten.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from statistics import fmean
+from collections.abc import Iterable
+from statistics import fmean, median_low
 from typing import Any
 
 from dd_lightning.algorithm import MovingAverage, quantile, split_name
@@ -21,6 +22,7 @@ from dd_lightning.protocol.pacing import FEW_LEARNERS
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
+from dd_lightning.protocol.survivors import AWAITED
 
 SLOW_FACTOR = 1.5  # a step so much above the median names the step, else the link
 RATE_FACTOR = 3.0  # learning rates that differ by more are a warning
@@ -41,6 +43,7 @@ class Advice:
         self.latency = MovingAverage()  # snapshot to apply, in steps
         self.began: tuple[int, int] | None = None  # run clock and merges at the first merge seen
         self.merged_s: deque[float] = deque(maxlen=RATE_MERGES)
+        self._merged_at: deque[int] = deque()  # the run clock at each merge of the last `window`
 
     @property
     def window(self) -> int:
@@ -69,6 +72,8 @@ class Advice:
                 f"sync_every >= {math.ceil(late / LATE_SHARE)} or a faster link would do. "
                 "algorithm.apply=auto keeps those steps, in a new run",
             )
+        else:
+            self.run.withdraw("latency")
 
     def _name_overwritten(self, member: Member, message: Applied) -> None:
         """Warn if new global weights have replaced many of a learner's steps, for any reason."""
@@ -94,6 +99,16 @@ class Advice:
         steps, merges = run.clock.value - self.began[0], run.merges - self.began[1]
         return steps * len(run.versions) / merges
 
+    def _recent_h(self) -> int:
+        """Return the usual steps between two of a fragment's last merges.
+
+        Unlike `effective_h` it ignores a single jump of the clock, as when the learner that has
+        set the pace leaves.
+        """
+        clocks = list(self._merged_at)
+        pairs = zip(clocks, clocks[len(self.run.versions) :], strict=False)
+        return median_low(later - earlier for earlier, later in pairs)
+
     def merges_per_minute(self, now: float) -> float:
         """Over the last minute, or over as much of it as the last merges reach back."""
         while self.merged_s and self.merged_s[0] < now - RATE_S:
@@ -106,6 +121,9 @@ class Advice:
         """Are fragments merged about every H steps?"""
         run = self.run
         self.merged_s.append(now)
+        self._merged_at.append(run.clock.value)
+        if len(self._merged_at) > self.window:
+            self._merged_at.popleft()
         if self.began is None or run.reanchor:  # whole uploads say nothing of the usual pace
             self.began = (run.clock.value, run.merges)
         effective, every = self.effective_h, run.config.algorithm.sync_every
@@ -114,8 +132,10 @@ class Advice:
         step_s = median_step(run.training) or 0.0
         if run.links.stretch > 1:  # the rounds follow the links, as a note has said
             self.began = None
-            return
-        if effective > SPARSE_FACTOR * every and step_s * every > QUICK_S:
+            run.withdraw("effective_h")
+        elif self._recent_h() <= SPARSE_FACTOR * every:
+            run.withdraw("effective_h")
+        elif effective > SPARSE_FACTOR * every and step_s * every > QUICK_S:
             remedy = f"give the links {effective / every:.1f} times the bandwidth"
             remedy += " (if they are not full, give the syncer more CPU time)"
             if self.schedule.room.num_fitting < (wanted := self.schedule.most_in_flight):
@@ -146,12 +166,14 @@ class Advice:
         far = [one for one in rates if max(one[0], rate) > RATE_FACTOR * min(one[0], rate)]
         if 2 * len(far) <= len(rates) or pace.rate_agreed is None:
             pace.rate_agreed = (run.progress, member.step)
+            for _, other in set(rates) - set(far) if run.warned else ():
+                run.withdraw(_rate_key(member.learner, other))
         elif (
             run.progress > pace.rate_agreed[0] + 4 * slack and member.step > pace.rate_agreed[1] + 4
         ):
             other_rate, other = far[0]
             run.warn_once(
-                f"rate {sorted((member.learner, other))}",
+                _rate_key(member.learner, other),
                 f"learner {member.learner} trains at learning rate {rate:.3g} (step "
                 f"{pace.position}), learner {other} at {other_rate:.3g} (step "
                 f"{run.members[other].pace.position}). Unless that is meant, give them the same "
@@ -160,10 +182,20 @@ class Advice:
                 "follows no run: there the learners' epochs must take equally long.",
             )
 
+    def left(self, member: Member) -> None:
+        """Withdraw the advice on how a learner trains, since it no longer does."""
+        self.run.withdraw(f"slow {member.learner}")
+        self.run.withdraw(f"cpu {member.learner}")
+        for other in self.run.members:
+            self.run.withdraw(_rate_key(member.learner, other))
+
     def name_the_slow(self, member: Member) -> None:
         """A learner that contributes to fewer than half of 4P rounds is named, with the cause."""
         took = member.took_part
-        if member.state != TRAINING or len(took) < self.window or sum(took) * 2 >= len(took):
+        if sum(took) * 2 >= len(took):
+            self.run.withdraw(f"slow {member.learner}")
+            return
+        if member.state != TRAINING or len(took) < self.window:
             return
         if not self.run.health.is_sound(member.learner):
             return  # the guard has named the cause
@@ -188,6 +220,10 @@ class Advice:
             f"learner {member.learner} contributed to {sum(took)} of {len(took)} rounds; "
             f"cause: {cause}",
         )
+
+
+def _rate_key(learner: str, other: str) -> str:
+    return f"rate {sorted((learner, other))}"
 
 
 def learner_stats(member: Member, run: RunState) -> dict[str, Any]:
@@ -236,6 +272,8 @@ def run_status(
     """A snapshot for the live table, `status.json` and operators: plain JSON values. The server
     adds what it alone knows, such as bytes and its checkpoint."""
     state = "ending" if is_ending else "running" if run.started else "waiting"
+    learners = {name: _learner(member, run, now) for name, member in sorted(run.members.items())}
+    _credit_recovered(learners.values(), run)
     return {
         "t_s": now,
         "run_id": run.run_id,
@@ -268,12 +306,30 @@ def run_status(
         else [],
         "warnings": list(run.warned.values()),
         "problems": _problems(run, is_ending),
+        "absent": run.attendance.status(),
         "awaited": list(run.survivors.awaited),
         "rollbacks": run.rollbacks,
         "ruined": run.loss_watch.ruined,
         "notes": list(run.notes),
-        "learners": {name: _learner(one, run, now) for name, one in sorted(run.members.items())},
+        "learners": learners,
     }
+
+
+def _credit_recovered(rows: Iterable[dict[str, Any]], run: RunState) -> None:
+    """Show as merged the tokens that a crash took from the accounts, and a recovery brought back.
+
+    The weights do not say whose they are, so each learner gets them in proportion to its losses.
+    """
+    if not (run.resumed and run.elements):
+        return
+    accounts = [*run.accounts.values(), *run.past.values()]
+    merged = sum(element_weighted(account.merged, run.elements) for account in accounts)
+    lost = sum(element_weighted(account.lost, run.elements) for account in accounts)
+    recovered = min(lost, run.tokens_merged - merged)
+    for row in rows if recovered >= 1 else ():
+        own = recovered * row["tokens_lost"] / lost
+        row["tokens_merged"] += own
+        row["tokens_lost"] -= own
 
 
 def _problems(run: RunState, is_ending: bool) -> list[str]:
@@ -282,6 +338,8 @@ def _problems(run: RunState, is_ending: bool) -> list[str]:
     is_deserted = not run.live and bool(run.slots.keys() - run.finished_learners)
     if is_deserted and not is_ending and (run.in_state(LOST) or not run.members):
         found.append("no learner is connected")
+    if not is_ending and AWAITED not in run.problems:  # that one names the same learners
+        found += run.attendance.problems()
     return found
 
 

@@ -23,7 +23,8 @@ AWAITED = "awaited"  # key of the problem
 WAITS = (
     "the recovery merge waits for {names}, since the learners that are back hold less than half of "
     "the tokens. They train on meanwhile, for at most timeouts.recovery = {seconds:g} s. If the "
-    "syncer has moved, copy the new site files to their sites"
+    "syncer has moved, copy the new site files to their sites. If a site is gone for good, revoke "
+    "its key with `dd-lightning keys revoke`"
 )
 
 
@@ -35,6 +36,7 @@ class RestartedRun(SizedRun, Protocol):
     sizes: Sizes
     merges: int
     joins: dict[str, int]
+    warned: dict[str, str]
     initialized: bool
     resumed: bool
     first_join_s: float
@@ -65,6 +67,7 @@ class Survivors:
         self.awaited: list[str] = []
         self.may_wait = True
         self.has_new_rival = self.is_keeping = False
+        self._returned_s: dict[str, float] = run.by_learner({})  # each survivor's first return
 
     @property
     def holds_merges(self) -> bool:
@@ -125,31 +128,51 @@ class Survivors:
             for p, version in enumerate(saved.versions)
         )
 
+    @property
+    def _all_are_back_by_s(self) -> float:
+        """Until when all that trained are awaited. Sites whose files are copied by hand return one
+        by one, so each return begins that wait anew."""
+        last_s = max(self._returned_s.values(), default=self.run.first_join_s)
+        return last_s + self.run.config.timeouts.reanchor
+
     def deadlines(self) -> list[float]:
-        since_s, timeouts = self.run.first_join_s, self.run.config.timeouts
-        return [since_s + timeouts.reanchor, since_s + timeouts.recovery_s] if self.awaited else []
+        most_by_s = self.run.first_join_s + self.run.config.timeouts.recovery_s
+        return [self._all_are_back_by_s, most_by_s] if self.awaited else []
+
+    def _find_awaited(self, now: float) -> list[str]:
+        run = self.run
+        timeouts = run.config.timeouts
+        survivors = [member for member in run.live if member.join.continues]
+        if not survivors:
+            return []
+        for member in survivors:
+            self._returned_s.setdefault(member.learner, member.joined_s)
+        back = [member for member in run.live if member.state in (TRAINING, FINISHING)]
+        awaited = []
+        if now < run.first_join_s + timeouts.recovery_s:
+            awaited = run.sizes.missing(back, timeouts.round)
+        if not awaited and now < self._all_are_back_by_s and self._needs_all(back):
+            left = [member for member in run.members.values() if member.state == GONE]
+            slots = {member.data_slot for member in (*back, *left)}
+            awaited = [size.learner for size in run.sizes.away(slots, timeouts.round)]
+        return awaited
+
+    def _needs_all(self, back: Sequence[Member]) -> bool:
+        """Return whether the first merge would cost those that are not back yet their work."""
+        if {member.state for member in back} == {FINISHING}:
+            return self.run.config.algorithm.shares_clock  # it is the run's last merge then
+        return any(map(self.carries_any, self.run.live))
 
     def review_wait(self, now: float) -> None:
         """Bring `awaited` up to date, and tell the operator once the wait is not a short one."""
         run, timeouts, before = self.run, self.run.config.timeouts, self.awaited
-        self.awaited = []
         is_early = run.resumed and not run.started
-        if self.may_wait and is_early and any(one.join.continues for one in run.live):
-            back = [one for one in run.live if one.state in (TRAINING, FINISHING)]
-            have_finished = {one.state for one in back} == {FINISHING}
-            is_last_merge = have_finished and run.config.algorithm.shares_clock
-            if is_last_merge and now < run.first_join_s + timeouts.reanchor:
-                # Sites with saved work are started anew, so the wait begins with the first of them.
-                left = [one for one in run.members.values() if one.state == GONE]
-                away = run.sizes.away({one.data_slot for one in (*back, *left)}, timeouts.round)
-                self.awaited = [one.learner for one in away]
-            elif now < run.first_join_s + timeouts.recovery_s:
-                self.awaited = run.sizes.missing(back, timeouts.round)
+        self.awaited = self._find_awaited(now) if self.may_wait and is_early else []
         if self.awaited != before:
             run.end_problem(AWAITED)
         absent = [
             one for one in self.awaited if one not in run.members or not run.members[one].live
         ]
-        if absent and now >= run.first_join_s + timeouts.reanchor:
+        if absent and now >= self._all_are_back_by_s:
             text = WAITS.format(names=some_names(self.awaited, 8), seconds=timeouts.recovery_s)
             run.report_problem(AWAITED, text)

@@ -364,7 +364,7 @@ class SyncerCore:
         """For the live table, `status.json` and operators."""
         return run_status(
             self.run, self.schedule, self.advice, self.ending.decided is not None, now
-        )
+        ) | {"step_worth": self.progress.step_worth}
 
     # ------------------------------------------------------------------ messages
 
@@ -482,6 +482,7 @@ class SyncerCore:
                 run.clock.furthest = max(run.clock.furthest, member.own_steps)
                 self.advice.compare_rate(member, message.rate, self.progress.slack)
                 run.loss_watch.reported(member)
+                run.learner_settings.stepped(member)
         if message.reloading:
             self.rounds.offers.serve_reload(member)
         if member.waiting:
@@ -529,6 +530,8 @@ class SyncerCore:
     def _leave(self, member: Member, state: str, cause: str, now: float) -> None:
         """Its generation ends; what waits for it goes on without it."""
         self.admission.end(member, state, cause, now)
+        if not member.released:  # the last status of a run keeps its advice
+            self.advice.left(member)
         self._write_stats(member, now)
         self.rounds.strike_from_all(member, now)
         self.rounds.lost_work.book()
@@ -563,6 +566,7 @@ class SyncerCore:
                 self.schedule.open_due(now)
             self.ending.advance(now)
             self.stalls.check(now)
+            run.attendance.review(now)
         for plugin in run.plugins:
             plugin.after_event(now)
         self.checkpoints.hand_out(now, merges_follow=not self.ending.is_moving)

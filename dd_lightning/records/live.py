@@ -41,6 +41,14 @@ STATE_STYLES = {
     "has left": "dim",
     "lost": "bold red",
     "away": "bold red",
+    "crashed": "bold red",
+    "refused": "bold red",
+    "unreachable": "bold red",
+    "not joined": "yellow",
+    "not back": "yellow",
+    "queued": "yellow",
+    "starting": "cyan",
+    "revoked": "dim",
 }
 
 
@@ -82,6 +90,17 @@ def _shown(learner: Mapping[str, Any] | None) -> Mapping[str, Any]:
     if row.get("state") != "gone":
         return row
     return {**row, "state": "finished" if row.get("finished") else "has left"}
+
+
+def all_learners(status: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    """Return a row for each learner, also for those that have not joined this syncer.
+
+    An absent one has the `state`, `reason` and `tokens_share` of its absence.
+    """
+    rows = {name: row or {} for name, row in (status.get("learners") or {}).items()}
+    for name, absence in (status.get("absent") or {}).items():
+        rows[name] = {**rows.get(name, {}), **absence, "tokens_per_s": None}
+    return rows
 
 
 # Tables: a row for each learner, its columns by their titles
@@ -154,7 +173,7 @@ def render(status: Mapping[str, Any]) -> RenderableType:
     }
     lines = [
         Text(title, style="italic"),
-        LearnerTable(TRAINING, status),
+        LearnerTable(TRAINING, {"learners": all_learners(status)}),
         LearnerTable(LINK, status),
         *(Text(_open_round(one)) for one in rounds),
         Text(_fill(BELOW, status, **values)),
@@ -223,9 +242,7 @@ def plain_line(status: Mapping[str, Any]) -> str:
     if "progress" in status:
         form = " | step {progress:,.0f}" + " of {max_steps:,.0f}" * bool(status.get("max_steps"))
         head += _fill(form, status)
-    states = Counter(
-        _shown(one).get("state") or DASH for one in (status.get("learners") or {}).values()
-    )
+    states = Counter(_shown(one).get("state") or DASH for one in all_learners(status).values())
     if "loss" in status:  # data-parallel training has one model, and no merges
         parts, last = [_fill("training loss {loss:.3f}", status)], []
     else:

@@ -16,7 +16,15 @@ from rich.table import Table
 from rich.text import Text
 
 from dd_lightning.errors import some_names
-from dd_lightning.records.live import LearnerTable, causes, duration, fitted, said_once, validation
+from dd_lightning.records.live import (
+    LearnerTable,
+    all_learners,
+    causes,
+    duration,
+    fitted,
+    said_once,
+    validation,
+)
 from dd_lightning.records.tape import finite
 
 Status = Mapping[str, Any]
@@ -30,6 +38,8 @@ COLUMNS = {
 MOST_LEARNERS = 16  # that have a line; those that are not training come first
 MOST_ABSENT = 4  # of those lines, if others need the room: the learners that went last
 MOST_ERRORS = 3
+CONNECTED = ("joining", "training", "paused", "finishing")
+ENDED = {"finished": "finished", "interrupted": "stopped", "failed": "failed"}  # by a run's state
 FULL_BITS = 4  # for each element, on a link that carries all it is asked to
 WIDTH = 80
 PACE_SAMPLES = 240
@@ -70,10 +80,10 @@ class TimeLeft:
 
 def overview(status: Status) -> RenderableType:
     """Return a progress bar, the losses, a short line for each learner, and present problems."""
-    learners = {name: _row(one or {}) for name, one in (status.get("learners") or {}).items()}
+    learners = {name: _row(one) for name, one in all_learners(status).items()}
     names = sorted(learners, key=lambda name: name.zfill(9) if name.isdecimal() else name)
     if len(names) > MOST_LEARNERS:
-        absent = [name for name in names if learners[name].get("state") in ("lost", "gone")]
+        absent = [name for name in names if learners[name].get("state") not in CONNECTED]
         absent.sort(key=lambda name: learners[name].get("silent_s") or 0.0)
         older = set(absent[MOST_ABSENT:])
         names.sort(key=lambda name: (name in older, learners[name].get("state") == "training"))
@@ -85,6 +95,7 @@ def overview(status: Status) -> RenderableType:
         link = {"link": "{link}"} if any(one["link"] for one in learners.values()) else {}
         shown = {name: learners[name] for name in names[:MOST_LEARNERS]}
         lines.append(LearnerTable(site | COLUMNS | link, {"learners": shown}))
+        lines += [Text(line) for name, row in shown.items() if (line := _absence(name, row))]
     if len(names) > MOST_LEARNERS:
         lines.append(Text(f"{len(names) - MOST_LEARNERS} more learners: --details shows them"))
     errors = [
@@ -94,6 +105,14 @@ def overview(status: Status) -> RenderableType:
     ]
     lines += [Text(text, style="red") for text in said_once(errors)[:MOST_ERRORS]]
     return Group(*lines, *causes(status))
+
+
+def _absence(name: str, row: Status) -> str:
+    """Return a line with what is known of an absent learner beyond its state, or ""."""
+    known = [row["reason"]] if row.get("reason") else []
+    if row.get("tokens_share"):
+        known.append(f"it brings {row['tokens_share']:.0%} of the tokens")
+    return f"{name} is absent: {'; '.join(known)}" if known else ""
 
 
 def site_line(status: Status, site: str) -> str:
@@ -152,6 +171,8 @@ def _position(status: Status) -> str:
 
 
 def _outlook(status: Status) -> str:
+    if status.get("state") in ENDED:
+        return ENDED[status["state"]]
     if status.get("state") == "waiting":
         return f"waits for {some_names(status.get('awaited') or ['learners'])}"
     if status.get("state") == "ending" or share_done(status) == 1:
@@ -166,7 +187,8 @@ def _left_by_speed(status: Status) -> float | None:
         rate = sum(one.get("tokens_per_s") or 0 for one in _training(status))
         return (budget - status["tokens_merged"]) / rate if rate else None
     if status.get("max_steps") and status.get("step_s") and _training(status):
-        return float((status["max_steps"] - status["progress"]) * status["step_s"])
+        step_s = status["step_s"] / status.get("step_worth", 1.0)
+        return float((status["max_steps"] - status["progress"]) * step_s)
     return None
 
 

@@ -18,6 +18,7 @@ REPORT = "report"  # `Query.what`
 STATES = "site-*.json"  # a rank's newest report, without accounts and warnings
 MOST_CHARACTERS, MOST_WARNINGS, MOST_FILES = 1000, 32, 8192  # the last two: of one site
 CHANGES = "sites/{}.changes.json"  # the settings that the answer brings to a site
+UNREACHED = "sites/{}.unreachable"  # why the launcher's SSH does not reach a site, while that lasts
 Line = Annotated[str, Meta(max_length=MOST_CHARACTERS)]
 AccountFile = Annotated[str, Meta(pattern=rf"^{ACCOUNT}[\w-]{{0,64}}\.json\Z")]
 
@@ -33,6 +34,9 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     accounts: dict[AccountFile, dict[str, Any]] = {}
     warnings: tuple[Line, ...] = ()
     problem: Line = ""  # that lasts, such as a full disk; "" ends the one before
+    # A syncer of 0.7.0 ignores the fields below.
+    logged: tuple[Line, ...] = ()  # warnings in its learner's log, which may be long outdated
+    state: Line = ""  # of a learner that is not connected, as in `protocol/attendance.py`
 
 
 def kind_of(warning: str) -> str:
@@ -47,6 +51,8 @@ class SiteReports:
         known: returns the run's warnings so far, so that a warning which a learner has already sent
             itself is not repeated.
         set_problem: makes a text the run's problem under a key; "" ends that problem.
+        note: is given the lines of a site's log.
+        explain: is given a site, the state of its absent learner, and the reason.
     """
 
     def __init__(
@@ -55,7 +61,12 @@ class SiteReports:
         warn: Callable[[str], None],
         known: Callable[[], Iterable[str]] = tuple,
         set_problem: Callable[[str, str], None] = lambda key, text: None,
+        note: Callable[[str], None] = lambda text: None,
+        explain: Callable[[str, str, str], None] = lambda site, state, reason: None,
     ) -> None:
+        self._note = note
+        self._explain = explain
+        self._noted: dict[str, set[str]] = defaultdict(set)
         self._run, self._warn, self._known, self._set_problem = run, warn, known, set_problem
         self._warned: dict[str, set[str]] = defaultdict(set)
         self._files: dict[str, set[str]] = defaultdict(set)
@@ -74,6 +85,11 @@ class SiteReports:
         for text in report.warnings:
             if text not in remarks:
                 self._warn_once(site, text)
+        for text in report.logged:
+            if text not in remarks and _is_news(self._noted[site], text):
+                self._note(f"site {site} has logged: {_printable(text)}")
+        if report.state:
+            self._explain(site, report.state, _printable(report.reason))
         problem = report.problem and f"site {site}: {_printable(report.problem)}"
         self._set_problem(f"site {site} {report.rank}", problem)
         folder = self._run / "learners" / site
@@ -82,15 +98,13 @@ class SiteReports:
             account.write(folder / name)
             self._compare(site, report.dataset, account)
         reason = _printable(report.reason)
-        state = msgspec.structs.replace(report, accounts={}, warnings=(), reason=reason)
+        state = msgspec.structs.replace(report, accounts={}, warnings=(), logged=(), reason=reason)
         write_atomically(folder / STATES.replace("*", str(report.rank)), msgspec.json.encode(state))
         changes = self._run / CHANGES.format(site)
         return {"changes": msgspec.json.decode(changes.read_bytes()) if changes.exists() else {}}
 
     def _warn_once(self, site: str, text: str) -> None:
-        said = self._warned[site]
-        if kind_of(text) not in said and len(said) < MOST_WARNINGS:
-            said.add(kind_of(text))
+        if _is_news(self._warned[site], text):
             self._warn(f"site {site}: {_printable(text)}")
 
     def _compare(self, site: str, dataset: str, account: Account) -> None:
@@ -113,6 +127,14 @@ class SiteReports:
                     f"its training files equal those of {other} in number and size. If they are "
                     "copies, give both the same `dataset`, so that they divide them",
                 )
+
+
+def _is_news(said: set[str], text: str) -> bool:
+    """Add the text's kind to those that a site has `said`. Return whether to pass the text on."""
+    if kind_of(text) in said or len(said) >= MOST_WARNINGS:
+        return False
+    said.add(kind_of(text))
+    return True
 
 
 def final_report(run: Path, site: str) -> SiteReport | None:

@@ -128,6 +128,7 @@ class RunReader(Observer):
         self._parameters_sha256: str | None = None
         self._fates: dict[str, tuple[str, str]] = {}  # (fate, why) by the name of a tensor
         self._seconds = 0.0
+        self._saved_tokens = 0.0  # in the weights of the newest checkpoint
         self._initial_loss: float | None = None
         self._evaluation: Event = {"loss": None, "metrics": {}, "t_s": 0.0}  # the newest
 
@@ -145,7 +146,12 @@ class RunReader(Observer):
     def on_syncer_start(self, event: Event) -> None:
         self.status, self._parameters_sha256 = "failed", None  # a resumed run has not ended yet
 
+    def on_checkpoint(self, event: Event) -> None:
+        if event["epoch"] > 1:  # only a restart takes tokens out of the learners' accounts
+            self._saved_tokens = event["tokens_merged"]
+
     def on_rollback(self, event: Event) -> None:
+        self._saved_tokens = event.get("tokens_merged") or 0.0
         self._evaluation = {"loss": None, "metrics": {}, "t_s": event["t_s"]}  # of other weights
         self._parameters_sha256 = None
         if self.status == "finished":  # it has steps to make again
@@ -191,6 +197,8 @@ class RunReader(Observer):
         learners = {name: self._learner(name, clock.alive[name]) for name in names}
         forgotten = self.tokens.of_forgotten(self.lives.learners)
         tokens = self.tokens.totals([*forgotten, *(one["ledger"] for one in learners.values())])
+        recovered = max(0, int(self._saved_tokens - tokens["merged"] / self.tokens.scale))
+        in_weights = min(tokens["processed"], tokens["merged"] + recovered * self.tokens.scale)
         merges = _spread(Counter(self.rounds.per_fragment))
         steps = [one["steps"] for one in learners.values()]
         train = [life.loss for life in self.lives.learners.values() if life.loss is not None]
@@ -214,7 +222,8 @@ class RunReader(Observer):
             # at most 1, though two clocks may differ by a millisecond
             "goodput": min(1.0, _share(clock.stepping, clock.allocated)),
             "uptime": _share(clock.covered, clock.window),
-            "tokens_merged_share": _share(tokens["merged"], tokens["processed"]),
+            "tokens_merged_share": _share(in_weights, tokens["processed"]),
+            **({"tokens_recovered": recovered} if recovered else {}),
             "bytes": dict(self.lives.wire_bytes),
             "loss": {
                 "initial": self._initial_loss,
@@ -287,8 +296,13 @@ def summarize(events: Iterable[Event]) -> dict[str, Any]:
 
 
 def total_of(summary: Mapping[str, Any], key: str) -> float:
-    """Return the sum of a count in `per_learner` over all learners, forgotten ones included."""
+    """Return the sum of a count in `per_learner` over all learners, forgotten ones included.
+
+    Tokens that a recovery has brought back count as merged, and not as lost.
+    """
     known: float = sum(one[key] for one in summary["per_learner"].values())
+    sign = {"tokens_merged": 1, "tokens_lost": -1}.get(key, 0)
+    known += sign * summary.get("tokens_recovered", 0)
     return known + summary["forgotten"][key] if "forgotten" in summary else known
 
 

@@ -105,6 +105,7 @@ class Monitor(Collector):
         status, since_s = latest
         yield from _of_run(status, time.monotonic() - since_s)
         yield from _of_learners(status["learners"])
+        yield from _of_absent(status["absent"])
 
 
 def _family(name: str, about: str, labels: tuple[str, ...], rows: Mapping[Any, Any]) -> Metric:
@@ -146,6 +147,15 @@ def _of_learners(learners: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
     yield _family("learner_stalled", "1 if it trains without being merged.", ("learner",), stalled)
     tokens = {(n, fate): row[f"tokens_{fate}"] for n, row in rows for fate in FATES}
     yield _family("learner_tokens", "What became of its tokens.", ("learner", "fate"), tokens)
+
+
+def _of_absent(absent: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
+    states = {(name, row["state"]): 1 for name, row in absent.items()}
+    about = "1 for a planned or known learner that is not connected."
+    yield _family("learner_absent", about, ("learner", "state"), states)
+    share = sum(row["tokens_share"] or 0.0 for row in absent.values())
+    about = "Share of the expected tokens that absent learners would bring."
+    yield _family("absent_tokens_ratio", about, (), {(): share})
 
 
 class _Server(socketserver.ThreadingTCPServer):

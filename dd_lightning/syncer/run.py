@@ -65,8 +65,10 @@ from dd_lightning.syncer.resuming import Past
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.server import SyncerServer
 from dd_lightning.syncer.settings import SyncerSettings
+from dd_lightning.syncer.site_news import sizes_on_tape
 from dd_lightning.syncer.status import TapeFeed, package_versions, without_paths
 from dd_lightning.theta import parameters_sha256, read_checkpoint, restored_extra
+from dd_lightning.transport import SyncerChannel
 
 if TYPE_CHECKING:
     from dd_lightning.records import RunLog
@@ -216,6 +218,8 @@ class SyncerRun:
         if restored is not None and settings.cut is not None:
             plugins.append(CutRestore(restored.state["core"]))
         self._core = self._make_core(restored, plugins)
+        if restored is not None and "sizes" not in restored.state["core"]:
+            self._core.run.sizes.learn(sizes_on_tape(settings.run_dir, self._core.run.slots))
         self._merges_before = self._core.run.merges
         if restored is not None and settings.cut is not None:
             adopt(self._folder, restored, self._lock.epoch)  # nothing can fail the start any more
@@ -233,6 +237,8 @@ class SyncerRun:
             self._folder,
             self._runtime,
         )
+        if isinstance(listening.channel, SyncerChannel):  # a simulated one has no keys
+            self.server.allowed_learners = listening.channel.allowed_learners
         self.server.begin_copy = self._begin_copy
         self.server.uploaded = settings.mirror.progress if settings.mirror else None
         self.server.tensors_left = self._checkpoint_io.tensors_left

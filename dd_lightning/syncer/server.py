@@ -50,7 +50,6 @@ from dd_lightning.protocol import (
     WriteCheckpoint,
 )
 from dd_lightning.protocol.members import FINISHING
-from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.syncer.checkpoints import Saved, cut_file, cut_of, note_last_cut, write_manifest
 from dd_lightning.syncer.folder import number_of
 from dd_lightning.syncer.history import read_history
@@ -60,6 +59,7 @@ from dd_lightning.syncer.module import Merged, RoundStream
 from dd_lightning.syncer.rollback import LiveRollback, Order, plan
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.saving import Saving
+from dd_lightning.syncer.site_news import SiteNews
 from dd_lightning.syncer.status import (
     END,
     SAVE,
@@ -153,6 +153,7 @@ class SyncerServer:
         begin_copy: starts a copy to the mirror, whose end is given to `deliver`.
         uploaded: returns a number that changes during a copy; None: there is no mirror.
         tensors_left: returns how many tensors of checkpoints are still to be written.
+        allowed_learners: returns the learners on the allow-list; None: the run has no keys.
         watch: is given each status.
         rollback: takes an operator's order; None: nobody would start this syncer again.
     """
@@ -176,6 +177,7 @@ class SyncerServer:
         self.begin_copy: Callable[[], None] = lambda: None
         self.uploaded: Callable[[], int] | None = None
         self.tensors_left: Callable[[], int] = lambda: 0
+        self.allowed_learners: Callable[[], set[str] | None] = lambda: None
         self.watch: Callable[[dict[str, Any]], None] = lambda status: None
         self._core, self._channel, self._stream, self._feed = core, channel, stream, feed
         self.rollback: LiveRollback | None = None
@@ -191,20 +193,14 @@ class SyncerServer:
             clock(),
         )
         self._board.history = read_history(folder)
+        self._sites = SiteNews(core.run, folder.parent)
         self._operators = Operators(
             channel,
             self._board.status,
             self._request_cut,
             self.request_stop,
             lambda: cuts.number,
-            SiteReports(
-                folder.parent,
-                lambda text: core.run.warn_once(text, text),
-                lambda: core.run.warned.values(),
-                lambda key, text: (
-                    core.run.report_problem(key, text) if text else core.run.end_problem(key)
-                ),
-            ),
+            self._sites.reports,
             self._roll_back,
         )
         self._cuts, self._idle_s = cuts, runtime.idle_s
@@ -307,6 +303,8 @@ class SyncerServer:
                 self._give_up("failed", f"training failed: {self._aborted}", now)
                 break
             self._core.checkpoints.saw_write(self.tensors_left(), now)
+            if self._status.due(now - self._idle_s):
+                self._sites.look(self.allowed_learners(), now)
             self._save_if_asked(now)
             self._end_if_asked(now)
             self._core.checkpoints.request_if_due(now)

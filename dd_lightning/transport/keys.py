@@ -380,6 +380,11 @@ class KeyChecker:
         """Of a public key; None if it is not on the list now."""
         return self._allowed.get(key)
 
+    def learners(self) -> set[str]:
+        """Return the ids of the learners whose keys are on the list now."""
+        names = (name.partition(" ") for name in self._allowed.values())
+        return {learner for kind, _, learner in names if kind == LEARNER}
+
     def refusal(self, host: str) -> str:
         """Why a connection from there that has just closed was not let in; "" if that is not why.
         Each refusal is told once. `host`: "" where it closed before it could be asked."""

@@ -623,6 +623,10 @@ class SyncerChannel:
         name = None if self._gate is None else self._gate.name_of(self._known(session).key)
         return name or ""
 
+    def allowed_learners(self) -> set[str] | None:
+        """Return the learners that the allow-list names; None in a run without keys."""
+        return None if self._gate is None else self._gate.learners()
+
     def is_operator(self, session: str) -> bool:
         """Whether it may stop and save the run: with a key that the allow-list names "operator
         ...", or in a run without keys."""

@@ -17,12 +17,19 @@ groups:
           summary: "Nothing was merged for {{ $value | humanizeDuration }}"
           description: "`dd-lightning status` shows who is there, and names the cause."
       - alert: DDLearnerLost
-        expr: dd_learner_state{state="lost"} == 1 and on (instance, learner) dd_learner_silent_seconds < 86400
+        expr: dd_learner_state{state="lost"} == 1 and on (instance, learner) dd_learner_silent_seconds < 86400 unless on (instance, learner) dd_learner_absent{state="revoked"}
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Learner {{ $labels.learner }} is lost"
           description: "The others go on. See its log, and its job. This alert ends after a day."
+      - alert: DDMostTokensAbsent
+        expr: dd_absent_tokens_ratio > 0.55
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Learners with {{ $value | humanizePercentage }} of the tokens are absent"
+          description: "`dd-lightning status` says who and why. Revoke the key of one that is gone."
       - alert: DDLearnerStalled
         expr: dd_learner_stalled == 1 and on (instance, learner) dd_learner_state{state="training"} == 1
         for: 5m

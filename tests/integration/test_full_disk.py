@@ -87,7 +87,7 @@ def test_a_run_outlives_a_full_disk(tmp_path, disk) -> None:
         if syncer.process.is_alive():
             syncer.kill()
     events = check_run(tmp_path, [])
-    said = [event["text"] for event in events if event["event"] == "warning"]
+    said = [event["text"] for event in events if event["event"] in ("warning", "note")]
     for start in (
         "no checkpoint: step-1-",
         "the event log cannot be written",

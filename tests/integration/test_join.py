@@ -81,7 +81,7 @@ def test_a_crash_is_restarted_and_told_at_home(run, site, tmp_path, line, code, 
     assert main(["join", file]) == code
     assert (tmp_path / "starts").read_text().split() == [name] * starts
     assert final_report(run, name).exit_code == code
-    until(lambda: f"site {name}: its learner ended with" in str(status_of(run)["warnings"]))
+    until(lambda: "its learner ended with" in str(status_of(run).get("absent", {}).get(name)))
 
 
 def test_what_keeps_a_site_out_is_one_line_with_its_name(run, site, tmp_path, capsys):

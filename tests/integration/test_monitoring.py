@@ -78,6 +78,7 @@ def test_promtool_accepts_the_rules_and_each_fires_for_its_cause(tmp_path) -> No
             'dd_learner_state{learner="0",state="lost"}': "1+0x60",
             'dd_learner_silent_seconds{learner="0"}': "0+60x60",
         },
+        "DDMostTokensAbsent": {"dd_absent_tokens_ratio": "0.9+0x60"},
         "DDLearnerStalled": {
             'dd_learner_state{learner="0",state="training"}': "1+0x60",
             'dd_learner_stalled{learner="0"}': "1+0x60",

@@ -139,7 +139,8 @@ def test_a_loop_without_max_steps_makes_all_its_steps(syncer):
 def test_a_rate_far_from_the_others_is_a_warning(syncer):
     running = syncer(config(2))
     two_plain_loops({"step_s": STEP_S}, {"step_s": STEP_S, "lr": 0.002})
-    assert sum("trains at learning rate" in one for one in running.core.run.warned.values()) == 1
+    said = {row["text"] for row in running.events("warning")}
+    assert sum("trains at learning rate" in text for text in said) == 1
 
 
 def in_a_process(loop, name, address, folder, ready, is_time):

@@ -1,6 +1,7 @@
 """Two unequal sites and one fragment go through every order of a few events.
 
-The real cores and links exchange their messages at once, so that a run can be copied at any event.
+The real cores and links exchange their messages without timers, so that a run can be copied at any
+event. Where messages are delayed, weights arrive a step later, so that events meet open rounds.
 `python -m tests.protocol.test_every_order 6` tries all orders of up to six events.
 """
 
@@ -9,6 +10,7 @@ import sys
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 from dd_lightning.protocol import LearnerCore, LearnerLink, SyncerConfig, SyncerCore
 from dd_lightning.protocol import actions as act
@@ -26,6 +28,12 @@ CONFIG = SyncerConfig.load({
     "timeouts": {"reanchor": 1, "rejoin": 5, "queue": 5, "stay": 1000},  # LONG outlasts every wait
 })  # fmt: skip
 VALUES = msg.Payload(codec="none", kind="values", parts=(), num_bytes=8, digest="0")
+DELTA = replace(VALUES, kind="delta")
+VARIANTS = {  # the settings, and whether messages are delayed
+    "plain": (CONFIG, False),
+    "budget": (replace(CONFIG, budget_tokens=1000 * sum(BATCHES)), False),
+    "delayed": (replace(CONFIG, algorithm=replace(CONFIG.algorithm, codec="auto")), True),
+}
 
 
 class Site(Toy):
@@ -53,7 +61,8 @@ class Site(Toy):
 
     def take(self, message, payload, now):
         if isinstance(message, msg.Welcome):
-            self.core = self.core or LearnerCore(self, 1, payload.algorithm, step=self.join.step)
+            options = {"step": self.join.step, "deltas": payload.algorithm.codec == "auto"}
+            self.core = self.core or LearnerCore(self, 1, payload.algorithm, **options)
             self.core.attach(message)
             self.position = self.position if message.position is None else message.position
             if message.resumes:
@@ -66,6 +75,8 @@ class Site(Toy):
             self.core.on_pull(message, now)
         elif isinstance(message, msg.Closed):
             self.core.on_closed(message.fragment, message.round)
+        elif isinstance(message, msg.Verdict):
+            self.core.on_verdict(message)
         elif isinstance(message, msg.Clock):
             self.follower.take(message)
         for out in self.core.boundary(now):
@@ -75,7 +86,10 @@ class Site(Toy):
     def step(self, now):
         self.theta[0][self.index] += BATCHES[self.index]
         self.core.stepped(BATCHES[self.index])
-        self.position = self.follower.position(self.core.step, self.position, 1000)
+        before = self.position
+        self.position = self.follower.position(self.core.step, before, 1000)
+        if self.position < before:
+            self.judge.set_back(self.position, self.theta[0], sum(BATCHES))
         self.follower.may_go_back, clock = False, self.follower.clock
         self.take(None, None, now)
         schedule = {"position": self.position, "clock": clock and (clock.epoch, clock.number)}
@@ -83,11 +97,13 @@ class Site(Toy):
 
 
 class Run:
-    def __init__(self):
+    def __init__(self, variant):
+        self.config, self.is_delayed = VARIANTS[variant]
+        self.under_way = []  # (session, message, weights)
         self.judge = Judge(10 * sum(BATCHES))
         self.sites = [Site(index, self.judge) for index in (0, 1)]
         self.now, self.saves, self.warnings, self.order = 0.0, [], [], []
-        self.core = SyncerCore(CONFIG, run_id="r", epoch=1)
+        self.core = SyncerCore(self.config, run_id="r", epoch=1)
         self.come_back(0)
         self.come_back(1)
         self.train(LONG)
@@ -109,18 +125,26 @@ class Run:
             case link_.Deliver():
                 site.take(action.message, action.payload, now)
             case msg.Contribution():
-                core.receive(site.session, site.link.header(action, VALUES), now, action.values)
+                header = site.link.header(action, VALUES if action.anchor is None else DELTA)
+                weights = action.values["w000"]
+                if getattr(header, "bits", 0):  # only its own work
+                    weights = weights - action.anchor["w000"]
+                self.send(site.session, header, weights)
             case act.Send() if action.session in links:
                 links[action.session].receive(action.message, None, now)
             case act.SendFragment() if action.session in links:
                 fields = (action.generation, 0, action.version, action.round, action.merged_upto)
-                message = msg.Fragment(*fields, VALUES, contents=action.contents)
-                links[action.session].receive(message, {"w000": self.theta}, now)
+                keep = core.rounds.downloads.keeps(core.run.members[action.session[0]], 0)
+                message = msg.Fragment(*fields, VALUES, contents=action.contents, keep=keep)
+                self.send(action.session, message, self.theta)
             case act.SetInitial():
                 self.theta = action.values["w000"]
                 core.initialized(0, now)
             case act.Merge():
-                after = union(one.values["w000"] for one in action.contributions)
+                after = union(
+                    upload.values["w000"] + self.theta * bool(upload.header.bits)
+                    for upload in action.contributions
+                )
                 kept = [theta for state, theta in self.saves if "replaced" in state]
                 self.judge.merged(self.theta, after, kept, self.warnings)
                 self.theta = after
@@ -133,9 +157,25 @@ class Run:
             case link_.Fail() | link_.Reconnect():
                 raise AssertionError(action)
 
+    def send(self, session, message, weights):
+        self.under_way.append((session, message, weights))
+        if not self.is_delayed:
+            self.deliver()
+
+    def deliver(self):
+        """What is under way arrives, unless its connection has closed."""
+        links = {site.session: site.link for site in self.sites}
+        while self.under_way:
+            session, message, weights = self.under_way.pop(0)
+            if session in links and isinstance(message, msg.Fragment):
+                links[session].receive(message, {"w000": weights}, self.now)
+            elif session in links:
+                self.core.receive(session, message, self.now, {"w000": weights})
+
     def train(self, steps):
         for _ in range(steps):
             self.now += 1
+            self.deliver()
             for site in self.sites:
                 if site.core and site.core.loaded:
                     site.step(self.now)
@@ -167,7 +207,7 @@ class Run:
     def crash(self):
         """The syncer is resumed from its last checkpoint, and no site has found it yet."""
         (state, self.theta), epoch = self.saves[-1], self.core.run.epoch + 1
-        self.core = SyncerCore(CONFIG, run_id="r", epoch=epoch, restored=state)
+        self.core = SyncerCore(self.config, run_id="r", epoch=epoch, restored=state)
         self.cut_off(0)
         self.cut_off(1)
 
@@ -203,16 +243,21 @@ class Run:
             if not self.sites[index].session:
                 self.come_back(index)
                 self.train(SHORT)
-        self.train(SHORT)
+        steps = 2 * SHORT if self.is_delayed else SHORT
+        self.train(steps)
         merges = self.core.run.merges
-        self.train(SHORT)
+        self.train(steps)
         assert self.core.run.merges > merges and self.theta.sum() >= best, (self.theta, best)
         self.judge.ended(self.theta, 0.8 * self.core.run.progress * BATCHES[0], self.warnings)
+        self.judge.counted(self.core.run.tokens_merged, self.theta)
+        least_step = sum(BATCHES) if self.config.budget_tokens else 0  # else `ended` has judged it
+        for site in self.sites:
+            self.judge.scheduled(site.position, self.theta, least_step, sum(BATCHES))
 
     def copied(self):
         """Copy all but what never changes."""
         run = self.core.run
-        fixed = [*self.saves, run.config, run.config.algorithm, run.layout]
+        fixed = [*self.saves, self.config, run.config, run.config.algorithm, run.layout]
         fixed += [one.join for one in (*self.sites, *run.members.values())]
         fixed += [part for one in self.sites for part in (one.link.config, one.link._settings)]
         return copy.deepcopy(self, {id(one): one for one in fixed})
@@ -242,9 +287,11 @@ def play(run, name, *arguments):
 @pytest.mark.parametrize(
     ("length", "least"), [(2, 40), pytest.param(4, 1400, marks=pytest.mark.slow)]
 )
-def test_the_model_keeps_its_tokens_in_every_order(length, least):
-    assert try_orders(Run(), length) > least
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_the_model_keeps_its_tokens_in_every_order(variant, length, least):
+    assert try_orders(Run(variant), length) > least
 
 
 if __name__ == "__main__":
-    print(try_orders(Run(), int(sys.argv[1])), "orders")
+    for variant in VARIANTS:
+        print(variant, try_orders(Run(variant), int(sys.argv[1])), "orders")

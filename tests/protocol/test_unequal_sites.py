@@ -92,10 +92,55 @@ def test_a_site_that_returns_while_rounds_are_open_keeps_the_work_of_its_outage(
     assert not [row for row in lost if row["tokens"] > 30 * batch]
 
 
+@pytest.mark.parametrize("cut_later_s", [4, 14], ids=["late for its round", "replaced"])
+def test_a_site_keeps_its_outage_although_the_first_merge_goes_without_it(cut_later_s):
+    run = Unequal([LARGE, (200, 1.0)], steps=160).run(20)
+    for site in (0, 1):
+        run.change_link(site, 0.2)
+    run.cut_link(0, 80)
+    run.run(20 + cut_later_s).cut_link(1, 81 - cut_later_s)
+    assert run.run(145).tokens_of(1) > 100 * 200
+
+
+def test_equal_sites_whose_files_are_copied_one_by_one_all_keep_their_work():
+    run = Unequal([LARGE] * 3, steps=160).run(20)
+    run.take_over(5, 35, 55, 75)
+    run.run(130)
+    assert min(map(run.tokens_of, range(3))) > 90_000
+    assert not run.syncers[0].warnings
+
+
+def test_a_crash_neither_sets_a_budget_back_nor_shows_as_lost_tokens():
+    run = Unequal([LARGE, SMALL], steps=140, budget_tokens=140_000).run(100)
+    run.take_over(5)
+    shown = status(run.run(130))
+    assert shown["progress"] > 100 and shown["learners"]["1000"]["tokens_merged"] > 100_000
+    assert run.run().check().machines["1000"].batch < 175
+
+
+def test_the_schedule_waits_for_a_large_site_beyond_the_bound_of_a_recovery():
+    run = Unequal([LARGE, QUICK], steps=100, timeouts={"recovery": 5}).run(20)
+    run.evict(0, 50)
+    waiting = status(run.run(65))
+    assert waiting["progress"] < 30 and "1000 is lost" in str(waiting["problems"])
+    assert not status(run.run(80))["warnings"]
+
+
+def test_revoking_the_large_site_ends_every_wait_for_it():
+    run = Unequal([LARGE, SMALL], steps=160).run(20)
+    run.take_over(5, 10_000, 0)
+    assert status(run.run(35))["awaited"] == ["1000"]
+    run.syncers[0].core.run.attendance.revoke("1000", run.now)
+    shown = status(run.run(50))
+    assert shown["merges"] > 5 and shown["progress"] > 20 and not shown["problems"]
+
+
 def test_a_small_site_moves_the_clock_once_the_large_one_is_given_up():
     run = Unequal([LARGE, SMALL], steps=60, timeouts={"recovery": 40}).run(20)
     run.replace_machine(0, 10_000)
     assert run.run(130).is_over and run.now > 90
+    ((percent, thousands),) = run.named(r"1000 was absent.* (\d+)% of the expected (\d+),")
+    assert 15 < percent < 35 and 50 <= thousands <= 61
 
 
 def test_a_small_site_makes_no_quorum_that_would_overwrite_the_large_site():
@@ -157,6 +202,13 @@ def test_a_mistake_in_the_rules_for_merges_is_named_in_tokens(monkeypatch):
     run.take_over(5, 90, 0)
     ((thousands,),) = run.run(150).named(r"1000 came with about (\d+),\d+ tokens more")
     assert 85 <= thousands <= 110
+
+
+@each_seed(slow=5)
+def test_drawn_fleets_of_unequal_sites_under_a_budget(seed):
+    run = drawn_unequal(seed, has_budget=True)
+    print(run.plan)
+    run.run().check()
 
 
 @each_seed(quick=1, slow=10)

@@ -261,7 +261,7 @@ def test_a_poisson_process_begins_at_the_checkpoint_and_leaves_its_time(make, ta
     assert 20 < len(fired) < 55 and len(table.signals) == len(fired)  # 35 are expected
     assert Counter(row["target"] for row in fired).keys() == {"0", "1", "syncer"}
     assert fired[0]["planned"] == {"poisson": 2.0}
-    assert unfired(chaos) == [] and not table.said
+    assert unfired(chaos) == [] and "warning" not in str(table.said)
 
 
 def test_a_scaled_process_ends_with_its_window_whoever_steps_again(make, table, tmp_path):

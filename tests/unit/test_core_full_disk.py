@@ -71,7 +71,7 @@ def test_nobody_is_released_on_a_checkpoint_that_does_not_exist() -> None:
     driven.advance(20.0, beats=("0",))
     assert driven.core.checkpoints.saved_merges == driven.core.run.merges
     assert driven.sent("0", msg.Released)
-    assert driven.events("warning")[-1]["text"] == "checkpoints are written again"
+    assert driven.events("note")[-1]["text"] == "checkpoints are written again"
 
 
 def test_a_second_full_disk_is_said_again() -> None:

@@ -28,4 +28,4 @@ def test_a_remark_of_all_learners_is_said_once_and_without_control_characters():
 
 
 def test_a_learner_cannot_fill_the_tape():
-    assert len(said(lambda step: f"odd {step}")) == 2 * MOST_REMARKS
+    assert len(said(lambda step: f"odd {step}")) == MOST_REMARKS

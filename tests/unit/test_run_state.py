@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dd_lightning.protocol import (
-    Account,
     RunState,
     SyncerConfig,
     TensorInfo,
@@ -23,9 +22,8 @@ def test_tokens_merged_are_added_up_once_per_merge(monkeypatch):
     config = SyncerConfig.load({"algorithm": {"fragments": 2}, "learners": 1})
     run = RunState(config, "r", 1)
     run.set_layout(build_layout([TensorInfo("a", (3,)), TensorInfo("b", (1,))], config.algorithm))
-    account = run.accounts["life"] = Account("0", "life", 2)
     assert run.tokens_merged == run.tokens_merged == 0.0
-    account.merge(0, (1, 1), 8, 8, lambda *loss: None)
+    run.lineage.restore({}, [8, 0], step=1)
     run.merges += 1
     assert run.tokens_merged == run.tokens_merged == 6.0
     assert len(sums) == 2

@@ -113,7 +113,7 @@ class FaultCallback(UncopiedCallback):
 
     def _fire(self, module: LightningModule, fault: Fault, step: int) -> None:
         kind, options = fault.kind, fault.options
-        log.warning("chaos: %s at step %d", kind, step)
+        log.info("chaos: %s at step %d", kind, step)
         self._note(fault, step)
         if kind == "kill":
             self._kill(os.getpid(), signal.SIGKILL)

@@ -387,7 +387,7 @@ class RunChaos:
         fired = self._fired[fault.number] = Fired(fault, fired_s, step=step)
         append(self._folder / FIRED, fired.row(self._plan.name, fired_s))
         is_later = fault.at_step is not None and step is not None and step > fault.at_step
-        log.warning("chaos: %s%s", fault.describe(), f" (fired at step {step})" * is_later)
+        self._say(f"chaos: {fault.describe()}" + f" (fired at step {step})" * is_later)
 
     def _free_disk(self) -> None:
         self._full_until_s = None

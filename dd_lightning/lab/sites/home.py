@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import shutil
 import signal
@@ -24,8 +25,9 @@ from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.sites.changes import write_changes
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
+from dd_lightning.masking import mask_text
 from dd_lightning.records import TAPE
-from dd_lightning.records.site_reports import STATES, final_report
+from dd_lightning.records.site_reports import STATES, UNREACHED, final_report
 from dd_lightning.records.tape import read_recent
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.transport import LEARNER, add_keys, key_file, load_dial_keys
@@ -57,11 +59,14 @@ class HomeHost(HeadHost):
         self._remote: dict[str, SshSite] = {}
         self._keys: dict[str, bytes] = {}  # that the sites' files were written with
         self._changed_ns: list[int] = []
+        self._troubles: dict[str, str] = {}  # of the SSH sites, as the syncer was told
 
     def start(self) -> None:
         """Start the syncer, then the SSH sites. In a new run all must first pass their check."""
         for state in self._folder.glob(f"learners/*/{STATES}"):
             state.unlink()  # of an earlier launch
+        for trouble in self._folder.glob(UNREACHED.format("*")):
+            trouble.unlink()
         write_changes(self._folder, self._settings.values)
         super().start()
         if self._settings.resume is not None:  # they may be training, and one may be gone for good
@@ -151,7 +156,20 @@ class HomeHost(HeadHost):
             if site.action == CHECK and site.exit_code == ExitCode.FINISHED:
                 self._say(f"site {site.name}: {site.last_line}")
                 site.begin(ATTACH)
+            self._tell_trouble(site)
         time.sleep(seconds)
+
+    def _tell_trouble(self, site: SshSite) -> None:
+        """Leave word for the syncer, whose status shows why a site is absent."""
+        if site.trouble == self._troubles.get(site.name, ""):
+            return
+        file = self._folder / UNREACHED.format(site.name)
+        with contextlib.suppress(OSError):  # a full disk ends no run
+            if site.trouble:
+                write_atomically(file, mask_text(site.trouble), private=True)
+            else:
+                file.unlink(missing_ok=True)
+            self._troubles[site.name] = site.trouble
 
     def _invite(self, action: str) -> None:
         """Write the files of the sites that are new or have a new key, and connect to them."""

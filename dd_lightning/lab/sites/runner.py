@@ -47,6 +47,7 @@ from dd_lightning.lab.sites.site_file import (
 )
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import SyncerConfig, read_struct
+from dd_lightning.protocol.attendance import CRASHED, QUEUED, STARTING
 from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST
 from dd_lightning.records.overview import TimeLeft, merged_share, share_done, site_line
 from dd_lightning.records.site_reports import SiteReport
@@ -61,6 +62,7 @@ CURRENT = "current.yaml"  # the file's settings with the run's changes, as the l
 OUTDATED = "its learner trains with settings that the run has changed. Restart it to take them"
 HAND_IN_MERGES = 2  # of each fragment, after which the syncer has what a learner has trained alone
 WARNING = re.compile(r"^[\d :,-]+ WARNING (.*)", re.MULTILINE)
+IN_A_QUEUE = ("pending", "waits")  # how the states of Slurm's and Ray's engines begin then
 POLL_S, FOLLOW_S = 0.1, 1.0
 REPORT_EVERY_S, OTHER_RANKS_EVERY_S = 15.0, 300.0
 LAST_REPORT_S = 20.0
@@ -222,7 +224,7 @@ class SiteRunner:
         if self._rank == 0:
             reads = "" if self._experiment.is_script else f"; it reads {self.file.share}"
             self.say(f"joins {self.file.address} from {self.folder}{reads}")
-        self._uplink.report(self._wait_s, gives_up=self.is_told_to_end)
+        self._uplink.report(self._wait_s, gives_up=self.is_told_to_end, state=STARTING)
         if once:
             code, reason = self._start()
         elif self._experiment.launcher.is_local:
@@ -235,11 +237,11 @@ class SiteRunner:
             self.say("the run was stopped on the syncer's machine. Join again once it is resumed")
             return code
         goes_on = code == ExitCode.MOVED or (once and code not in FINAL)
-        if reason:
-            self._uplink.warn(reason)
+        state = CRASHED if reason else ""
         try:
             within_s = 0.0 if goes_on else LAST_REPORT_S
-            self._uplink.report(within_s, None if goes_on else code, reason, self.is_told_to_end)
+            final_code = None if goes_on else code
+            self._uplink.report(within_s, final_code, reason, self.is_told_to_end, state)
         except (OutageError, SettingError) as error:
             if self._rank == 0 or reason:  # other ranks do not hear that a run was stopped
                 self.say(f"its last report stays in {self._own}: {error}")
@@ -344,9 +346,9 @@ class SiteRunner:
                 return ExitCode.FAILED, f"given up ({decision.why}): {reason}"
             said = f"{reason or 'its learner has ended before the run'}; it is started again"
             self.say(said)
-            self._uplink.warn(said)
+            state = CRASHED if reason else STARTING
+            self._uplink.report(launcher.queue_s, None, said, self.is_told_to_end, state)
             time.sleep(decision.pause_s)
-            self._uplink.report(launcher.queue_s, gives_up=self.is_told_to_end)
 
     def _start(self) -> tuple[int, str]:
         """Run the learner once, or hand in its saved work. Return the exit code and any reason.
@@ -362,7 +364,7 @@ class SiteRunner:
             self.say("hands in its saved work")
             code, reason = self._watch(HAND_IN, {})
         else:
-            return ExitCode.FINISHED, ""
+            code, reason = self._await_hand_in(), ""
         if code != ExitCode.FINISHED:
             return code, reason
         if self._rank == 0 and self._unsent.exists():
@@ -378,6 +380,21 @@ class SiteRunner:
         for key in (MAX_STEPS, ARGUMENTS) if before else ():  # the run may have been extended
             goes_on |= value_at(before, key) != value_at(now, key)
         return (ExitCode.MOVED if goes_on else code), ""
+
+    def _await_hand_in(self) -> int:
+        """Wait until rank 0 has handed in the saved work, so that all ranks end with one code.
+
+        Kubernetes would not start a pod again that has ended with 0, and the others need it.
+        """
+        self._uplink.wants_status = True
+        deadline = time.monotonic() + self._experiment.launcher.queue_s + LEAVE_S
+        while self._unsent.exists():
+            if self.is_told_to_end():
+                return self.code_of_leaving()
+            if time.monotonic() > deadline:
+                raise OutageError("rank 0 has not handed in the site's last steps")
+            time.sleep(POLL_S)
+        return ExitCode.FINISHED
 
     def _watch(self, command: Sequence[str], environment: dict[str, str]) -> tuple[int, str]:
         log = self._own / (f"learner-{self._rank}.log" if self._rank else "learner.log")
@@ -418,7 +435,7 @@ class SiteRunner:
         if found := re.search(f"{WORK_LOST}.*", output):
             self._lost_work = found[0]
         for warning in WARNING.findall(output):
-            self._uplink.warn(warning)
+            self._uplink.quote(warning)
 
     @contextlib.contextmanager
     def _reporting(self) -> Iterator[None]:
@@ -481,6 +498,9 @@ class SiteRunner:
                         before, state = state, engine.states().get(role)
                         if state not in (before, None):
                             self.say(f"its job: {state} ({engine.log(role)})")
+                        if state is not None and state.startswith(IN_A_QUEUE):
+                            with contextlib.suppress(OutageError, SettingError):  # the job says so
+                                self._uplink.report(reason=state, state=QUEUED)
                     due_s, pause_s = time.monotonic() + pause_s, min(2 * pause_s, ASK_ENGINE_MOST_S)
                 time.sleep(POLL_S)
         except NoAnswer as error:

@@ -51,6 +51,7 @@ class SshSite:
         self._lines, self._transcript = NewLines(self._output), Transcript("")
         self._client = SshClient(launcher.ssh_command, str(site.ssh))
         self._refusal = ""  # ssh's words, once it has been refused
+        self._last_failure = ""  # unlike `last_line`, it stays during the next attempt
         self._uses_master = True
         self._child: Child | None = None
         self._forward: list[str] = []  # where the tunnels lead, one to each syncer
@@ -62,6 +63,13 @@ class SshSite:
     def is_given_up(self) -> bool:
         """Whether the site has been unreachable for more than `queue_s`. It is still dialled."""
         return self._lost_s is not None and time.monotonic() > self._lost_s + self._launcher.queue_s
+
+    @property
+    def trouble(self) -> str:
+        """Why the site cannot be reached or started now; "" if it can."""
+        if self.exit_code not in (None, ExitCode.FINISHED, ExitCode.INTERRUPTED):
+            return self.last_line
+        return "" if self._lost_s is None else self._last_failure
 
     def begin(self, action: str) -> None:
         """Run `join` at the site with `CHECK`, `ATTACH` or `STOP`."""
@@ -147,12 +155,14 @@ class SshSite:
 
     def _ended(self, code: int, retries: bool) -> None:
         self.close()
+        is_silent = self.last_line.startswith(ATTACHED)
+        self._last_failure = "its SSH connection has ended" if is_silent else self.last_line
         if not retries:
             self.exit_code = code
             return
         if self._lost_s is None and self.action == ATTACH:
             self._lost_s = time.monotonic()
-            why = "" if self.last_line.startswith(ATTACHED) else f" ({self.last_line})"
+            why = "" if is_silent else f" ({self.last_line})"
             self._say(f"site {self.name}: lost{why}; it is connected to again")
         self._due_s = time.monotonic() + min(2**self._failures, MOST_BACK_OFF_S)
         self._failures += 1

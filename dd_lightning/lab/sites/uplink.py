@@ -49,13 +49,20 @@ class Uplink:
     ) -> None:
         self._syncer, self.keys, self._accounts, self._about = syncer, keys, accounts, about
         self.status: dict[str, Any] = {}  # of the run, at rank 0's last report
+        self.wants_status = False  # although this is another rank
         self.changes: dict[str, Any] = {}  # of the run's settings, as of the last report
         self._unsent: dict[str, str] = {}  # warnings, by kind
+        self._logged: dict[str, str] = {}  # likewise, of the learner's log
 
     def warn(self, text: str) -> None:
         """Add a warning to the next report."""
         if len(self._unsent) < MOST_WARNINGS:
             self._unsent.setdefault(kind_of(text), mask_text(text)[:MOST_CHARACTERS])
+
+    def quote(self, text: str) -> None:
+        """Add a warning of the learner's log to the next report. The run shows it as a note."""
+        if len(self._logged) < MOST_WARNINGS:
+            self._logged.setdefault(kind_of(text), mask_text(text)[:MOST_CHARACTERS])
 
     def report(
         self,
@@ -63,20 +70,26 @@ class Uplink:
         exit_code: int | None = None,
         reason: str = "",
         gives_up: Callable[[], bool] = lambda: False,
+        state: str = "",
     ) -> None:
         """Send a report, retrying for `within_s` seconds or until `gives_up()` is true.
+
+        `state` and `reason` say why the site's learner is not connected.
 
         Raises:
             SettingError: the syncer has another key or version, or it or the proxy refuses us.
             OutageError: the syncer could not be reached.
         """
         warnings, self.status = dict(self._unsent), {}
+        logged = dict(self._logged)
         report = msgspec.structs.replace(
             self._about(),
             exit_code=exit_code,
             reason=mask_text(reason)[:MOST_CHARACTERS],
             accounts=self._own_accounts(),
             warnings=tuple(warnings.values()),
+            logged=tuple(logged.values()),
+            state=state,
         )
         deadline = time.monotonic() + within_s
         while True:
@@ -91,6 +104,8 @@ class Uplink:
             time.sleep(PAUSE_S)
         for kind in warnings:
             self._unsent.pop(kind, None)
+        for kind in logged:
+            self._logged.pop(kind, None)
 
     def check_other_syncers(self) -> None:
         """Raise OutageError unless the syncers after the first, which get no reports, answer."""
@@ -113,7 +128,7 @@ class Uplink:
         with contextlib.closing(channel):
             answer = channel.ask(REPORT, ATTEMPT_S, body=msgspec.to_builtins(report))
             self.changes = answer["changes"]
-            if report.rank == 0:
+            if report.rank == 0 or self.wants_status:
                 with contextlib.suppress(OSError):  # the report has arrived, which is what counts
                     self.status = channel.ask("status", ATTEMPT_S)
 

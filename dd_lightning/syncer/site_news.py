@@ -1,0 +1,70 @@
+"""Tells the core what is known of the sites apart from their learners' own messages.
+
+That comes from the reports of `dd-lightning join`, the allow-list, and the launcher's SSH.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+
+from dd_lightning.protocol.attendance import STARTING, UNREACHABLE
+from dd_lightning.protocol.messages import Size
+from dd_lightning.protocol.run_state import RunState
+from dd_lightning.records.site_reports import UNREACHED, SiteReports
+from dd_lightning.records.tape import TAPE, read_recent
+
+
+class SiteNews:
+    """Belongs to the server thread, which alone may change the core."""
+
+    def __init__(self, run: RunState, run_dir: Path) -> None:
+        self._run = run
+        self._run_dir = run_dir
+        self.reports = SiteReports(
+            run_dir,
+            warn=lambda text: run.warn_once(text, text),
+            known=lambda: run.warned.values(),
+            set_problem=self._set_problem,
+            note=lambda text: run.note(text),
+            explain=lambda *absence: run.attendance.explain(*absence),
+        )
+
+    def _set_problem(self, key: str, text: str) -> None:
+        if text != self._run.warned.get(key):
+            self._run.end_problem(key)
+        if text:
+            self._run.report_problem(key, text)
+
+    def look(self, allowed: set[str] | None, now: float) -> None:
+        """Take the learners on the allow-list, if the run has one, and the launcher's word."""
+        if allowed is None:
+            return
+        run = self._run
+        run.attendance.follow_keys(allowed, now)
+        for site in run.revoked:  # it can no longer report that its problem is over
+            for key in [key for key in run.problems if key.startswith(f"site {site} ")]:
+                run.end_problem(key)
+        for site, absence in run.attendance.absent().items() if run.config.planned else ():
+            reason = ""
+            with contextlib.suppress(OSError):
+                reason = (self._run_dir / UNREACHED.format(site)).read_text()
+            if reason:
+                run.attendance.explain(site, UNREACHABLE, reason)
+            elif absence.state == UNREACHABLE:
+                run.attendance.explain(site, STARTING)
+
+
+def sizes_on_tape(run_dir: Path, slots: Mapping[str, int]) -> list[Size]:
+    """Return the learners' sizes by the event log's end. Checkpoints before 0.7.0 lack them."""
+    sizes = {}
+    for row in read_recent(run_dir / TAPE):
+        if row["event"] != "learner_stats" or row["learner"] not in slots:
+            continue
+        if all(row.get(key) for key in ("odometer", "seconds_stepping", "step_seconds_p50")):
+            learner = row["learner"]
+            tokens_per_s = row["odometer"] / row["seconds_stepping"]
+            batch = tokens_per_s * row["step_seconds_p50"]
+            sizes[learner] = Size(slots[learner], learner, batch, tokens_per_s)
+    return list(sizes.values())
