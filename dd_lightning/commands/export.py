@@ -24,6 +24,7 @@ from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
 from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step, flaws, step_of
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
+from dd_lightning.syncer.best import best_files
 from dd_lightning.syncer.history import checkpoint_at, read_history
 from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import (
@@ -317,17 +318,26 @@ def _write(arguments: argparse.Namespace, state: TrainedState, config: Path, out
     return len(tensors)
 
 
+def _chosen_files(run: Path, arguments: argparse.Namespace) -> tuple[list[Path], list[str]]:
+    """Return the checkpoint's parts, and warnings about that choice."""
+    if not arguments.best:
+        return find_checkpoints(run, arguments.cut, arguments.step, arguments.allow_mixed), []
+    if arguments.cut is not None or arguments.step is not None or arguments.allow_mixed:
+        raise SettingError("--best chooses the checkpoint; give no --cut, --step or --allow-mixed.")
+    return best_files(run)
+
+
 def main(argv: list[str]) -> int:
     """Export; print what was written, and what it lacks."""
     arguments = make_parser().parse_args(argv)
     run, config = local_path("run", arguments.run), _find_config(arguments)
     out = arguments.out and local_path("--out", arguments.out)
-    files = find_checkpoints(run, arguments.cut, arguments.step, arguments.allow_mixed)
+    files, warnings = _chosen_files(run, arguments)
     parts = [read_checkpoint(file) for file in files]
     theta = put_together(parts)
     state = TrainedState.of(theta)
-    state.warnings += doubts(parts, theta)
-    if len(parts) > 1 and arguments.cut is None and arguments.step is None:
+    state.warnings += warnings + doubts(parts, theta)
+    if len(parts) > 1 and arguments.cut is None and arguments.step is None and not arguments.best:
         state.warnings += _passed_over(parts)
     file, form, step = files[0], arguments.format, step_of(parts[0].state.get("core", {}))
     if arguments.step not in (None, step):
@@ -338,7 +348,8 @@ def main(argv: list[str]) -> int:
         state.warnings.append(
             f"--out ends in {out.suffix}, but --format is {form!r}; give --format safetensors."
         )
-    beside = file if len(files) == 1 and arguments.cut is None else run / file.name
+    is_in_history = len(files) == 1 and arguments.cut is None and not arguments.best
+    beside = file if is_in_history else run / file.name
     out = out or beside.with_name(f"{file.stem}-exported{SUFFIXES.get(form, f'-{form}')}")
     if out.exists() and out.is_dir() != (form in FOLDERS):
         kind = "folder" if form in FOLDERS else "file"

@@ -24,6 +24,7 @@ def make_parser() -> OneLineParser:
     add("--out", help="file or folder to write; default: beside the checkpoint")
     add("--cut", metavar="ID", help="of `dd-lightning checkpoint`; default: the newest checkpoint")
     add("--step", type=int, metavar="N", help="the newest checkpoint at or before this step")
+    add("--best", action="store_true", help="the checkpoint with a task's lowest validation loss")
     add("--allow-mixed", action="store_true", help="of several syncers, take each one's newest")
     add("--format", choices=[*SUFFIXES, *FOLDERS], default="lightning", help="see above")
     add("--strip-prefix", metavar="NAME", default="", help="only this submodule, without its name")

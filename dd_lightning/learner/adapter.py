@@ -70,6 +70,7 @@ class Adapter:
         sees_every_batch: if False, a step without a call of `saw` counts as one token.
         companions: modules outside the model, such as an EMA. Those that are copies of the model
             also get the run's initial weights.
+        restores_data: whether the framework's checkpoints have a position in the data.
     """
 
     options: Options
@@ -85,6 +86,7 @@ class Adapter:
     most_skipped: int | None = None
     sees_every_batch: bool = False
     companions: Sequence[nn.Module] = ()
+    restores_data: bool = False
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:

@@ -39,6 +39,11 @@ RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
 # 4 has no `continued_at`,
 # 3 has no `peak_rate`, 2 has no kept work in a cut, and 1 has a fixed `start_step`, no `first_step`
 STATE_VERSION = 5
+DATA_BEGINS_ANEW = (
+    "after a restart, its data begins again at the first batch, or where the script's checkpoint "
+    "puts it. To continue after the last trained batch, give the LightningDataModule "
+    "`skip_to(batches)`, or other loops `skip_to=`."
+)
 
 # --------------------------------------------------------------------- random states
 
@@ -356,7 +361,7 @@ def position_of(datamodule: Any, own: int, known: int) -> int:
     """The position, in micro-batches, at which the data begins; the datamodule is told.
 
     Never backward: the greater of both. A datamodule without `skip_to` begins at `own`, and what
-    was drawn between the two is drawn again, which is said once.
+    was drawn between the two is drawn again.
 
     Args:
         own: of the checkpoint that was loaded, 0 without one.
@@ -367,10 +372,4 @@ def position_of(datamodule: Any, own: int, known: int) -> int:
         if position:
             datamodule.skip_to(position)
         return position
-    if position > own:
-        log.warning(
-            "%d batches that this learner has trained on before are drawn again; to begin after "
-            "them, give the LightningDataModule skip_to(batches), or other loops skip_to=",
-            position - own,
-        )
     return own

@@ -32,6 +32,7 @@ MARKS = ".learners"  # NAME.txt for a file, and .txt for the folder itself
 OLD_MARK = "learner.txt"  # of a folder, up to 0.5.0
 LAST = "last.ckpt"  # in a folder of checkpoints, its owner writes it without a mark
 MOST_RUNS = 16  # in a mark; an earlier run may be resumed after a new one was started by mistake
+MOST_NAMED = 4  # paths in a learner's first lines
 ASK_S, LOCK_S = 3.0, 10.0  # the longest waits for a syncer that may be gone, and for a mark
 Runs = dict[str, list[str]]  # each run's learners, the owner first; "" is a run not known yet
 _thread = threading.local()  # learners can be threads
@@ -65,6 +66,7 @@ class Places:
     def __init__(self, options: Options, ask_s: float) -> None:
         self.options, self.ask_s = options, ask_s
         self._own = f"learner-{folder_name(options.identity.learner)}"
+        self.used: list[str] = []  # the files and folders that it has chosen
         self._run = ""  # its id, once it is known
         self._claimed: set[tuple[Path, str]] = set()  # since the last join
         self._earlier: dict[Path, int] = {}  # what earlier runs left in its folders, with its time
@@ -103,6 +105,7 @@ class Places:
             return path
         if not self._claim(folder := _whole(path), ""):
             return self.folder(os.path.join(path, self._own))
+        self._note(path)
         if all(one.name.startswith((MARKS, "learner-")) for one in folder.glob("*")):
             warnings.filterwarnings("ignore", f".* directory {re.escape(str(path))}/? exists and")
         return path
@@ -114,6 +117,7 @@ class Places:
         while logger._version is None:  # copies that start together find the same next version
             try:
                 _whole(logger.log_dir).mkdir(parents=True)
+                self._note(logger.log_dir)
                 return
             except FileExistsError:
                 logger._version = None
@@ -138,6 +142,7 @@ class Places:
         if (own := self._find(whole, saves=True)) is None:
             is_first = self._claim(whole.parent, whole.name, is_read)
             own = whole if is_first else whole.parent / self._own / whole.name
+        self._note(own)
         if own == whole:
             return path
         own.parent.mkdir(parents=True, exist_ok=True)
@@ -164,6 +169,10 @@ class Places:
     def is_earlier(self, path: Path) -> bool:
         """Return whether an earlier run has left this file in the folder `learner-ID`."""
         return self._earlier.get(_whole(path)) == path.lstat().st_mtime_ns
+
+    def _note(self, path: Any) -> None:
+        if len(self.used) < MOST_NAMED and str(path) not in self.used:
+            self.used.append(str(path))
 
     def _applies(self, path: Any) -> bool:
         is_local = isinstance(path, str | os.PathLike) and not is_url(path)

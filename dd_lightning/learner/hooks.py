@@ -9,7 +9,6 @@ Searches of the `Tuner` run the same loops without the Trainer's callbacks, and 
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -29,6 +28,7 @@ from dd_lightning.learner import (
     interrupts,
     saved_weights,
     trainer_folders,
+    trainer_global,
     trainer_late,
 )
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
@@ -66,10 +66,6 @@ STREAM_LEFT_WHOLE = (
     'the script divides the stream itself, say data="none". If it does not, read '
     "`trainer.strategy.slot.index` instead."
 )
-
-
-def _log_global(log: Callable[..., None], name: str, *arguments: Any, **options: Any) -> None:
-    log(f"global/{name}", *arguments, **options)
 
 
 class StreamedCheckpointIO(TorchCheckpointIO):
@@ -120,6 +116,7 @@ class LearnerHooks(Strategy):
     _taken_over: Sequence[tuple[Tensor, Tensor]] = ()  # weights, and copies of them
     _trainer_loops: TrainerLoops | None = None  # from "run-stage" on
     _shared_data = SharedData()  # of the Trainer's present call
+    _scored: dict[str, Any] | None = None  # the state that has earned the metrics "global/*"
     _divides_streams = True  # under data="shard"
     _is_counted = False  # this batch; a closure may be called several times
 
@@ -283,6 +280,7 @@ class LearnerHooks(Strategy):
             keeps_global=self.validate_global,
             most_skipped=MOST_SKIPPED if self._automatic and scaler else MOST_WITHOUT_STEP,
             sees_every_batch=True,
+            restores_data=True,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         if self._learner is not None and self._learner.has_finished:
@@ -540,30 +538,12 @@ class LearnerHooks(Strategy):
         self._loops.has_validated = True
         with self._joined.paused():
             if self.validate_global and self._joined.counter is not None:
-                self._validate_global(run)
+                self._scored = None  # so that memory never holds two copies
+                session = self._joined._joined
+                self._scored = trainer_global.validate_global(self._trainer, session, run)
             elif self._is_last_step:
                 self._hand_in()
             return run()
-
-    def _validate_global(self, run: Callable[[], Any]) -> None:
-        """Evaluate the newest global weights that this learner has.
-
-        Callbacks take no part, so none is called twice and none saves these weights. Loggers and
-        `callback_metrics` get what the module logs, as "global/NAME". They get it first: a callback
-        that watches "global/val_loss" finds it in the validation of the learner's own weights.
-        """
-        trainer, session = self._trainer, self._session
-        assert session is not None  # it trains
-        module = trainer.lightning_module
-        callbacks, log = trainer.callbacks, module.log
-        session.swap_theta()
-        trainer.callbacks, module.log = [], functools.partial(_log_global, log)
-        try:
-            run()
-        finally:
-            trainer.callbacks = callbacks
-            vars(module).pop("log", None)
-            session.swap_theta()
 
     # ------------------------------------------------------------------ end
 
@@ -634,7 +614,7 @@ class LearnerHooks(Strategy):
                 if (counter := self._joined.counter) is not None and not self._automatic:
                     state["step"] += counter.step_is_open  # its boundary has not come
                 self._interrupted = state, self._trainer_loops.first_step
-        self._first = self._cuts = self._restored = self._trainer_loops = None
+        self._first = self._cuts = self._restored = self._trainer_loops = self._scored = None
         self._may_join, self._taken_over = False, ()
         if self._learner is not None:
             self._learner.leave(error)
@@ -648,11 +628,16 @@ class LearnerHooks(Strategy):
         is_search = Path(filepath).name.startswith(OF_TUNER)
         session = None if is_search else self._session
         state = None if session is None else session.state()
+        is_scored = trainer_global.is_chosen_by_global_metric(self._trainer, filepath)
+        if is_scored and self._scored:
+            trainer_global.put_scored_weights(checkpoint, self._scored, filepath)
         if state is not None:  # rank 0's is written
             counter = self._joined.counter
             if counter is not None and counter.step_is_open and not self._automatic:
                 state["step"] += 1  # its boundary comes after the hooks of this batch
-            state |= self._joined.schedule_state() | saved_weights.record(session.syncers)
+            state |= self._joined.schedule_state()
+            if not is_scored:  # else the file lacks this learner's unmerged training
+                state |= saved_weights.record(session.syncers)
             checkpoint[checkpoints.CHECKPOINT_KEY] = state | {"release": __version__}
         reach("learner.checkpoint_begun")
         with contextlib.ExitStack() as stack:
@@ -701,6 +686,7 @@ class LearnerHooks(Strategy):
         """Return the state for a copy, such as a loader's spawned worker gets with the module."""
         gone = ("_cuts", "_first", "_trainer_loops", "_taken_over", "_may_join", "_restored")
         state = {name: one for name, one in super().__getstate__().items() if name not in gone}
+        state.pop("_scored", None)
         if self._learner is not None:
             state |= {"options": self.options.for_copies(), "runtime": None}
             if self._session is None and not self._learner.has_left:  # it could not join

@@ -128,6 +128,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if options.tokenizer is None:
             options = dataclasses.replace(options, tokenizer=parts.get("processing_class"))
         adapter = Adapter.of(model, options, "Hugging Face Trainer")
+        adapter.restores_data = not args.ignore_data_skip
         # neighbouring ranks share a batch, as accelerate deals them
         adapter.counts_tokens &= args.process_index % (getattr(model, "_tp_size", None) or 1) == 0
         return adapter

@@ -34,12 +34,11 @@ from dd_lightning.learner.checks.refits import FINISHED, NEW_MODEL, Finished
 from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.unsaved import Unsaved
 from dd_lightning.learner.counting import StepCounter, TokenCounter
-from dd_lightning.learner.data.randomness import RandomStreams
+from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed
 from dd_lightning.learner.data.report import DataReport
-from dd_lightning.learner.data.sharding import DataSlot, is_shard
-from dd_lightning.learner.data.slots import SCRIPT, as_on_rank_zero, is_divided_by_script, told
+from dd_lightning.learner.data.sharding import DataSlot, is_shard, shuffles
+from dd_lightning.learner.data.slots import as_on_rank_zero, told
 from dd_lightning.learner.data.splits import length_of
-from dd_lightning.learner.data.tar_shards import stagger
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
@@ -166,7 +165,7 @@ class Learner(Pacing):
         self.logged = LoggedValues()
         self.announcement = Announcement()
         self.counter: StepCounter | None = None  # from `start` to `leave`
-        self.streams, self.data_report = RandomStreams(), DataReport()
+        self.streams, self.data_report = RandomStreams(), DataReport(self.adapter)
         self.trail = Trail(())  # of the trained weights, from `start` on
         self.has_own_part: bool | None = None  # of the data; None: no training loader was seen
         self._module = self._named(self._bare)
@@ -182,6 +181,7 @@ class Learner(Pacing):
         self._generation = 0  # of its connection, at the last step
         self._inner: InnerState | None = None  # from `start` on
         self._global: LastDownload | None = None  # from `finish` on
+        self._repeats_data = False  # it has drawn batches before, and cannot skip them
         self._batch_size = 0  # of all ranks together
         self._last_state: dict[str, Any] = {}
         self._last_welcome: Welcome | None = None
@@ -357,11 +357,8 @@ class Learner(Pacing):
 
     def _give_own_order(self, loader: Any) -> None:
         ranks = 1 if self.group is None else self.group.size
-        if not is_divided_by_script(loader, ranks, self.num_data_slots):
-            self.streams.reseed(loader, ranks)
-        parts = self._joined.config.learners or self.num_data_slots
-        if parts > 1 and not SCRIPT.knows_slot:
-            self.data_report.has_own_shards |= stagger(loader, self._slot.index, parts, ranks)
+        learners = self._joined.config.learners or self.num_data_slots
+        self.data_report.order.apply(loader, self.streams, self._slot, learners, ranks)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that this learner needs to resume. Save it with model and optimizer.
@@ -486,6 +483,8 @@ class Learner(Pacing):
         session.data_position = checkpoints.position_of(
             options, session.data_position, self.welcome.data_position
         )
+        has_drawn = bool(session.data_position or self.welcome.data_position)
+        self._repeats_data = has_drawn and not checkpoints.can_skip(options)
         name = options.identity.learner
         steps = self.first_step - self.start_step, session.steps - self.start_step
         is_first = self._slot.index == 0 and (name == "0" or session.config.learners == 1)
@@ -602,12 +601,42 @@ class Learner(Pacing):
         if session.syncers and not self.restored:
             own = guarded(FIRST_WEIGHTS, own, sample_weights, self._module)
         session.load(optimizers)
+        self.announcement.step = session.steps
+        self.announcement.weights = self._origin_of_weights()
         if not own or any(f.version[1] for one in session.syncers for f in one.core.fragments):
             return  # after a merge, all weights differ
         loaded: dict[str, Tensor] = guarded(FIRST_WEIGHTS, {}, sample_weights, self._module)
         if remark := guarded(FIRST_WEIGHTS, None, replacement_remark, own, loaded):
             log_remark(remark)
             self._say(remark)
+
+    def _origin_of_weights(self) -> str:
+        if self.welcome.send_initial:
+            return "its own, which it offers as the run's first"
+        return "the run's global ones" if self.welcome.initialized else "the first learner's"
+
+    def _announce(self) -> None:
+        """Say how this learner has begun. Only after a step has every loop shown its loader."""
+        self.announcement.is_made = True
+        options = self.adapter.options
+        if self._repeats_data and self._earlier is None and not self.was_interrupted:
+            self._say_data_begins_anew()
+        data = self.data_report.order.description(self._slot, bool(self.has_own_part))
+        files = Places.of(options).used
+        for line in self.announcement.lines(options.identity.learner, data, files):
+            if self.adapter.runtime is None:
+                tell(line)
+            else:  # simulated learners share the launcher's terminal
+                log.debug("%s", line)
+
+    def _say_data_begins_anew(self) -> None:
+        """Warn, unless the loader draws a new order, or a Trainer's checkpoint has its place."""
+        loader = self.data_report.training
+        is_new_order = shuffles(getattr(loader, "sampler", None)) and not has_own_seed(loader)
+        is_restored = self.has_checkpoint and self.adapter.restores_data
+        remark = Remark(0, checkpoints.DATA_BEGINS_ANEW, is_note=is_new_order or is_restored)
+        log_remark(remark)
+        self._say(remark)
 
     def _refuse_new_model(self) -> None:
         if self._earlier is None or self.was_interrupted:
@@ -703,6 +732,8 @@ class Learner(Pacing):
             raise error
 
     def _after_step(self, session: Session) -> None:
+        if session.syncers and not self.announcement.is_made:
+            self._announce()
         report, config = self.data_report, session.config
         for message in report.news(self.adapter.options.data, self.has_own_part, config):
             self._say(message)
@@ -825,7 +856,7 @@ class Learner(Pacing):
         if self._rates is not None:
             self._rates.watch(())
         self._last_welcome = session.welcome
-        self.session, self.counter, self.data_report = None, None, DataReport()
+        self.session, self.counter, self.data_report = None, None, DataReport(self.adapter)
         self.adapter.stop.release()
         if self._global is None or not self._global.goes_on:
             session.close(reason if says_goodbye else "")

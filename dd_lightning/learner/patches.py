@@ -65,7 +65,7 @@ PATCHES = (
         "`trainer.callbacks`, and the module's `log`",
         FIT,
         "The learner acts first and last, and `validate_global` renames metrics.",
-        "learner/hooks.py",
+        "learner/trainer_global.py",
     ),
     Patch(
         "`prepare_data`",

@@ -19,7 +19,7 @@ LEAST_LEAKED, LEAST_SHARE = 5, 0.25  # of the compared samples; fewer may be dup
 UNEQUAL = (
     "learner {0} trains for {1} {unit}, and learner {2} for {3}. The longer training ends alone, "
     "and the model then forgets the other learner's data. Bound all by the same steps instead of "
-    "epochs: `Trainer(max_steps={steps}, max_epochs=-1)`, or `max_steps={steps}` in other loops"
+    "epochs: give each `max_steps={steps}`, and enough epochs for that"
 )
 LEAKED = (
     "learner {0} seems to hold out samples that learner {1} trains on ({2} of {3} compared), so "
@@ -39,6 +39,11 @@ SAME_SAMPLES = (
     "adds little. Give each its own files, as `files[slot.index :: slot.count]` with `slot = "
     'dd_lightning.data_slot()`, and the default data="seed". In a plain loop, a webdataset only '
     "needs `loader = learner.prepare(loader)`"
+)
+SAME_INDICES = (
+    "learners {0} and {1} train on the same samples if they have one data set: their samplers have "
+    "kept the script's seed, since they seemed to divide the data, but {2:.0%} of their indices "
+    "are equal. Pass own_order=True for a seed for each learner, or own_order=False to keep it"
 )
 
 
@@ -72,7 +77,8 @@ class DataComparison(SyncerPlugin):
         earlier = self._streams.setdefault((own.doublings, own.field), deque(maxlen=COMPARED))
         for other, theirs in earlier:
             if other != name and (share := repeated_share(own.drawn, theirs, own.is_part)):
-                text = SAME_SAMPLES.format(other, name, share, 1 << own.doublings)
+                advice = SAME_SAMPLES if own.doublings else SAME_INDICES  # of a sampler
+                text = advice.format(other, name, share, 1 << own.doublings)
                 self.run.warn_once("same batches", text)
         earlier.append((name, own.drawn))
 

@@ -25,5 +25,5 @@ class Model(pl.LightningModule):
 if __name__ == "__main__":
     x = torch.randn(4096, 8)
     data = TensorDataset(x, x.sin().sum(1, keepdim=True))
-    trainer = pl.Trainer(strategy="decoupled_diloco", devices=1, max_steps=1000, max_epochs=-1)
+    trainer = pl.Trainer(strategy="decoupled_diloco", devices=1, max_steps=1000)
     trainer.fit(Model(), DataLoader(data, batch_size=32, shuffle=True))

@@ -56,7 +56,7 @@ if __name__ == "__main__":
     torch.manual_seed(0)  # all learners draw the same first weights
     samples, model = load_samples(), Model()
     strategy = DecoupledDiLoCoStrategy(data="shard")
-    trainer = pl.Trainer(strategy=strategy, devices=1, max_steps=400, max_epochs=-1)
+    trainer = pl.Trainer(strategy=strategy, devices=1, max_steps=400)
     trainer.fit(model, DataLoader(samples[:-HELD_OUT], batch_size=32, shuffle=True))
 
     strategy.load_global(model)

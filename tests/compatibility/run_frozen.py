@@ -1,6 +1,6 @@
 """Runs the scripts in frozen/ as two learners with default settings, and checks what they yield.
 
-    python tests/compatibility/run_frozen.py [NAME ...]
+    python tests/compatibility/run_frozen.py [NAME[+REWRITE] ...]
 
 It uses the dd_lightning of that Python, so it also judges an earlier release. It prints a line of
 JSON for each script. All processes are forks of this one, which imports the libraries once.
@@ -8,6 +8,8 @@ JSON for each script. All processes are forks of this one, which imports the lib
 A script has `main()`, and `check(first, second, log)` of both results and the syncer's log. It may
 have `before()`, which runs alone. `IS_LAUNCHED` asks for `dd-lightning run`, and `HAS_RUN_FOLDER`
 only for that command's variable DD_RUN.
+
+A rewrite spells a script in another way, which must pass the same check.
 """
 
 import contextlib
@@ -31,6 +33,30 @@ NAMES = sorted(one.stem for one in FROZEN.glob("*.py") if one.stem != "toy")
 PRELOADED = ["lightning.pytorch", "webdataset", "torch._dynamo", "s3fs", "transformers:Trainer"]
 PRELOADED += ["dd_lightning.learner.strategy", "dd_lightning.syncer.command", "dd_lightning.lab"]
 WAIT_S, CRASHED = 300, 75
+MAIN = "def main():\n"
+REWRITES = {  # the text to replace, and its replacement
+    "print": {MAIN: f"{MAIN}    print(toy.dd_lightning.data_slot().index)\n"},
+    "print_in_hook": {"prepare_data(self):\n": "prepare_data(self):\n        print(toy.me())\n"},
+    "later": {MAIN: f"{MAIN}    toy.time.sleep(2 * toy.me())\n"},
+    "renamed": {"self.index": "self.site", "self.count": "self.sites"},
+    "helper": {
+        "self.current_epoch + 1 == 1": "is_due(self)",
+        MAIN: f"def is_due(self):\n    epoch = self.current_epoch\n    return epoch == 0\n{MAIN}",
+    },
+    "library_splitter": {"=by_worker": "=wds.split_by_worker"},
+    "wrapped_splitter": {"=by_worker": "=lambda shards: wds.split_by_worker(shards)"},
+}
+# A rewrite of these must also yield the very same samples.
+SEEDED = {"own_batch_sampler", "parts_by_id", "seeded_sampler", "webdataset_own_splitter"}
+_results = {}
+
+
+def source_of(script, rewrite):
+    source = (FROZEN / f"{script}.py").read_text()
+    for old, new in REWRITES[rewrite].items() if rewrite else ():
+        assert old in source, f"{script} has no {old!r}"
+        source = source.replace(old, new)
+    return source
 
 
 def fork(name, work, *arguments):
@@ -104,7 +130,8 @@ def call(function, *arguments):
 
 def judge(name):
     """Return "" if the script yields what it must, and else the reason."""
-    source = (FROZEN / f"{name}.py").read_text()
+    script, _, rewrite = name.partition("+")
+    source = source_of(script, rewrite)
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         Path("train.py").write_text(source)
         shutil.copy(FROZEN / "toy.py", folder)
@@ -117,6 +144,8 @@ def judge(name):
                 train("HAS_RUN_FOLDER" in source)
             results = [json.loads(Path(f"result-{one}.json").read_text()) for one in "01"]
             finish(fork("check", call, "check", *results, log_of("run")))
+            if script in SEEDED:
+                assert results == _results.setdefault(script, results), "its samples differ"
         except (AssertionError, OSError) as error:
             return "".join(traceback.format_exception_only(error))
         finally:

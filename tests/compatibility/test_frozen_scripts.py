@@ -15,6 +15,15 @@ from tests.compatibility.run_frozen import FROZEN, NAMES
 
 LAUNCHED = [one for one in NAMES if "IS_LAUNCHED" in (FROZEN / f"{one}.py").read_text()]
 FORKED = [one for one in NAMES if one not in LAUNCHED]
+REWRITTEN = [
+    *("own_batch_sampler", "own_batch_sampler+print"),
+    *("seeded_sampler", "seeded_sampler+print", "seeded_sampler+renamed"),
+    *("parts_by_id", "parts_by_id+print", "parts_by_id+renamed"),
+    *("webdataset_own_splitter", "webdataset_own_splitter+library_splitter"),
+    *("webdataset_own_splitter+wrapped_splitter", "webdataset_as_under_ddp+print"),
+    *("prepare_rewrites+print_in_hook", "prepare_then_numpy_split+print_in_hook"),
+    *("prepare_then_numpy_split+later", "cosine_by_epochs+later", "late_phase+helper"),
+]
 
 
 @pytest.mark.unit
@@ -28,7 +37,9 @@ def test_no_script_is_edited_or_removed():
 @pytest.mark.patient
 @pytest.mark.timeout(1900)
 @pytest.mark.parametrize(
-    "names", [FORKED, pytest.param(LAUNCHED, marks=pytest.mark.slow)], ids=["forked", "launched"]
+    "names",
+    [FORKED, *(pytest.param(names, marks=pytest.mark.slow) for names in (LAUNCHED, REWRITTEN))],
+    ids=["forked", "launched", "rewritten"],
 )
 def test_each_script_yields_what_it_must(names):
     command = [sys.executable, run_frozen.__file__, *names]

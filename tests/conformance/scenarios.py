@@ -211,7 +211,10 @@ def global_validation(place):
     ours, own = place.module(Regression), place.module(Regression)
     losses, own_losses = Losses(), Losses()
     saver = ModelCheckpoint(place.folder, filename="{step}", save_top_k=-1)
-    options = {"val_check_interval": 6, "enable_checkpointing": True, "callbacks": [losses, saver]}
+    best = ModelCheckpoint(place.folder, "best-{step}", monitor="global/val_loss", save_top_k=2)
+    merged = ModelCheckpoint(place.folder, "merged-{step}", every_n_train_steps=4, save_top_k=-1)
+    callbacks = [losses, saver, best, merged]
+    options = {"val_check_interval": 6, "enable_checkpointing": True, "callbacks": callbacks}
     one = place.trainer(validate_global=True, **options)
     one.fit(ours, place.samples(0, 12), place.validation())
 
@@ -226,6 +229,8 @@ def global_validation(place):
     assert first["global/val_loss"] != first["val_loss"]
     assert last["global/val_loss"] == last["val_loss"]
     assert_equal(checkpoint(place.folder / "step=6.ckpt")["state_dict"], at_6)
+    scored = checkpoint(place.folder / "best-step=6.ckpt")["state_dict"]
+    assert_equal(scored, checkpoint(place.folder / "merged-step=4.ckpt")["state_dict"])
     place.assert_counted(running, 12, 48)
 
 

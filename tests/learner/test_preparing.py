@@ -2,15 +2,19 @@
 
 import dataclasses
 import os
+import shutil
+import subprocess
 import threading
 import time
 from pathlib import Path
 
 import pytest
+import torch
 from lightning.fabric import Fabric
 
 import dd_lightning
 from dd_lightning.learner.data import preparing
+from dd_lightning.learner.data.overwrites import before_first_overwrite
 from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from tests.trainers import run_threads
 
@@ -100,3 +104,58 @@ def test_blocks_do_not_overlap(loop):
     events = []
     run_threads(prepare, prepare, prepare)
     assert events == ["in", "out"] * 3
+
+
+def in_a_thread():
+    run_threads(lambda: Path("data/old").write_text("new"))
+
+
+@pytest.mark.parametrize(
+    ("write", "overwrites"),
+    [
+        (lambda: Path("data/old").write_text("new"), True),
+        (lambda: torch.save(1, "data/old"), True),
+        (lambda: shutil.rmtree("data"), True),
+        (lambda: subprocess.run(["rm", "data/old"], check=True), True),
+        (in_a_thread, True),
+        (lambda: Path("data/old").read_text(), False),
+        (lambda: os.makedirs("data", exist_ok=True), False),
+        (lambda: (torch.save(1, "new"), torch.save(2, "new"), os.rename("new", "data/old")), False),
+    ],
+)
+def test_an_overwrite_is_noticed_while_the_file_is_whole(write, overwrites):
+    os.mkdir("data")
+    Path("data/old").write_text("old")
+    found = []
+    with before_first_overwrite(lambda: found.append(Path("data/old").read_text())):
+        write()
+    assert found == ["old"] * overwrites
+
+
+@pytest.mark.parametrize(("mode", "calls"), [("once", 1), ("each", 2), ("auto", 2)])
+def test_a_copy_that_waits_for_another_lets_it_prepare(mode, calls, monkeypatch, caplog):
+    class Data:
+        prepare_data_per_node = True
+
+        def prepare_data(self):
+            self.calls = int(Path("calls").read_text()) + 1
+            Path("calls").write_text(str(self.calls))
+
+    def start_copy():
+        preparing._calls.clear()  # as in a new process
+        shared = preparing.SharedData(mode=mode)
+        data = Data()
+        shared.guard_hook(data)
+        data.prepare_data()
+        shared.begin_training()
+        return shared
+
+    monkeypatch.setattr(preparing, "SETTLE_S", 0)
+    monkeypatch.setattr(preparing, "MOST_WAIT_S", 0)
+    Path("calls").write_text("0")
+    first = start_copy()
+    with first.not_reading():
+        start_copy().close()
+    first.close()
+    assert Path("calls").read_text() == str(calls)
+    assert "after a wait" not in caplog.text

@@ -1,6 +1,7 @@
 """Learners read different shards of a webdataset, and other streams are compared by samples."""
 
 import itertools
+import os
 import pickle
 import random
 
@@ -10,8 +11,11 @@ import webdataset as wds
 from torch.utils.data import DataLoader
 
 from dd_lightning.learner.data.drawn import DrawnSamples
+from dd_lightning.learner.data.order import DataOrder
+from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
 from dd_lightning.learner.data.tar_shards import stagger
+from dd_lightning.learner.options import Options
 from dd_lightning.protocol.data_comparison import repeated_share
 
 pytestmark = [pytest.mark.unit, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -154,3 +158,39 @@ def test_independent_orders_of_a_small_data_set_are_not_warned_of(rows):
 def test_too_few_shards_to_keep_the_learners_apart_are_named(urls, caplog, shards):
     stagger(DataLoader(fluent(urls[:shards], shardshuffle=False), num_workers=2), 0, 2, 1)
     assert ("Write at least 4 shards" in caplog.text) == (shards == 3)
+
+
+def by_rank(shards):
+    return itertools.islice(shards, int(os.environ["RANK"]), None, int(os.environ["WORLD_SIZE"]))
+
+
+@pytest.mark.parametrize(("learners", "ranks"), [(2, 2), (2, 4), (3, 2), (4, 2)])
+def test_a_splitter_is_known_by_what_it_does(urls, monkeypatch, learners, ranks):
+    def staggered(splitter):
+        stream = staged(wds.SimpleShardList(urls), splitter)
+        assert stagger(stream, 1, learners, ranks)
+        return stream
+
+    seen = of_ranks(monkeypatch, ranks, lambda: staggered(by_rank))
+    assert seen == of_ranks(monkeypatch, ranks, lambda: staggered(wds.split_by_node))
+    assert seen[: SHARDS // learners] == list(range(1, SHARDS, learners))
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("chosen", [slice(20), slice(1, None, 2)])
+def test_a_stage_that_chooses_shards_keeps_its_choice(urls, monkeypatch, chosen, ranks):
+    def staggered():
+        stream = staged(wds.SimpleShardList(urls), lambda shards: list(shards)[chosen], by_rank)
+        stagger(stream, 1, 2, ranks)
+        return stream
+
+    assert sorted(of_ranks(monkeypatch, ranks, staggered)) == list(range(SHARDS))[chosen]
+
+
+@pytest.mark.parametrize("own_order", ["auto", True, False])
+def test_a_fixed_order_of_shards_is_kept_on_request_and_never_lost_silently(urls, own_order):
+    stream = fluent(urls, shardshuffle=False)
+    order = DataOrder(Options.of(own_order=own_order))
+    order.apply(stream, RandomStreams(), DataSlot(0, 2), 2, 1)
+    assert (list(stream) == list(range(SHARDS))) == (not own_order)
+    assert ("own_order=False" in order.warning(True, True)) == (own_order == "auto")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-
 import pytest
 
 from dd_lightning.learner import checkpoints
@@ -127,14 +125,9 @@ def test_a_datamodule_is_told_where_to_begin(own, known, at) -> None:
 
 
 @pytest.mark.parametrize("datamodule", [None, object()])
-def test_without_skip_to_it_is_said_what_is_drawn_again(datamodule, caplog) -> None:
-    with caplog.at_level(logging.WARNING):
-        assert checkpoints.position_of(datamodule, 9, 9) == 9
-        assert not caplog.records
-        assert checkpoints.position_of(datamodule, 5, 9) == 5
-    (record,) = caplog.records
-    assert "4 batches" in record.getMessage()
-    assert "skip_to(batches)" in record.getMessage()
+def test_without_skip_to_the_position_is_the_checkpoints(datamodule) -> None:
+    assert checkpoints.position_of(datamodule, 9, 9) == 9
+    assert checkpoints.position_of(datamodule, 5, 9) == 5
 
 
 @pytest.mark.parametrize(("size", "told"), [(8, 40), (4, 80), (800, 1), (3, 107), (0, 40)])

@@ -13,7 +13,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands.run import to_overrides
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.settings import data_share
-from dd_lightning.lab.launch.site_settings import parse_entry, shares_of, with_sites
+from dd_lightning.lab.launch.site_settings import parse_entry, shares_of, sites_of, with_sites
 from dd_lightning.lab.launch.sweep import job_mirror
 from dd_lightning.lab.sites.remote_shell import remote_script
 from dd_lightning.lab.sites.site_file import SiteFile, site_path
@@ -210,3 +210,16 @@ def test_each_run_of_a_sweep_has_a_mirror_and_a_resumed_one_keeps_it(tmp_path):
     assert len({first, second, anew}) == 3 and second.startswith("s3://b/s/1-")
     for before in (first, "s3://b/s"):
         assert job_mirror("s3://b/s", tmp_path / "0", before) == before
+
+
+@pytest.mark.parametrize(
+    ("typed", "devices"),
+    [("", 8), ("learner=fsdp2", 8), ("learner=ddp learner.devices=2", 2), ("learner=single", 1)],
+)
+def test_ranks_that_the_user_has_chosen_win_over_a_sites_gpus(typed, devices):
+    values = resolved("launcher=sites", *LM, *typed.split())
+    own = {"gpus": "H100:8", "learner": {"devices": 4}}
+    values["launcher"]["sites"] = {"a": {"gpus": "H100:8"}, "b": own}
+    stored = with_sites(values, typed.split())
+    found = [site.applied_to(stored)["learner"]["devices"] for site in sites_of(stored).values()]
+    assert found == [devices, 4]

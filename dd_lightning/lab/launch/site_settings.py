@@ -20,6 +20,7 @@ from dd_lightning.transport import parse_address
 from dd_lightning.yaml_files import parse_yaml, read_yaml
 
 SITES = "sites"  # launcher.name
+PRESET_DEVICES = 2  # of the groups in conf/learner
 OVERRIDABLE = ("trainer", "task", "learner")  # the groups in which learners may differ
 DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that say what is trained on
 RUN_DATASET = "run"  # the files that the experiment itself names
@@ -211,10 +212,13 @@ def shares_of(values: Mapping[str, Any]) -> dict[str, Share]:
     return shares
 
 
-def with_sites(values: dict[str, Any]) -> dict[str, Any]:
+def with_sites(values: dict[str, Any], typed: Iterable[str] = ()) -> dict[str, Any]:
     """Return the configuration with `launcher.sites` as a mapping.
 
     The number of learners and the default address to listen on are derived from the sites.
+
+    Args:
+        typed: the overrides of the command line.
     """
     launcher = values["launcher"]
     if launcher.get("name") != SITES or (launcher.get("resume") and not launcher.get("sites")):
@@ -229,12 +233,33 @@ def with_sites(values: dict[str, Any]) -> dict[str, Any]:
         for name, entry in entries.items():
             with noted():
                 tunnels.append(read_site(name, entry).tunnel)
+    chosen = _chosen_ranks(values, typed)
+    for name, entry in entries.items():
+        own = entry.get("learner") or {}
+        is_single = values["learner"]["name"] == "single"
+        fits_site = "name" not in own or (own["name"] == "single") == is_single
+        if chosen and entry.get("gpus") and fits_site and "devices" not in own:
+            entries[name] = entry | {"learner": chosen | own}
     listen = launcher["listen"] or (LOOPBACK if all(tunnels) else OPEN_PORT)
     return values | {
         "learners": len(entries),
         "launcher": launcher | {"sites": entries, "listen": listen},
         "learner": values["learner"] | {"overrides": None},
     }
+
+
+def _chosen_ranks(values: Mapping[str, Any], typed: Iterable[str]) -> dict[str, Any]:
+    """Return the ranks that the user has chosen for a new run, which win over a site's `gpus`."""
+    if values["launcher"].get("resume") or "script" in values["task"]:
+        return {}
+    keys = {word.partition("=")[0].lstrip("+") for word in typed}
+    name = values["learner"]["name"]
+    devices = values["learner"]["devices"]
+    if name == "single":
+        is_chosen = bool(keys & {"learner", "learner.name", "learner.devices"})
+    else:
+        is_chosen = "learner.devices" in keys or devices != PRESET_DEVICES
+    return {"name": name, "devices": devices} if is_chosen else {}
 
 
 def _entries(given: object) -> dict[str, dict[str, Any]]:

@@ -151,6 +151,15 @@ class RandomStreams:
             generator.manual_seed(mixed(generator.initial_seed(), self._loader_salt))
 
 
+def has_own_seed(loader: Any) -> bool:
+    """Return whether a loader or its samplers have anything that `reseed` could change."""
+    return any(
+        isinstance(getattr(part, name, None), int | torch.Generator)
+        for part in parts_of(loader)
+        for name in ("seed", "initial_seed", "generator")
+    )
+
+
 def parts_of(loader: Any) -> Iterator[Any]:
     """Yield a loader, its samplers and batch samplers, and the objects that they wrap."""
     found, seen = [loader], {id(None), id(loader)}

@@ -10,17 +10,23 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from dd_lightning.learner.adapter import Adapter
+from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.counting import BatchDigest, batch_of
 from dd_lightning.learner.data.divided_twice import check_division
-from dd_lightning.learner.data.drawn import DrawnSamples
+from dd_lightning.learner.data.drawn import DrawnSamples, sketch_indices
 from dd_lightning.learner.data.epochs import epoch_remark
+from dd_lightning.learner.data.order import DataOrder
 from dd_lightning.learner.data.splits import Sketch, length_of, sketch_split
+from dd_lightning.learner.data.tar_shards import parts_read
 from dd_lightning.learner.wrappers import UncopiedHook
 from dd_lightning.protocol import Remark, SyncerConfig
 from dd_lightning.protocol.messages import DataSummary, FirstBatches, Message
 
 log = logging.getLogger(__name__)
+# Of a webdataset. Later, a learner rightly reads mostly what the next one has read before it.
+COMPARED_PARTS = 2
 
 
 class DataReport:
@@ -29,14 +35,16 @@ class DataReport:
     Attributes:
         steps: the length of a training that ends after a number of epochs; otherwise 0.
         training: the training loader, if one was seen.
-        has_own_shards: the learners are known to read different shards of a webdataset.
+        order: what was done to the loaders.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, adapter: Adapter) -> None:
         self.steps = 0
         self.training: Any = None
         self._held_out: Any = None
-        self.has_own_shards = False
+        self.order = DataOrder(adapter.options)
+        self._knows_training_loaders = adapter.sees_every_batch
+        self._has_seen_batch = self._has_seen_input = False
         self._whole: Sketch = ()
         self._digest, self._drawn = BatchDigest(), DrawnSamples()
         self._hook: RemovableHandle | None = None
@@ -53,6 +61,7 @@ class DataReport:
         def before(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             if not torch.compiler.is_compiling() and module is model and torch.is_grad_enabled():
                 before_training()
+                self._has_seen_input = True
                 self._add(batch_of(args, kwargs))
 
         if self._hook is None:
@@ -61,10 +70,11 @@ class DataReport:
 
     def saw(self, batch: Any) -> None:
         """Record a training batch."""
-        if self._hook is None and batch is not None:
+        if not self._has_seen_input and batch is not None:
             self._add(batch)
 
     def _add(self, batch: Any) -> None:
+        self._has_seen_batch = True
         self._digest.add(batch)
         if not self._drawn.is_over:
             guarded("whether the learners' batches differ", None, self._drawn.add, batch)
@@ -74,18 +84,33 @@ class DataReport:
         if not self._has_told_epoch:
             self._has_told_epoch = True
             if remark := epoch_remark(mode, is_divided, config):
-                log.log(logging.INFO if remark.is_note else logging.WARNING, "%s", remark.text)
+                log_remark(remark)
                 yield remark
             if mode == "shard" and is_divided:
                 yield from self._check_division()
+            if config.learners != 1:
+                yield from self._check_order()
         if not self._digest.is_over and (digest := self._digest.take()):
             yield FirstBatches(generation=0, digest=digest)
-        is_known = self.training is not None or self.has_own_shards
-        self._drawn.is_over |= is_known or mode == "none" or config.learners == 1
+        if not self._drawn.is_over:
+            is_stream = self.training is None and parts_read(self.order.staggered) <= COMPARED_PARTS
+            self._drawn.is_over = not is_stream or mode == "none" or config.learners == 1
         if self._digest.is_over and not self._drawn.is_over:  # equal batches have their own advice
             yield from self._drawn.take(bool(is_divided))
         if self._digest.is_over and self._drawn.is_over:
             self.close()
+
+    def _check_order(self) -> Iterator[Message]:
+        """Warn of an undivided stream, and have the syncer compare the parts of own samplers."""
+        order = self.order
+        counts_streams = self._knows_training_loaders or self.training is None
+        if warning := guarded(
+            "the stream", "", order.warning, self._has_seen_batch, counts_streams
+        ):
+            log.warning(warning)
+            yield Remark(generation=0, text=warning)
+        if order.division is not None and order.division.indices:
+            yield DataSummary(0, drawn=sketch_indices(order.division.indices), is_part=True)
 
     def _check_division(self) -> Iterator[Remark]:
         nothing: tuple[Sketch, str] = (), ""

@@ -9,12 +9,9 @@ from collections.abc import Callable
 from typing import Any
 
 from dd_lightning.learner.comm import Runtime, SocketRuntime
-from dd_lightning.learner.data.randomness import parts_of
 from dd_lightning.learner.data.sharding import DataSlot
-from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.group import of_rank_zero
-from dd_lightning.learner.guesses.code import is_of_project
 from dd_lightning.learner.options import Identity, Options
 from dd_lightning.protocol import Join, Welcome
 from dd_lightning.protocol.messages import SlotGiven
@@ -48,8 +45,8 @@ def data_slot(
         slot = dd_lightning.data_slot()
         files = files[slot.index :: slot.count]   # or: loader = slot.shard(loader)
 
-    The learner does not join by that. The script's own samplers keep their seeds from then on, so
-    that they can divide one order. Where `torch.distributed` is initialized, all ranks call it.
+    The learner does not join by that. Pass `own_order=False` to it if your sampler divides one
+    seeded order by the slot. Where `torch.distributed` is initialized, all ranks call it.
     The arguments are those of `Learner`. If the syncer is gone, as after the run's end, a process
     gets the slot that it has had.
 
@@ -58,18 +55,6 @@ def data_slot(
     """
     asked = Options.of(syncer, learner, **options)
     return told(_promise(asked, lambda: _ask_or_recall(asked)))
-
-
-def is_divided_by_script(loader: Any, ranks: int, slots: int) -> bool:
-    """Return whether a sampler of the script's own may give each learner a part of one order.
-
-    It may if the script has asked for its data slot, or if it draws just one learner's share.
-    """
-    own = [one for one in parts_of(loader) if one is not loader and is_of_project(type(one))]
-    if SCRIPT.knows_slot:
-        return bool(own) or is_of_project(type(loader))
-    share = length_of(getattr(loader, "dataset", None)) / (ranks * slots) if own else 0
-    return slots > 1 and share > 1 and any(abs(length_of(one) - share) < 1 for one in own)
 
 
 def ask_slot(options: Options, runtime: Runtime | None = None) -> DataSlot:

@@ -5,8 +5,10 @@ Of M parts, each has every M-th shard in the order of their names, whatever a pi
 
 from __future__ import annotations
 
+import copy
 import itertools
 import logging
+import math
 import random
 import sys
 from collections.abc import Iterable, Iterator
@@ -15,6 +17,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
+from dd_lightning.learner.checkpoints import restore_rng, rng_states
 from dd_lightning.learner.data.randomness import mixed
 from dd_lightning.learner.wrappers import copy_with
 
@@ -22,11 +25,13 @@ log = logging.getLogger(__name__)
 
 SPLITTERS = ("split_by_node", "split_by_worker", "single_node_only")
 OPENERS = ("StreamingOpen", "FileCache", "url_opener", "tarfile")  # in the names of stages
+PROBED = 32  # shards for each reader, with which a stage is tried
 MOST_WORKERS = 256  # of one loader
 BY_SAMPLES = (
     'data="shard" cannot deal %d shards to %d learners of %d ranks with %d loader workers each, so '
     "every learner reads them all and keeps a part of the samples. These parts are disjoint only "
-    "if all shuffles have a seed. Better, write a multiple of %d shards"
+    "if all shuffles have a seed, and all sites have as many ranks and workers. Better, write a "
+    "multiple of %d shards"
 )
 TOO_FEW = (
     "%d shards are too few for %d learners of %d ranks with %d loader workers each, so learners "
@@ -67,11 +72,21 @@ class OwnPart(_Stage):
 
 
 class ByParts(_Stage):
-    """Sorts the shards by their part, so that each rank and worker gets some of every part."""
+    """Stands before a stage that may deal the shards to ranks or workers in turn.
+
+    If it does, the shards are sorted by their part, so that each reader gets some of every part.
+    """
+
+    def __init__(self, urls: list[str], index: int, count: int, following: Any, ranks: int) -> None:
+        super().__init__(urls, index, count)
+        self._following = following
+        self._ranks = ranks
 
     def __call__(self, shards: Iterable[Shard]) -> Iterator[Shard]:
+        readers = self._ranks * getattr(get_worker_info(), "num_workers", 1)
+        is_dealt = _stride(self._following, readers) > 1
         for found in self.passes(shards):
-            yield from sorted(found, key=self.part)
+            yield from sorted(found, key=self.part) if is_dealt else found
 
 
 class OwnPartFirst(_Stage):
@@ -81,6 +96,8 @@ class OwnPartFirst(_Stage):
         super().__init__(urls, index, count)
         self._next: Any = torch.full((MOST_WORKERS,), index, dtype=torch.int64, device="cpu")
         self._next.share_memory_()  # a loader's workers live for one epoch
+        self.parts_read: Any = torch.zeros((), dtype=torch.float64, device="cpu")  # by worker 0
+        self.parts_read.share_memory_()
 
     def __call__(self, shards: Iterable[Shard]) -> Iterator[Shard]:
         worker = getattr(get_worker_info(), "id", 0) % MOST_WORKERS
@@ -91,9 +108,11 @@ class OwnPartFirst(_Stage):
             for shard in sorted(found, key=lambda one: (self.part(one) - first) % self.count):
                 self._next[worker] = self.part(shard) + 1
                 yield shard
+                if worker == 0:
+                    self.parts_read += self.count / len(found)
 
 
-def stagger(data: Any, index: int, count: int, ranks: int) -> bool:
+def stagger(data: Any, index: int, count: int, ranks: int, warns: bool = True) -> bool:
     """Make each pipeline in a loader begin with part `index` of `count`, in place.
 
     Returns:
@@ -109,23 +128,90 @@ def stagger(data: Any, index: int, count: int, ranks: int) -> bool:
         are_enough.append(shards >= readers)
         if any(isinstance(one, _Stage) for one in stages):
             continue
-        if shards < readers:
+        if shards < readers and warns:
             log.warning(TOO_FEW, shards, count, ranks, workers, readers)
         if getattr(source := stages[0], "deterministic", False) and hasattr(source, "seed"):
             source.seed = mixed(source.seed, str(index))  # it draws with replacement
-        splits = _places(stages, SPLITTERS)
-        opened = min(_places(stages, OPENERS), default=max(splits, default=0) + 1)
+        opened = _opened_at(stages)
         stages.insert(opened, OwnPartFirst(urls, index, count))
-        if splits and splits[0] < opened:
-            stages.insert(splits[0], ByParts(urls, index, count))
+        for place in reversed(_splitters(stages[:opened], ranks)):
+            stages.insert(place, ByParts(urls, index, count, stages[place], ranks))
         pipeline.pipeline = stages
     return bool(are_enough) and all(are_enough)
+
+
+def parts_read(data: Any) -> float:
+    """Return how many learners' parts a staggered loader has read so far."""
+    stages = (stage for pipeline, _ in _pipelines(data) for stage in pipeline.pipeline)
+    counts = (float(stage.parts_read) for stage in stages if isinstance(stage, OwnPartFirst))
+    return max(counts, default=0.0)
+
+
+def has_fixed_order(data: Any) -> bool:
+    """Return whether a pipeline has none of webdataset's ways to shuffle or resample its shards."""
+    return not all(_shuffles_shards(pipeline.pipeline) for pipeline, _ in _pipelines(data))
+
+
+def may_need_order(data: Any) -> bool:
+    """Return whether a script could rely on the order of the shards, as by counting samples."""
+    return has_fixed_order(data) or _is_sliced(data) or _has_own_stage(data)
+
+
+def _has_own_stage(data: Any) -> bool:
+    stages = data.pipeline[1:] if is_pipeline(data) else []
+    homes = (getattr(_function_of(stage), "__module__", "") for stage in stages)
+    has_own = not all(home.startswith(("webdataset.", __name__)) for home in homes)
+    return has_own or any(map(_has_own_stage, _inside(data)[1]))
+
+
+def _shuffles_shards(stages: list[Any]) -> bool:
+    if getattr(stages[0], "seed", None) is not None or hasattr(stages[0], "sources"):
+        return True
+    for place in _places(stages[: _opened_at(stages)], ("shuffle",)):
+        # `shardshuffle=False` makes a stage too, with a buffer of that size.
+        sizes = getattr(stages[place], "args", None) or [getattr(stages[place], "bufsize", True)]
+        if sizes[0]:
+            return True
+    return False
+
+
+def _opened_at(stages: list[Any]) -> int:
+    """Return the place of the first stage that may take something else than shards' names."""
+    return min(_places(stages, OPENERS), default=max(_places(stages, SPLITTERS), default=0) + 1)
+
+
+def _splitters(stages: list[Any], ranks: int) -> list[int]:
+    """Return the places of the stages that may deal the shards among this learner's readers."""
+    strides = {place: _stride(stages[place], ranks) for place in range(1, len(stages))}
+    if math.prod(filter(None, strides.values())) != ranks:
+        # A stage also chooses among sites or holds shards out, and must get the script's order.
+        return _places(stages, SPLITTERS)
+    return [place for place, stride in strides.items() if stride]
+
+
+def _stride(stage: Any, readers: int) -> int:
+    """Try a copy of a stage. Return n if it passes on every n-th shard, and otherwise 0."""
+    # These shards have no URL, so a stage that would download them fails instead.
+    shards = [{"place": place} for place in range(PROBED * readers)]
+    places: list[int] = []
+    states = rng_states()
+    try:
+        tried = copy.deepcopy(stage)
+        for shard in itertools.islice(getattr(tried, "run", tried)(iter(shards)), len(shards)):
+            places.append(shard["place"])
+    except Exception:  # it needs more than the order, so it does not deal in turn
+        return 0
+    finally:
+        restore_rng(states)
+    stride = places[1] - places[0] if len(places) > 1 else 0
+    is_regular = stride > 0 and places == list(range(places[0] % stride, len(shards), stride))
+    return stride if is_regular else 0
 
 
 def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -> Any:
     """Return a copy of a loader or stream that opens only part `index` of `count` of its shards.
 
-    The result is None for other data, for a slice, and if a rank or worker would run out of shards.
+    The result is None for other data, for a slice, and if readers would run out of shards too soon.
     """
     if not (found := list(_pipelines(data, max(1, loader_workers)))):
         return None
@@ -136,10 +222,18 @@ def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -
         shards, readers = len(set(_urls(pipeline))), count * ranks * workers
         is_dealt = not hasattr(pipeline.pipeline[0], "nshards")  # else each reader draws its own
         is_uneven = ranks > 1 and pipeline.repetitions == 1 and shards % (count * ranks)
-        if shards < count or (is_dealt and (shards < readers or is_uneven)):
+        # Workers without a shard may rest, so that sites with other numbers of them divide alike.
+        may_rest = pipeline.repetitions == 1 and shards % (count * ranks) == 0
+        lacks_shards = shards < readers and not may_rest
+        if shards < count or (is_dealt and (lacks_shards or is_uneven)):
             log.warning(BY_SAMPLES, shards, count, ranks, workers, readers)
             return None
-    return _divided(data, index, count)
+    part = _divided(data, index, count)
+    for pipeline, workers in _pipelines(part, max(1, loader_workers)):
+        if len(set(_urls(pipeline))) < count * ranks * workers:
+            for place in reversed(_places(pipeline.pipeline, ("check_empty",))):
+                del pipeline.pipeline[place]
+    return part
 
 
 def is_divided(data: Any) -> bool:
@@ -209,7 +303,11 @@ def _urls(data: Any) -> list[str]:
     return [url for urls in lists if isinstance(urls, list) for url in urls]
 
 
+def _function_of(stage: Any) -> Any:
+    return getattr(stage, "f", getattr(stage, "func", stage))
+
+
 def _places(stages: list[Any], words: tuple[str, ...]) -> list[int]:
-    functions = (getattr(one, "f", getattr(one, "func", one)) for one in stages)
+    functions = map(_function_of, stages)
     names = (getattr(one, "__name__", type(one).__name__) for one in functions)
     return [at for at, name in enumerate(names) if at and any(word in name for word in words)]

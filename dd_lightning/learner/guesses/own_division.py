@@ -1,0 +1,81 @@
+"""`own_order="auto"`: whether a script divides one order among the learners itself.
+
+Such a script needs the same seed at all learners. Any other needs a seed for each.
+"""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass
+from typing import Any
+
+from dd_lightning.learner.checkpoints import restore_rng, rng_states
+from dd_lightning.learner.data.randomness import parts_of
+from dd_lightning.learner.data.splits import length_of
+from dd_lightning.learner.guesses.code import is_of_project
+
+MOST_DRAWN = 200_000
+NEARLY = 0.9  # a sampler may drop its incomplete batches
+
+
+@dataclass(frozen=True)
+class Division:
+    """The first indices of a sampler that seems to draw a part; none if they cannot be seen."""
+
+    indices: tuple[int, ...] = ()
+
+
+def find_division(loader: Any, ranks: int, slots: int, knows_slot: bool) -> Division | None:
+    """Return the division, if a sampler of the script's own may make one.
+
+    It may if the script has asked for its slot, or if its length is one learner's share. That is
+    refuted if a copy of the sampler draws as many samples as the data set has.
+    """
+    own = [part for part in parts_of(loader) if is_of_project(type(part))]
+    if not own:
+        return None
+    whole = length_of(getattr(loader, "dataset", None)) / ranks
+    share = whole / slots
+    lengths = (length_of(part) for part in own if part is not loader)
+    has_share = slots > 1 and share > 1 and any(abs(length - share) < 1 for length in lengths)
+    if not (knows_slot or has_share):
+        return None
+    indices, draws = _draw(loader, min(int(whole), MOST_DRAWN)) if whole else ([], 0)
+    if not indices:
+        return Division()
+    if batches := length_of(loader):
+        is_part = batches * len(indices) / draws < NEARLY * whole
+    else:  # without a length, a pass is over when the first sample comes again
+        fresh = _until_repeated(indices)
+        has_replacement = len(fresh) < min(len(indices), share / 2)
+        is_part = len(fresh) < NEARLY * whole and not has_replacement
+        indices = fresh
+    return Division(tuple(indices)) if is_part else None
+
+
+def _draw(loader: Any, most: int) -> tuple[list[int], int]:
+    """Return a loader's first indices and their number of batches, and leave no trace of that."""
+    states = rng_states()
+    indices: list[int] = []
+    batches = 0
+    try:
+        source = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+        for batch in copy.deepcopy(source, {id(loader.dataset): loader.dataset}):
+            indices += map(int, batch if hasattr(batch, "__len__") else [batch])
+            batches += 1
+            if max(len(indices), batches) >= most:
+                break
+    except Exception:  # a script's sampler may refuse to be copied, or draw other keys than numbers
+        return [], 0
+    finally:
+        restore_rng(states)
+    return indices, batches
+
+
+def _until_repeated(indices: list[int]) -> list[int]:
+    seen: set[int] = set()
+    for index in indices:
+        if index in seen:
+            break
+        seen.add(index)
+    return indices[: len(seen)]

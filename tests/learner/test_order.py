@@ -1,0 +1,80 @@
+"""A script's own sampler differs between learners, or divides its data, at any size of the run."""
+
+import itertools
+import random
+
+import pytest
+from torch.utils.data import DataLoader
+
+from dd_lightning.learner.data.order import DataOrder
+from dd_lightning.learner.data.randomness import RandomStreams
+from dd_lightning.learner.data.sharding import DataSlot
+from dd_lightning.learner.data.slots import SCRIPT
+from dd_lightning.learner.options import Options
+
+pytestmark = pytest.mark.unit
+ROWS = list(range(240))
+
+
+class Unsized:
+    """A batch sampler that counts its own passes."""
+
+    def __init__(self, size, index=0, count=1):
+        self.seed = 7
+        self.passes = 0
+        self.size = size
+        self.part = slice(index, None, count)
+
+    def __iter__(self):
+        self.passes += 1
+        order = random.Random(self.seed + self.passes).sample(ROWS, len(ROWS))[self.part]
+        return (order[at : at + self.size] for at in range(0, len(order), self.size))
+
+
+class Sized(Unsized):
+    def __len__(self):
+        return len(ROWS[self.part]) // self.size
+
+
+class Endless(Unsized):
+    def __iter__(self):
+        while True:
+            yield from super().__iter__()
+
+
+def drawn(sampler, index, learners, samples=240, **options):
+    loader = DataLoader(ROWS, batch_sampler=sampler, collate_fn=list)
+    streams = RandomStreams(loader_salt=str(index))
+    DataOrder(Options.of(**options)).apply(loader, streams, DataSlot(index, learners), learners, 1)
+    assert not sampler.passes
+    return tuple(itertools.islice(itertools.chain.from_iterable(loader), samples))
+
+
+@pytest.mark.parametrize("kind", [Sized, Unsized, Endless])
+def test_whole_orders_differ_whether_or_not_the_slot_was_read(kind):
+    for learners, size in itertools.product([2, 3, 4, 8], [1, 2, 3, 4, 8]):
+        orders = set()
+        for knows_slot, index in itertools.product([False, True], range(learners)):
+            SCRIPT.knows_slot = knows_slot
+            orders.add(drawn(kind(size), index, learners))
+        assert len(orders) == learners
+        assert all(sorted(order) == ROWS for order in orders)
+
+
+@pytest.mark.parametrize("kind", [Sized, Unsized, Endless])
+@pytest.mark.parametrize("own_order", ["auto", False])
+def test_parts_of_one_order_stay_disjoint(kind, own_order):
+    SCRIPT.knows_slot = own_order == "auto"
+    for learners, size in itertools.product([2, 3, 4], [1, 2, 4]):
+        share = len(ROWS) // learners
+        parts = [
+            drawn(kind(size, index, learners), index, learners, share, own_order=own_order)
+            for index in range(learners)
+        ]
+        assert sorted(itertools.chain(*parts)) == ROWS
+
+
+def test_an_explicit_choice_wins_over_a_length_that_looks_like_a_share():
+    SCRIPT.knows_slot = True
+    first, second = (drawn(Sized(1, 0, 2), index, 2, own_order=True) for index in range(2))
+    assert set(first) != set(second)

@@ -1,0 +1,52 @@
+"""The best evaluated checkpoint outlives the pruning."""
+
+import contextlib
+import math
+
+import pytest
+
+from dd_lightning.errors import SettingError
+from dd_lightning.records import EVALUATIONS, TapeWriter
+from dd_lightning.syncer.best import best_files, kept_if_best
+
+pytestmark = pytest.mark.unit
+
+
+def record(run, name, loss):
+    with contextlib.closing(TapeWriter(run / EVALUATIONS)) as writer:
+        writer.write(
+            "evaluation", 0.0, file=name, loss=loss, metrics={}, initial=False, final=False
+        )
+
+
+def refuse_link(*_):
+    raise PermissionError
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_the_best_stays_although_it_is_pruned_while_it_is_evaluated(
+    tmp_path, monkeypatch, has_links
+):
+    if not has_links:
+        monkeypatch.setattr("os.link", refuse_link)
+    (tmp_path / "syncer").mkdir()
+    for merges, loss in enumerate([3.0, math.nan, 1.0, 2.0]):
+        file = tmp_path / f"syncer/step-1-{merges}.ckpt"
+        file.write_text(str(loss))
+        with kept_if_best(tmp_path, [file]):
+            file.unlink()
+            record(tmp_path, file.name, loss)
+    (kept,) = tmp_path.rglob("*.ckpt")
+    assert kept.read_text() == "1.0"
+    assert best_files(tmp_path) == ([kept], [])
+
+
+def test_an_earlier_run_gives_the_best_that_is_left_and_says_so(tmp_path):
+    (tmp_path / "syncer").mkdir()
+    record(tmp_path, "step-1-1.ckpt", 1.0)
+    with pytest.raises(SettingError, match="no evaluated checkpoint"):
+        best_files(tmp_path)
+    record(tmp_path, "step-1-2.ckpt", 2.0)
+    (tmp_path / "syncer/step-1-2.ckpt").touch()
+    (file,), (warning,) = best_files(tmp_path)
+    assert file.name == "step-1-2.ckpt" and "in no checkpoint" in warning
