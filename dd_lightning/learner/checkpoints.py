@@ -338,11 +338,7 @@ def _begin_next_epoch(trainer: Any) -> None:
 def warn_of_position(trainer: Any, position: int, datamodule_restored: bool) -> None:
     """Lightning itself warns in the middle of a finite epoch; of an endless stream it says nothing,
     although it begins again at its first batch unless somebody keeps its position."""
-    loader = trainer.fit_loop._combined_loader
-    loaders = [] if loader is None else loader.flattened
-    stateful = loaders and all(hasattr(each, "load_state_dict") for each in loaders)
-    kept = bool(stateful) or datamodule_restored or can_skip(trainer.datamodule)
-    if position and not kept and trainer.num_training_batches == float("inf"):
+    if position and loses_position(trainer, datamodule_restored):
         warnings.warn(
             f"{position} batches of this learner's data were used before its checkpoint, and "
             "nothing restores that position: the data begins again at its first batch. Give the "
@@ -350,6 +346,15 @@ def warn_of_position(trainer: Any, position: int, datamodule_restored: bool) -> 
             "skip_to(batches).",
             stacklevel=2,
         )
+
+
+def loses_position(trainer: Any, datamodule_restored: bool) -> bool:
+    """Return whether a Trainer that has loaded a checkpoint reads its stream from the beginning."""
+    loader = trainer.fit_loop._combined_loader
+    loaders = [] if loader is None else loader.flattened
+    stateful = loaders and all(hasattr(each, "load_state_dict") for each in loaders)
+    kept = bool(stateful) or datamodule_restored or can_skip(trainer.datamodule)
+    return not kept and trainer.num_training_batches == float("inf")
 
 
 def can_skip(datamodule: Any) -> bool:

@@ -280,7 +280,6 @@ class LearnerHooks(Strategy):
             keeps_global=self.validate_global,
             most_skipped=MOST_SKIPPED if self._automatic and scaler else MOST_WITHOUT_STEP,
             sees_every_batch=True,
-            restores_data=True,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         if self._learner is not None and self._learner.has_finished:
@@ -416,6 +415,7 @@ class LearnerHooks(Strategy):
         self._finished = None
         if self._restored:
             checkpoints.go_on(learner.restored, trainer, self._data_restored)
+        learner.adapter.restores_data = not checkpoints.loses_position(trainer, self._data_restored)
         learner.streams.make_own()
         plan = self._loops.plan
         if trainer.max_epochs > 0 and math.isfinite(trainer.num_training_batches):

@@ -185,6 +185,8 @@ def test_a_pretrained_part_that_is_replaced_is_named(running, seed, scale, is_wa
 
 
 def test_a_fit_goes_on_after_ctrl_c_and_a_new_model_is_told_of_the_runs_weights(caplog):
+    caplog.set_level("INFO", "dd_lightning")
+
     def count(module, _):
         steps.append(module.global_step)
         if len(steps) in (8, 10):

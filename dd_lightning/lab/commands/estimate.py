@@ -354,7 +354,7 @@ def _values(arguments: argparse.Namespace) -> dict[str, Any]:
         url = f"file://{os.path.abspath(arguments.config_dir)}"
         overrides.append(f"hydra.searchpath=[{json.dumps(url, ensure_ascii=False)}]")
     check_site_keys(overrides)
-    values = with_sites(typed := _compose(overrides))
+    values = with_sites(typed := _compose(overrides), overrides)
     check_learners(typed["learners"], values["learners"], overrides)
     check_currency(typed["launcher"].get("sites"), arguments.words)
     if is_data_parallel(values):

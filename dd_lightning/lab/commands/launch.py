@@ -191,7 +191,7 @@ def run_experiment(config: DictConfig) -> Any:
     folder = Path(hydra_config.runtime.output_dir)
     check_headers(config, hydra_config.runtime.choices)
     values: Any = OmegaConf.to_container(config, resolve=True, throw_on_missing=True)
-    learners, values = values["learners"], with_sites(values)
+    learners, values = values["learners"], with_sites(values, hydra_config.overrides.task)
     mask_output(values)
     check_learners(learners, values["learners"], hydra_config.overrides.task)
     if hydra_config.mode != RunMode.MULTIRUN:
