@@ -377,7 +377,7 @@ class LearnerHooks(Strategy):
         if is_shard(loader) and getattr(loader.sampler, "num_replicas", 0) > ranks:
             raise SettingError(
                 'the training data is this learner\'s part already, and data="shard" would divide '
-                'it again; allowed here: data="seed".'
+                'it again; allowed here: data="seed" (for a task: learner.data=seed).'
             )
         return shard_loader(loader, slot, ranks)
 

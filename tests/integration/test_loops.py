@@ -59,7 +59,8 @@ def two_learners(syncer, *doors):
 
     run_threads(learner(0), learner(1))
     assert all(len(merge["contributors"]) == 2 for merge in running.events("merge"))
-    assert running.events("warning") == []
+    (warning,) = {row["text"] for row in running.events("warning")}
+    assert "a stream that nobody is known to have divided" in warning
     return running.parameters()
 
 

@@ -32,6 +32,7 @@ from dd_lightning.protocol import Extra
 from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.syncer import list_checkpoints
+from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.parts import common_files, syncer_folders
 from dd_lightning.theta import load_own_state, load_theta, put_together, read_checkpoint
 
@@ -136,8 +137,10 @@ class Evaluator:
         Args:
             others: the parts of the other syncers, if the run has several.
         """
-        theta = put_together([read_checkpoint(file) for file in (checkpoint, *others)])
-        return self.evaluate_theta(theta.whole, checkpoint.name, initial, final, theta.extra)
+        files = [checkpoint, *others]
+        with kept_if_best(self._folder, files):
+            theta = put_together([read_checkpoint(file) for file in files])
+            return self.evaluate_theta(theta.whole, checkpoint.name, initial, final, theta.extra)
 
     def evaluate_theta(
         self,

@@ -149,6 +149,7 @@ def train(
         inner=inner_of(experiment.learner.name, module, ranks["devices"] * nodes, nodes),
         data="none" if takes_slots(values) else division,
         connect_timeout=max(values["timeouts"]["connect"], experiment.launcher.queue_s),
+        own_order=False if reads_all else "auto",  # no other learner reads this site's files
         data_slot=slot,
         validate_global=experiment.learner.validate_global,
         # Its own checkpoints hold the module's hyperparameters, which may be any objects.

@@ -156,11 +156,11 @@ def job_folder(number: int, *, _root_: DictConfig) -> str:
     A resolver of OmegaConf, because Hydra writes into the folder before our code runs.
     """
     config = OmegaConf.masked_copy(_root_, [key for key in _root_ if key != "hydra"])
+    overrides = list(_root_.hydra.overrides.task)
     try:
-        values: Any = with_sites(OmegaConf.to_container(config, resolve=True))
+        values: Any = with_sites(OmegaConf.to_container(config, resolve=True), overrides)
     except (OmegaConfBaseException, SettingError):  # the job will say so, in a folder of its own
         values = OmegaConf.to_container(config, resolve=False)
-    overrides = list(_root_.hydra.overrides.task)
     sweep = Path(str(_root_.hydra.sweep.dir))
     return find_or_take(sweep, number, fingerprint(values), overrides, own_code(values))
 

@@ -179,7 +179,8 @@ def _shard_batches(batches: Any, slot: DataSlot, ranks: int) -> Any:
             if type(batches) is BatchSampler or len(part) < len(batches):
                 return part
     raise SettingError(
-        f'data="shard" cannot divide the batch sampler {type(batches).__name__}: use data="seed", '
+        f'data="shard" cannot divide the batch sampler {type(batches).__name__}: use data="seed" '
+        "(for a task: learner.data=seed), "
         "or build it on `dd_lightning.data_slot().shard(dataset)`."
     )
 
