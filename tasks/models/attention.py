@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -9,6 +11,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from dd_lightning.errors import SettingError
+
+from .hub import allows_hub_kernels
 
 KERNELS = ("sdpa", "eager", "flex_attention", *(f"flash_attention_{one}" for one in (2, 3, 4)))
 
@@ -24,6 +28,11 @@ def use_kernel(name: str, network: Any) -> None:
     try:
         if not hasattr(network, "set_attn_implementation"):
             raise ValueError("the model is not one of transformers")
+        if name.startswith("flash") and not allows_hub_kernels() and not _is_local(name, network):
+            raise ValueError(
+                "no installed package has it for this model and machine. Install flash-attn, or "
+                "allow code from the hub with USE_HUB_KERNELS=1"
+            )
         before = network.config._attn_implementation
         network.set_attn_implementation(name)
         if network.config._attn_implementation == before != name:
@@ -32,6 +41,31 @@ def use_kernel(name: str, network: Any) -> None:
         reason = " ".join(str(error).split()).rstrip(".")
         advice = "Set it to null for the model's default."
         raise SettingError(f"attention is {name!r}, but {reason}. {advice}") from error
+
+
+def _is_local(name: str, network: Any) -> bool:
+    """Return whether transformers would take this FlashAttention from an installed package."""
+    from transformers import utils
+
+    is_installed = getattr(utils, f"is_flash_attn_{name[-1]}_available", lambda: False)
+    suitable = getattr(network, "_compatible_flash_implementations", None) or [name]
+    return name in suitable and is_installed()
+
+
+@contextmanager
+def countable_kernel(network: Any) -> Iterator[None]:
+    """Replace flex_attention by the model's default kernel, for a step whose FLOPs are counted.
+
+    That step is not compiled, so flex_attention would keep all its scores, and no counter sees it.
+    """
+    if getattr(getattr(network, "config", None), "_attn_implementation", None) != "flex_attention":
+        yield
+        return
+    network.set_attn_implementation("sdpa" if network._supports_sdpa else "eager")
+    try:
+        yield
+    finally:
+        network.set_attn_implementation("flex_attention")
 
 
 def document_inputs(network: Any, positions_BL: Tensor) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from dd_lightning.records import write_mfu
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimizer_of
 
 from . import blocks
-from .attention import check_kernel, use_kernel
+from .attention import check_kernel, countable_kernel, use_kernel
 from .precision import autocast_experts
 from .settings import check_flag, check_number
 from .speed import Speedometer, peak_flops
@@ -188,7 +188,7 @@ class PretrainingModule(pl.LightningModule):
             self._matmul_precision = torch.get_float32_matmul_precision()
             torch.set_float32_matmul_precision("high")
         peak = self._peak or peak_flops(self.device, str(self.trainer.precision))
-        self._speed = Speedometer(peak)
+        self._speed = Speedometer(peak, counting=functools.partial(countable_kernel, self.model))
 
     def on_train_end(self) -> None:
         if self._matmul_precision is not None:

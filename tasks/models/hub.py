@@ -247,6 +247,11 @@ def padded(vocabulary: int) -> int:
     return -(-vocabulary // VOCABULARY_MULTIPLE) * VOCABULARY_MULTIPLE
 
 
+def allows_hub_kernels() -> bool:
+    """Return whether the user has asked for code from the hub, which transformers runs unasked."""
+    return os.environ.get("USE_HUB_KERNELS", "").upper() in ("1", "ON", "YES", "TRUE")
+
+
 def load_weights(auto_class: Any, setting: str, name: str, config: Any, **options: Any) -> Any:
     """Load a pretrained model in the training dtype, whichever dtype its files have.
 
@@ -255,8 +260,7 @@ def load_weights(auto_class: Any, setting: str, name: str, config: Any, **option
     """
     import torch
 
-    # On a GPU transformers would by default fetch kernels from the hub, and run them.
-    use_kernels = os.environ.get("USE_HUB_KERNELS", "").upper() in ("1", "ON", "YES", "TRUE")
+    use_kernels = allows_hub_kernels()
     with loading(setting, name, "with pretrained=true a model whose weights fit its settings"):
         model, report = patiently(
             auto_class.from_pretrained,

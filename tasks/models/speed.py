@@ -7,7 +7,7 @@ import math
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -124,6 +124,7 @@ class Speedometer:
         peak: the device's peak FLOP/s. If None, no MFU is reported.
         trained_share: the fraction of the weights that get a gradient, from which the backward
             FLOPs are estimated. If None, they are counted for each operator.
+        counting: makes a context for the forward and backward pass of the counted batch.
     """
 
     def __init__(
@@ -131,7 +132,9 @@ class Speedometer:
         peak: float | None,
         trained_share: float | None = None,
         clock: Callable[[], float] = time.perf_counter,
+        counting: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
+        self._counting = counting
         self._peak, self._trained_share, self._clock = peak, trained_share, clock
         self._batch_flops: float | None = None
         self._eager = ExitStack()
@@ -152,6 +155,7 @@ class Speedometer:
             return
         # until `end_batch`: a checkpointed block must be recomputed as it was computed
         self._eager.enter_context(torch.compiler.set_stance("force_eager"))
+        self._eager.enter_context(self._counting())
         with FlopCounter() as counter:
             yield
         if counter.failure:

@@ -49,3 +49,40 @@ def test_a_choice_that_would_have_no_effect_is_refused():
         small("causal_lm", config={"_attn_implementation": "eager"})
     with pytest.raises(SettingError, match="not one of transformers"):
         use_kernel("sdpa", torch.nn.Linear(1, 1))
+
+
+def test_flex_attention_trains_after_a_counted_step_with_the_same_flops(monkeypatch):
+    from transformers import AttentionInterface, AttentionMaskInterface
+
+    def flex(*arguments, **options):  # a CPU has no backward pass for the real one
+        steps.add(module.global_step)
+        return AttentionInterface._global_mapping["sdpa"](*arguments, **options)
+
+    masks = AttentionMaskInterface._global_mapping
+    monkeypatch.setitem(masks, "flex_attention", masks["sdpa"])
+    monkeypatch.setitem(AttentionInterface._global_mapping, "flex_attention", flex)
+    steps, flops = set(), []
+    for name in ("sdpa", "flex_attention"):
+        module = small("causal_lm", attention=name, peak_tflops=989)
+        fit(module, 3)
+        flops.append(module._speed._batch_flops)
+    assert steps == {1, 2}
+    assert flops[0] == flops[1] > 0
+
+
+def test_flash_attention_comes_from_the_hub_only_on_request(monkeypatch):
+    module = small("causal_lm")
+    module.configure_model()
+
+    def switch(name):
+        module.model.config._attn_implementation = name
+
+    monkeypatch.setattr(module.model, "set_attn_implementation", switch)
+    monkeypatch.setattr("transformers.utils.is_flash_attn_2_available", lambda: False)
+    monkeypatch.delenv("USE_HUB_KERNELS", raising=False)
+    with pytest.raises(SettingError, match="USE_HUB_KERNELS=1"):
+        use_kernel("flash_attention_2", module.model)
+    assert module.model.config._attn_implementation == "sdpa"
+    monkeypatch.setenv("USE_HUB_KERNELS", "1")
+    use_kernel("flash_attention_2", module.model)
+    assert module.model.config._attn_implementation == "flash_attention_2"
