@@ -99,7 +99,8 @@ class MemberProcess(pl.Callback):
         self._save(trainer)
 
     def on_fit_start(self, *_: Any, **__: Any) -> None:
-        if self._has_own_data:  # like a learner, it then has random numbers of its own too
+        # Like learners, such members differ in their random numbers. The first has a plain run's.
+        if self._has_own_data and self._rank > 0:
             seed = self._settings.values["seed"]
             pl.seed_everything(seed + self._rank, workers=True)
 
