@@ -50,7 +50,7 @@ from dd_lightning.lab.launch.task import (
     build_module,
     takes_slots,
 )
-from dd_lightning.lab.launch.task_trainer import is_built_in, task_trainer
+from dd_lightning.lab.launch.task_trainer import is_plain, task_trainer
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.learner.checkpoints import remove, remove_unfinished
 from dd_lightning.learner.machine import STATE_BYTES
@@ -152,8 +152,8 @@ def train(
         own_order=False if reads_all else "auto",  # no other learner reads this site's files
         data_slot=slot,
         validate_global=experiment.learner.validate_global,
-        # Its own checkpoints hold the module's hyperparameters, which may be any objects.
-        ckpt_weights_only=None if is_built_in(values) else False,
+        # Objects among the hyperparameters are pickled into its own checkpoints.
+        ckpt_weights_only=None if is_plain([module.hparams, by_slot.data.hparams]) else False,
     )
     strategy.runtime = runtime
     if runtime is None:  # a simulated run is never resumed

@@ -96,6 +96,15 @@ def is_built_in(values: Mapping[str, Any]) -> bool:
     return all(task[part]["_target_"].startswith(OWN_TASKS) for part in ("module", "data"))
 
 
+def is_plain(value: Any) -> bool:
+    """Return whether hyperparameters hold only what torch loads with `weights_only=True`."""
+    if isinstance(value, dict):
+        return all(map(is_plain, value.items()))
+    if type(value) in (list, tuple):
+        return all(map(is_plain, value))
+    return value is None or type(value) in (bool, int, float, str, torch.Tensor)
+
+
 class ValidateWhatIsMonitored(pl.Callback):
     """Lets a Trainer validate as a plain one would, if a scheduler or callback monitors a metric.
 

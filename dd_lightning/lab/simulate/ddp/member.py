@@ -6,7 +6,6 @@ import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from pickle import PicklingError, UnpicklingError
 from typing import Any, Protocol
 
 import lightning.pytorch as pl
@@ -15,13 +14,12 @@ from torch import Tensor
 
 from dd_lightning.lab.launch import Settings, build_data, build_module
 from dd_lightning.lab.launch.task import has_ddp_samples, takes_slots
-from dd_lightning.lab.launch.task_trainer import task_trainer
+from dd_lightning.lab.launch.task_trainer import is_plain, task_trainer
 from dd_lightning.lab.simulate.ddp.collectives import ThreadGroup
 from dd_lightning.lab.simulate.ddp.own_data import run_hooks_alone
 from dd_lightning.lab.simulate.ddp.strategy import AverageGradients, MemberStrategy
 from dd_lightning.lab.simulate.time import RandomState
 from dd_lightning.learner import TokenCounter
-from dd_lightning.learner.checkpoints import packed, unpacked
 from dd_lightning.learner.counting import tensors_of
 from dd_lightning.learner.data.sharding import DataSlot
 
@@ -162,10 +160,8 @@ def _plain(checkpoint: dict[str, Any]) -> dict[str, Any]:
 
     The run's `config.yaml` has them all.
     """
-    kept = dict(checkpoint)
-    for key in (key for key in checkpoint if key.endswith(("hyper_parameters", "hparams_type"))):
-        try:
-            unpacked(packed({key: checkpoint[key]}))
-        except (PicklingError, UnpicklingError, AttributeError):
-            del kept[key]
-    return kept
+    return {
+        key: value
+        for key, value in checkpoint.items()
+        if not key.endswith(("hyper_parameters", "hparams_type")) or is_plain(value)
+    }
