@@ -1,9 +1,11 @@
 """Show what this machine has, what is missing, and how to get it.
 
+With --train, prove the installation: learners train a small model beside a plain Trainer.
 With --learner, inside a job, check that a learner would work there.
 
 Examples:
   dd-lightning doctor
+  dd-lightning doctor --train
   dd-lightning doctor --learner --syncer tcp://HOST:29400 --key keys/learner-0.key
 """
 
@@ -47,6 +49,7 @@ PORTS = (
     "from every learner to the syncer's machine, TCP: the port of --listen (launcher.listen), as "
     "29400; directly, or through DD_PROXY. Learners need no open port."
 )
+TRAINED_CASES = ("float32", "bf16", "ddp", "fsdp2", "compile", "kill")
 LEARNER_ADDRESSES = ("127.0.1.1", "127.0.1.8")
 
 
@@ -178,8 +181,6 @@ def _rehearse(arguments: argparse.Namespace) -> int:
     """Print what `rehearsal` finds; exit code 1 where a learner would not work."""
     from dd_lightning.commands.rehearsal import Rank, rehearse  # it imports torch
 
-    if not arguments.timeout > 0:
-        raise SettingError(f"--timeout is {arguments.timeout:g}; allowed: seconds above 0.")
     if (parameters := arguments.parameters) is not None and not 0 < parameters <= 1e12:
         raise SettingError(f"--parameters is {parameters:g}; allowed: above 0, up to 1e12.")
     rank, findings, folder = Rank.of_job(), [], Path(arguments.folder).expanduser()
@@ -202,7 +203,14 @@ def main(argv: list[str]) -> int:
     parser = OneLineParser(prog="dd-lightning doctor", description=__doc__)
     parser.add_argument("--json", action="store_true", help="one JSON object")
     about = "try the devices, the nodes and the way to the syncer; start it as you would a learner"
-    parser.add_argument("--learner", action="store_true", help=about)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--learner", action="store_true", help=about)
+    about = f"train on this machine's devices, in these cases or all: {', '.join(TRAINED_CASES)}"
+    mode.add_argument("--train", nargs="*", choices=TRAINED_CASES, metavar="CASE", help=about)
+    about = "seconds for each check; default: 30, or 600 with --train"
+    # Beside --train, argparse would refuse this abbreviation of --timeout.
+    parser.add_argument("--t", dest="timeout", type=float, help=argparse.SUPPRESS)
+    parser.add_argument("--timeout", type=float, help=about)
     add = parser.add_argument_group("with --learner").add_argument
     about = "tcp://HOST:PORT or the run's folder; default: DD_SYNCER"
     add("--syncer", metavar="ADDRESS", default=os.environ.get("DD_SYNCER"), help=about)
@@ -210,8 +218,15 @@ def main(argv: list[str]) -> int:
     add("--folder", metavar="DIR", default=".", help="of the checkpoints; default: the current one")
     about = "of your model, whose step boundary is timed; default: 1e9, or 1e7 on a CPU"
     add("--parameters", type=float, help=about)
-    add("--timeout", type=float, default=30.0, help="seconds for each check; default: 30")
     arguments = parser.parse_args(argv)
+    if arguments.timeout is None:
+        arguments.timeout = 30.0 if arguments.learner else 600.0
+    if not arguments.timeout > 0:
+        raise SettingError(f"--timeout is {arguments.timeout:g}; allowed: seconds above 0.")
+    if arguments.train is not None:
+        from dd_lightning.commands.proof.command import prove  # it imports torch
+
+        return prove(arguments.train, arguments.timeout, arguments.json)
     if arguments.learner:
         return _rehearse(arguments)
     found = examine()

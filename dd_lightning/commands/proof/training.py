@@ -1,0 +1,259 @@
+"""A small model, and the three fits that each rank of the proof makes with it.
+
+The model learns which word follows which. Each of the two learners sees only half of the words, so
+it can know the other half only through merges.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import resource
+import signal
+import statistics
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+from lightning.fabric.plugins.environments import LightningEnvironment
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
+
+from dd_lightning.learner import DecoupledDiLoCoStrategy
+from dd_lightning.learner.shards import local_part
+
+WORDS = 64
+WIDTH = 128
+STEPS = 96
+EXACT_EVERY = 2  # steps between the merges of the exact fit
+EXACT_MERGES = 3
+KILLED_AT = 24
+RETURNED = "returned"  # a file that the killed learner makes when it trains again
+LEAST_STEP_S = {"cpu": 0.01, "cuda": 0.025}  # so that the syncer has the time for its merges
+MOST_BATCH = 2**19
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One way to train. `skipped` says why this machine cannot."""
+
+    name: str
+    inner: str = "auto"
+    ranks: int = 1
+    precision: Any = "32-true"
+    compiles: bool = False
+    kills: bool = False
+    skipped: str = ""
+
+
+@dataclass(slots=True)
+class Record:
+    """What one rank has seen of one fit.
+
+    Attributes:
+        losses: on all words, before the first step and after the last one.
+        merges: this rank's weights just before and just after each merge of the exact fit.
+    """
+
+    steps_per_s: float = 0.0
+    peak_bytes: int = 0
+    losses: list[float] = field(default_factory=list)
+    merges: list[tuple[Any, Any]] = field(default_factory=list)
+
+
+class Block(nn.Sequential):
+    def __init__(self) -> None:
+        hidden = 4 * WIDTH
+        super().__init__(
+            nn.LayerNorm(WIDTH), nn.Linear(WIDTH, hidden), nn.GELU(), nn.Linear(hidden, WIDTH)
+        )
+
+    def forward(self, input: Tensor) -> Tensor:
+        return input + super().forward(input)
+
+
+class NextWord(pl.LightningModule):
+    def __init__(self, case: Case) -> None:
+        super().__init__()
+        self.net = nn.Sequential(
+            nn.Embedding(WORDS, WIDTH), Block(), Block(), nn.Linear(WIDTH, WORDS)
+        )
+        self._case = case
+
+    def configure_model(self) -> None:
+        blocks = [layer for layer in self.net if isinstance(layer, Block)]
+        if self._case.compiles:
+            for block in blocks:
+                block.compile(dynamic=False)
+        if self.device_mesh is not None:
+            for unit in (*blocks, self.net):
+                fully_shard(unit, mesh=self.device_mesh["data_parallel"])
+
+    def training_step(self, words: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(self.net(words), (5 * words + 1) % WORDS)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(self.parameters(), lr=1e-3)
+
+
+def batch_size_for(device: torch.device) -> int:
+    """Return a batch size at which a step takes a measurable time on this device."""
+    module = NextWord(Case("")).to(device)
+    clock = time.thread_time if device.type == "cpu" else time.perf_counter
+
+    def seconds(size: int) -> float:
+        began = clock()
+        loss = module.training_step(torch.arange(size, device=device) % WORDS)
+        loss.backward()
+        loss.item()
+        return clock() - began
+
+    size = WORDS
+    while size < MOST_BATCH and min(seconds(size), seconds(size)) < LEAST_STEP_S[device.type]:
+        size *= 2
+    return size
+
+
+class Measure(pl.Callback):
+    """Records the loss on all words, the median step rate and the peak memory."""
+
+    def __init__(self, record: Record) -> None:
+        self._record = record
+        self._ends: list[float] = []
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
+        if not self._ends:
+            self._score(pl_module)
+            if pl_module.device.type == "cuda":
+                torch.cuda.reset_peak_memory_stats()
+
+    def on_train_batch_end(self, *_: Any, **__: Any) -> None:
+        self._ends.append(time.perf_counter())
+
+    def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        # A window holds several merges. The median leaves out a compilation and the last upload.
+        window = min(12, len(self._ends) - 1)
+        seconds = [end - start for start, end in pairwise(self._ends[::window])]
+        self._record.steps_per_s = window / statistics.median(seconds)
+        if pl_module.device.type == "cuda":
+            self._record.peak_bytes = torch.cuda.max_memory_allocated()
+        else:
+            self._record.peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        self._score(pl_module)
+
+    def _score(self, module: Any) -> None:
+        with torch.no_grad(), torch.compiler.set_stance("force_eager"):
+            loss = module.training_step(torch.arange(WORDS, device=module.device))
+        if hasattr(module.net, "reshard"):  # FSDP2 keeps the root whole until a backward pass
+            module.net.reshard()
+        self._record.losses.append(loss.item())
+
+
+class WatchMerges(pl.Callback):
+    """Copies this rank's weights around each merge.
+
+    The copies stay on the device until the end, because waiting for it would hide a race.
+    """
+
+    def __init__(self, record: Record) -> None:
+        self._record = record
+        self._merges: list[tuple[Tensor, Tensor]] = []
+
+    def on_fit_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        def after_step(*_: Any) -> None:
+            self._stepped = self._weights(pl_module)
+
+        trainer.optimizers[0].register_step_post_hook(after_step)
+
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
+        if trainer.global_step % EXACT_EVERY == 0:
+            self._merges.append((self._stepped, self._weights(pl_module)))
+
+    def on_fit_end(self, *_: Any, **__: Any) -> None:
+        for before, after in self._merges:
+            self._record.merges.append((before.cpu().numpy(), after.cpu().numpy()))
+
+    @staticmethod
+    def _weights(module: nn.Module) -> Tensor:
+        return torch.cat([local_part(weight.detach()).flatten() for weight in module.parameters()])
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    """One rank of learner 0 or 1, on `gpus`, or on the CPU if there are none."""
+
+    case: Case
+    learner: int
+    rank: int
+    gpus: list[int]
+    batch_size: int
+
+    def plain(self) -> Record:
+        """Fit on all words, without dd_lightning."""
+        record = Record()
+        self._fit(self._inner(), STEPS, range(WORDS), [Measure(record)])
+        return record
+
+    def default(self, syncer: str, has_returned: bool = False) -> Record:
+        """Fit as a learner of the default algorithm."""
+        record = Record()
+        callbacks: list[pl.Callback] = [Measure(record)]
+
+        def around_the_kill(trainer: pl.Trainer, *_: Any) -> None:
+            if has_returned:
+                Path(RETURNED).touch()
+            elif trainer.global_step >= KILLED_AT and self.learner == 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+            elif trainer.global_step >= KILLED_AT + 8:  # so short a run would be over in a moment
+                deadline = time.monotonic() + 5
+                while not Path(RETURNED).exists() and time.monotonic() < deadline:
+                    time.sleep(0.05)
+
+        if self.case.kills:
+            callbacks.append(pl.callbacks.LambdaCallback(on_train_batch_end=around_the_kill))
+        self._fit_as_learner(syncer, STEPS, callbacks)
+        return record
+
+    def exact(self, syncer: str) -> Record:
+        """Fit as a learner that waits for each merge, which is then the plain mean of both."""
+        record = Record()
+        self._fit_as_learner(syncer, EXACT_EVERY * EXACT_MERGES + 1, [WatchMerges(record)])
+        return record
+
+    def _fit_as_learner(self, syncer: str, steps: int, callbacks: list[pl.Callback]) -> None:
+        strategy = DecoupledDiLoCoStrategy(syncer, self.learner, self._inner(), data="none")
+        self._fit(strategy, steps, range(self.learner, WORDS, 2), callbacks)
+
+    def _inner(self) -> Any:
+        if self.case.inner == "fsdp2":
+            return ModelParallelStrategy(self.case.ranks, 1)
+        return DDPStrategy() if self.case.inner == "ddp" else "auto"
+
+    def _fit(self, strategy: Any, steps: int, words: range, callbacks: list[pl.Callback]) -> None:
+        gc.collect()  # the fit before must not count for this one's memory
+        torch.manual_seed(0)
+        trainer = pl.Trainer(
+            strategy=strategy,
+            accelerator="cuda" if self.gpus else "cpu",
+            devices=self.gpus or self.case.ranks,
+            precision=self.case.precision,
+            plugins=[LightningEnvironment()],
+            max_steps=steps,
+            callbacks=callbacks,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        trainer.fit(NextWord(self.case), self._batches(torch.tensor(words)))
+
+    def _batches(self, words: Tensor) -> Iterator[Tensor]:
+        generator = torch.Generator().manual_seed(2 * self.rank + self.learner)
+        while True:
+            yield words[torch.randint(len(words), (self.batch_size,), generator=generator)]

@@ -1,0 +1,90 @@
+"""`dd-lightning doctor --train` passes on sound machines, and fails where the product is broken."""
+
+import contextlib
+import io
+import json
+import os
+import subprocess
+import sys
+import tempfile
+
+import pytest
+import torch.distributed as dist
+
+from dd_lightning.cli import main
+from dd_lightning.commands.doctor import TRAINED_CASES
+from dd_lightning.learner import ModelValues, transfers
+from tests.gpu.devices import IS_REAL
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+
+def test_the_printed_command_passes_on_a_cpu_and_leaves_nothing(tmp_path):
+    command = [sys.executable, "-m", "dd_lightning.cli", "doctor", "--train"]
+    environment = os.environ | {"CUDA_VISIBLE_DEVICES": "-1", "DD_KEY": "of-another-run.key"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = [line.split()[1] for line in done.stdout.splitlines() if "| passed" in line]
+    assert rows == list(TRAINED_CASES)
+    assert list(tmp_path.iterdir()) == []
+
+
+def prove(count, case, breakage=None):
+    os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, range(count)))
+    tempfile.tempdir = os.getcwd()
+    if breakage:
+        breakage()
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        code = main(["doctor", "--json", "--train", case])
+    found = json.loads(output.getvalue())
+    assert len(found["gpus"]) == count, found
+    return code, *found["cases"]
+
+
+@pytest.mark.parametrize(
+    ("count", "case", "ranks"),
+    [
+        (1, "bf16", 1),
+        (1, "kill", 1),
+        (1, "ddp", 1),
+        (1, "fsdp2", 1),
+        (2, "ddp", 2),
+        (4, "fsdp2", 2),
+    ],
+)
+def test_it_passes_on_gpus(count, case, ranks, gpus):
+    gpus.need(count)
+    code, found = gpus.run(prove, count, case)
+    assert (code, found["result"], found["ranks"]) == (0, "passed", ranks), found
+    assert found["learners"]["peak_mib"] > 0 and found["plain"]["steps_per_s"] > 0
+
+
+def apply_no_merge():
+    ModelValues._copy_in = lambda *_: None
+
+
+def read_copies_too_early():
+    transfers.Accelerator.use = lambda *_: None
+
+
+def skip_the_second_rank():
+    copy_in = ModelValues._copy_in
+    ModelValues._copy_in = lambda *arguments: None if dist.get_rank() else copy_in(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("count", "case", "breakage", "said"),
+    [
+        (1, "float32", apply_no_merge, "merge"),
+        (2, "ddp", skip_the_second_rank, "rank"),
+        pytest.param(
+            *(1, "float32", read_copies_too_early, "learner"),
+            marks=pytest.mark.skipif(IS_REAL, reason="a real device may be fast enough"),
+        ),
+    ],
+)
+def test_it_fails_when_the_product_is_broken(count, case, breakage, said, gpus):
+    gpus.need(count)
+    code, found = gpus.run(prove, count, case, breakage)
+    assert (code, found["result"]) == (1, "failed")
+    assert said in found["reason"]
