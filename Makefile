@@ -7,8 +7,8 @@ AIM_PORT ?= 43800
 # Compiling every module would be half of an install. Python compiles and stores those that run.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo test test-long test-slow test-all test-gpu test-newest test-stacks test-floors \
-	lint docs dashboard setup environment constraints clean
+.PHONY: demo test test-long test-slow test-all test-deep test-gpu test-newest test-stacks \
+	test-floors lint docs dashboard setup environment constraints clean
 .NOTPARALLEL:
 .DEFAULT_GOAL := setup
 
@@ -65,6 +65,14 @@ test-slow test-all: setup
 		|| failed="$$failed parallel"; \
 	test $(JOBS) -le 1 || finish_light; \
 	$(FAIL_IF_ANY_DID)
+
+# The random tests, with more cases and new seeds. Each test's name has its seed.
+TEST_DRAWS ?= 10
+
+test-deep: setup
+	@export TEST_DRAWS=$(TEST_DRAWS) TEST_SEED=$${TEST_SEED:-$$(date +%s)}; \
+	echo "To repeat this run: make test-deep TEST_DRAWS=$$TEST_DRAWS TEST_SEED=$$TEST_SEED"; \
+	$(PYTEST) -m "property or (drawn and ($(TOGETHER)))" --hypothesis-seed=$$TEST_SEED -n $(JOBS)
 
 # What the other suites run on emulated GPUs, on those of this machine; without any it is skipped.
 test-gpu: setup

@@ -1,6 +1,7 @@
 """How many cases the tests draw. `TEST_DRAWS=10 make test-slow` draws ten times as many.
 
 Seeds count upward, so a larger number repeats the cases of a smaller one and adds new ones.
+`TEST_SEED` is added to the seeds of the slow suite, so that `make test-deep` finds new cases.
 """
 
 import os
@@ -29,8 +30,10 @@ def each_seed(*, quick=0, slow, first=0, once_failed=()):
     Add a seed that has found a fault to `once_failed`, so that it runs however few are drawn.
     """
     usual = range(first, first + quick)
-    more = {*range(usual.stop, usual.stop + drawn_cases(slow)), *once_failed} - set(usual)
-    marked = (pytest.param(seed, marks=pytest.mark.slow) for seed in sorted(more))
+    start = usual.stop + int(os.environ.get("TEST_SEED") or 0)
+    more = {*range(start, start + drawn_cases(slow)), *once_failed} - set(usual)
+    marks = [pytest.mark.slow, pytest.mark.drawn]
+    marked = (pytest.param(seed, marks=marks) for seed in sorted(more))
     return pytest.mark.parametrize("seed", [*usual, *marked])
 
 

@@ -1,4 +1,4 @@
-# The slow tests, and the lowest and newest versions of the dependencies.
+# The slow tests, new random cases, and the lowest and newest versions of the dependencies.
 name: Weekly
 on:
   schedule:
@@ -16,6 +16,7 @@ jobs:
       matrix:
         include:
           - {targets: test-all, python: "3.11"}
+          - {targets: test-deep, python: "3.11"}
           - {targets: test-floors, python: "3.11"}
           - {targets: test-newest, python: "3.12"}
     steps:
