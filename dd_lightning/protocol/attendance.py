@@ -68,6 +68,7 @@ class Attendance:
         self._absences: dict[str, Absence] = run.by_learner({})
         self._since_s: dict[str, float] = run.by_learner({})  # of those that left during this start
         self._had_key: dict[str, None] = run.by_learner({})  # whom the allow-list has ever named
+        self._crashed_at: dict[str, int] = run.by_learner({})  # steps of those still connected
         self._warned: set[str] = set()
         self._due_s = 0.0
 
@@ -91,9 +92,9 @@ class Attendance:
         return free[: max(0, count - len(self.names()))]
 
     def absent(self) -> dict[str, Absence]:
-        """Return the learners of the list that are neither connected nor finished."""
+        """Return the learners of the list that are not connected, finished or stopped."""
         run = self.run
-        present = {member.learner for member in run.live}
+        present = {name for name, member in run.members.items() if member.live or member.released}
         names = self.names() - present - run.finished_learners
         return {name: self._absence(name) for name in sorted(names)}
 
@@ -112,6 +113,7 @@ class Attendance:
             self._warn(name, f"learner {name} has crashed, and was started again. Look at its log")
         self._absences.pop(name, None)
         self._since_s.pop(name, None)
+        self._crashed_at.pop(name, None)
         self.run.revoked.discard(name)
         if name in self._warned:
             self._end_warning(name, f"learner {name} is back")
@@ -120,6 +122,7 @@ class Attendance:
         """Note the end of a generation, unless the site has already said more about it."""
         name = member.learner
         self._since_s[name] = now
+        self._crashed_at.pop(name, None)
         if not member.released:
             state = LOST if member.state == LOST else LEFT
             self._absences.setdefault(name, Absence(state, cause))
@@ -135,6 +138,8 @@ class Attendance:
             self._absences[name] = Absence(state, reason)
             if state == CRASHED:
                 self._warn(name, self._describe(name, name in self._needed()))
+            if self._is_present(name):
+                self._crashed_at[name] = self.run.members[name].step
 
     def follow_keys(self, allowed: Collection[str], now: float) -> None:
         """Take the learners that the allow-list names now.
@@ -175,6 +180,9 @@ class Attendance:
         if now < self._due_s:
             return
         self._due_s = now + REVIEW_EVERY_S
+        for name, step in list(self._crashed_at.items()):
+            if self.run.members[name].step > step + 1:  # it was another process under that name
+                self.joined(name, is_new_process=False)
         absent = self.absent()
         needed = self._needed() if absent else []
         for name in self._warned - (self.names() - self.run.finished_learners):
@@ -183,10 +191,15 @@ class Attendance:
             if name in self._warned or self._is_overdue(name, name in needed, now):
                 self._warn(name, self._describe(name, name in needed))
 
+    @property
+    def _speaks(self) -> bool:
+        """Of several syncers only the first warns, since the sites report only to that one."""
+        return self.run.config.part[0] == 0
+
     def _needed(self) -> list[str]:
         """Return the absent learners if the run goes on without most of its tokens."""
         run = self.run
-        if run.is_done or not run.live:
+        if run.is_done or not run.live or not self._speaks:
             return []
         return run.sizes.lacking(run.live)
 
@@ -214,6 +227,8 @@ class Attendance:
         return text
 
     def _warn(self, name: str, text: str) -> None:
+        if not self._speaks:
+            return
         if name not in self._warned:
             self._warned.add(name)
             self.run.warn_once(f"absent {name}", text)

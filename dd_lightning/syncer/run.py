@@ -239,6 +239,7 @@ class SyncerRun:
         )
         if isinstance(listening.channel, SyncerChannel):  # a simulated one has no keys
             self.server.allowed_learners = listening.channel.allowed_learners
+        self.server.refusals = listening.refusals
         self.server.begin_copy = self._begin_copy
         self.server.uploaded = settings.mirror.progress if settings.mirror else None
         self.server.tensors_left = self._checkpoint_io.tensors_left

@@ -10,8 +10,9 @@ import resource
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from dd_lightning.crash_points import reach
@@ -45,6 +46,7 @@ class Listening:
     channel: SyncerChannel
     address: str
     caution: str = ""  # what is to be said of it
+    refusals: deque[tuple[str, str]] = field(default_factory=deque)  # as in `StoreServer`
 
 
 class SyncerRuntime:
@@ -100,12 +102,12 @@ class SyncerRuntime:
         address = Address(host, given.port or old_port or free_pair(host))
         cautions = []
         try:
-            channel = _bind(address, settings, config, close)
+            channel, store = _bind(address, settings, config, close)
         except OSError:
             if not old_port:
                 raise
             address = Address(host, free_pair(host))
-            channel = _bind(address, settings, config, close)
+            channel, store = _bind(address, settings, config, close)
             cautions.append(MOVED.format(old=Address(host, old_port), new=address))
         try:
             Ports(str(address), name).write(folder)
@@ -116,7 +118,7 @@ class SyncerRuntime:
                 "folder."
             )
         reach("start.ports_written")
-        return Listening(channel, str(address), " ".join(cautions))
+        return Listening(channel, str(address), " ".join(cautions), store.refusals)
 
 
 def _allow_more_files() -> None:
@@ -128,7 +130,7 @@ def _allow_more_files() -> None:
 
 def _bind(
     address: Address, settings: SyncerSettings, config: SyncerConfig, close: contextlib.ExitStack
-) -> SyncerChannel:
+) -> tuple[SyncerChannel, StoreServer]:
     """The store at `address` and the channel at the next port: both, or neither and OSError."""
     host, keys = address.host, settings.keys
     with contextlib.ExitStack() as bound:
@@ -147,7 +149,7 @@ def _bind(
         bound.callback(channel.close)  # first, so that the store relays its last messages
         reach("start.store_serves")
         close.push(bound.pop_all())
-    return channel
+    return channel, store
 
 
 def _old_port(folder: Path, name: str) -> int:

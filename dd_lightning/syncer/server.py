@@ -154,6 +154,7 @@ class SyncerServer:
         uploaded: returns a number that changes during a copy; None: there is no mirror.
         tensors_left: returns how many tensors of checkpoints are still to be written.
         allowed_learners: returns the learners on the allow-list; None: the run has no keys.
+        refusals: the hosts that speak another protocol, as the store's thread finds them.
         watch: is given each status.
         rollback: takes an operator's order; None: nobody would start this syncer again.
     """
@@ -178,6 +179,7 @@ class SyncerServer:
         self.uploaded: Callable[[], int] | None = None
         self.tensors_left: Callable[[], int] = lambda: 0
         self.allowed_learners: Callable[[], set[str] | None] = lambda: None
+        self.refusals: deque[tuple[str, str]] = deque()
         self.watch: Callable[[dict[str, Any]], None] = lambda status: None
         self._core, self._channel, self._stream, self._feed = core, channel, stream, feed
         self.rollback: LiveRollback | None = None
@@ -305,6 +307,8 @@ class SyncerServer:
             self._core.checkpoints.saw_write(self.tensors_left(), now)
             if self._status.due(now - self._idle_s):
                 self._sites.look(self.allowed_learners(), now)
+            while self.refusals:
+                self._board.refused_host(*self.refusals.popleft(), now)
             self._save_if_asked(now)
             self._end_if_asked(now)
             self._core.checkpoints.request_if_due(now)
@@ -344,7 +348,7 @@ class SyncerServer:
             self._odd.saw(event.peer, event.reason, now)
             if "allow-list" in event.reason:  # a learner with a wrong key, and no port scan
                 host = event.peer.rpartition(":")[0] or event.peer
-                self._board.refused(f"a connection from {host}", event.reason, now)
+                self._board.refused_host(host, event.reason, now)
         self._carry_out(now)
 
     def _session_ended(
@@ -549,6 +553,7 @@ class SyncerServer:
                 if isinstance(message, Welcome):
                     reach("join.admitted")
                     self._board.attached(message.learner, message.generation, session)
+                    self._board.admitted_host(message.peer_address)
                     self._attached.add(session)
                     self._channel.trust(session, self._most_payload_bytes(), message.learner)
                 self._channel.send(session, message)

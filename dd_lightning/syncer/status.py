@@ -233,6 +233,13 @@ class StatusReport:
         self._refused.pop(who, None)
         self._refused = dict([*self._refused.items(), (who, (reason, now))][-MOST_REFUSED:])
 
+    def refused_host(self, host: str, reason: str, now: float) -> None:
+        """Show that somebody without a name was refused, until a learner joins from that host."""
+        self.refused(f"a connection from {host}", reason, now)
+
+    def admitted_host(self, host: str) -> None:
+        self._refused.pop(f"a connection from {host}", None)
+
     def attached(self, learner: str, generation: int, session: str) -> None:
         """A learner was welcomed."""
         self._refused.pop(f"learner {learner}", None)

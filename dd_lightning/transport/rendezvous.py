@@ -18,6 +18,7 @@ import logging
 import socket
 import struct
 import time
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -135,6 +136,7 @@ class StoreServer:
             ) from None
         self.address = str(Address(host, self._listener.getsockname()[1]))
         self._values = {f"/{key}".encode(): value.encode() for key, value in values.items()}
+        self.refusals: deque[tuple[str, str]] = deque(maxlen=1)  # host and reason, for the status
         self._tell_s = 0.0  # not before
         self._relays = origins is not None
         self._origins = {} if origins is None else origins
@@ -228,12 +230,13 @@ class StoreServer:
         """One of another protocol will never dial the channel, so only the store can say so."""
         if client.protocol != PROTOCOL_VERSION and time.monotonic() >= self._tell_s:
             self._tell_s = time.monotonic() + TELL_EVERY_S
-            log.warning(
-                "a learner or operator at %s cannot join: it speaks %s, this syncer %s. Install "
-                "the same version of dd-lightning at both ends.",
-                client.peer.rpartition(":")[0],
-                _release(client.protocol), _release(PROTOCOL_VERSION),
-            )  # fmt: skip
+            host = client.peer.rpartition(":")[0]
+            reason = (
+                f"it speaks {_release(client.protocol)}, this syncer {_release(PROTOCOL_VERSION)}. "
+                "Install the same version of dd-lightning at both ends."
+            )
+            log.warning("a learner or operator at %s cannot join: %s", host, reason)
+            self.refusals.append((host, reason))
 
 
 # --------------------------------------------------------------------- the learner's side

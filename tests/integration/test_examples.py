@@ -10,6 +10,7 @@ from pydoc_data.topics import topics
 import pytest
 import torch
 
+from dd_lightning.records import TAPE, read_tape
 from tests.forked import Forked
 from tests.pages import DOCS, EXAMPLES, PAGES, arguments_of
 from tests.syncer_process import END_S, RUN_S, Syncer
@@ -51,6 +52,7 @@ def train(folder, name, learners, *settings, arguments=()):
     finally:
         for process in (*started, syncer):
             process.kill()
+    assert [row["text"] for row in read_tape(run / TAPE) if row["event"] == "warning"] == []
     return json.loads((run / "summary.json").read_text())
 
 

@@ -29,6 +29,7 @@ def test_a_task_learns_with_two_learners_in_processes(task, tmp_path):
     summary = run.summary
     assert (summary["mode"], summary["task"]) == ("processes", task)
     assert summary["status"] == "finished" and len(summary["per_learner"]) == 2
+    assert "warning" not in run.printed, run.printed
     loss = summary["loss"]
     assert loss["validation"] < FALLS_TO[task] * loss["initial"]
     assert METRICS[task] in summary["metrics"]

@@ -3,6 +3,7 @@
 import pytest
 
 from dd_lightning.records.overview import _outlook
+from dd_lightning.records.summary import summarize, total_of
 from dd_lightning.syncer.saving import Saving
 from tests.draws import each_seed
 from tests.fleet_unequal import Unequal, drawn_unequal
@@ -116,6 +117,10 @@ def test_a_crash_neither_sets_a_budget_back_nor_shows_as_lost_tokens():
     shown = status(run.run(130))
     assert shown["progress"] > 100 and shown["learners"]["1000"]["tokens_merged"] > 100_000
     assert run.run().check().machines["1000"].batch < 175
+    (syncer,) = run.syncers
+    saved = syncer.saved["state"]
+    summary = summarize([*syncer.tape, saved | {"event": "checkpoint", "t_s": run.now}])
+    assert total_of(summary, "tokens_merged") == pytest.approx(saved["tokens_merged"], abs=1)
 
 
 def test_the_schedule_waits_for_a_large_site_beyond_the_bound_of_a_recovery():

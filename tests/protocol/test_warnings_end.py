@@ -60,6 +60,21 @@ def test_a_remark_ends_with_the_last_process_that_has_made_it():
     assert not shown(driven)
 
 
+def test_the_crash_of_a_second_process_does_not_stay_with_a_learner_that_trains():
+    driven = ScriptedCore(1).started("0")
+    driven.core.run.attendance.explain("0", "crashed", "its id is held by a live learner")
+    assert shown(driven)
+    driven.advance(3, ("0",), stepping=True)
+    assert not shown(driven)
+
+
+def test_the_learners_of_a_stopped_run_are_not_absent():
+    driven = ScriptedCore(1).started("0")
+    driven.core.stop("stopped", driven.now)
+    driven.core.disconnected("0", driven.now)
+    assert not driven.core.status(driven.now)["absent"]
+
+
 @pytest.mark.parametrize("slow_step", range(5))
 def test_one_slow_step_does_not_set_a_learners_pace(slow_step):
     driven = ScriptedCore(2)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import socket
 import threading
 
 import pytest
@@ -12,7 +13,15 @@ from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import Join, TensorInfo
 from dd_lightning.records.site_reports import UNREACHED, SiteReport
 from dd_lightning.syncer.site_news import sizes_on_tape
-from dd_lightning.transport import LearnerChannel, free_pair, load_dial_keys, lookup, new_keys
+from dd_lightning.transport import (
+    LearnerChannel,
+    free_pair,
+    load_dial_keys,
+    lookup,
+    new_keys,
+    parse_address,
+    rendezvous,
+)
 from tests.servers import get
 from tests.sites import status_of
 from tests.syncer_learner import ScriptedLearner
@@ -131,8 +140,12 @@ def test_every_state_of_a_site_before_and_after_a_resume(tmp_path, capsys):
             run.check(STATES, 3)
             run.command("keys", "revoke", "--dir", run.keys, "--learners", "cut1")
             with run.training("cut2"):
-                del (states := STATES | {"cut1": "revoked"})["cut2"]
+                states = STATES | {"cut1": "revoked"}
+                del states["cut2"]
                 run.check(states, 0)
+        with socket.create_connection(("127.0.0.1", parse_address(run.syncer.address).port)) as old:
+            old.sendall(rendezvous._GET_KEYS)  # as a learner of 0.1.0 asks
+            until(lambda: "an earlier protocol" in str(status_of(run.folder)["refused"]))
 
 
 def test_a_run_from_before_sizes_were_saved_takes_them_from_its_event_log(tmp_path):
