@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import threading
 
 import pytest
 from torch.utils.data import DataLoader
@@ -72,6 +73,14 @@ def test_parts_of_one_order_stay_disjoint(kind, own_order):
             for index in range(learners)
         ]
         assert sorted(itertools.chain(*parts)) == ROWS
+
+
+def test_a_sampler_that_cannot_be_tried_is_warned_of():
+    sampler = Sized(2)
+    sampler.lock = threading.Lock()
+    order = DataOrder(Options.of())
+    order.apply(DataLoader(ROWS, batch_sampler=sampler), RandomStreams(), DataSlot(1, 2), 2, 1)
+    assert "own_order=True" in order.warning(True, True)
 
 
 def test_an_explicit_choice_wins_over_a_length_that_looks_like_a_share():

@@ -92,6 +92,30 @@ def test_an_ordinary_late_learner_says_how_it_begins_and_warns_of_nothing(runnin
     assert not warnings_with(running, "learner 1:")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("weights", ["auto", "script"])
+def test_a_teacher_in_hugging_faces_trainer(running, weights):
+    import transformers
+
+    from dd_lightning.learner import DecoupledDiLoCoCallback
+
+    class Teacher(transformers.TrainerCallback):
+        def on_train_begin(self, *_, model, **parts):
+            references.append(model(torch.ones(1, 3))["loss"].item())
+
+        def on_step_end(self, arguments, state, control, **parts):
+            control.should_training_stop |= state.global_step >= 40
+
+    references = []
+    quiet = {"report_to": [], "save_strategy": "no", "disable_tqdm": True, "use_cpu": True}
+    for name in "01":
+        arguments = transformers.TrainingArguments("out", max_steps=STEPS, **quiet)
+        callbacks = [DecoupledDiLoCoCallback(ADDRESS, name, start_weights=weights), Teacher()]
+        transformers.Trainer(Net(), arguments, train_dataset=Rows(0), callbacks=callbacks).train()
+    assert (references[0] == references[1]) == (weights == "script")
+    assert len(warnings_with(running, "`on_train_begin` of Teacher")) == (weights == "auto")
+
+
 def is_second(trainer):
     return trainer.current_epoch == 1
 

@@ -1,12 +1,17 @@
 """The best evaluated checkpoint outlives the pruning."""
 
 import contextlib
+import json
 import math
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
+from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
-from dd_lightning.records import EVALUATIONS, TapeWriter
+from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.syncer.best import best_files, kept_if_best
 
 pytestmark = pytest.mark.unit
@@ -50,3 +55,20 @@ def test_an_earlier_run_gives_the_best_that_is_left_and_says_so(tmp_path):
     (tmp_path / "syncer/step-1-2.ckpt").touch()
     (file,), (warning,) = best_files(tmp_path)
     assert file.name == "step-1-2.ckpt" and "in no checkpoint" in warning
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("syncers", [1, 2])
+def test_export_takes_the_best_checkpoint_of_a_launched_task(tmp_path, capsys, syncers):
+    run = tmp_path / "run"
+    launch = [Path(sys.executable).with_name("dd-lightning"), "launch", "experiment=smoke"]
+    settings = ["logger=csv", f"syncers={syncers}", f"hydra.run.dir={run}"]
+    subprocess.run(launch + settings, check=True, timeout=500)
+    for file in list(run.glob("**/syncer/*.ckpt")):  # as if the run had gone on for long
+        file.unlink()
+    assert not main(["export", str(run), "--best", "--json"])
+    written = json.loads(capsys.readouterr().out)
+    best = min(read_evaluations(run), key=lambda row: row["loss"])
+    assert written["checkpoint"].count(best["file"]) == syncers
+    assert Path(written["out"]).parent == run and not written["warnings"]

@@ -26,6 +26,11 @@ UNSEEN = (
     "its model's inputs are hidden, as by `torch.compile`. Use `learner.prepare(loader)`, or pass "
     'data="none" if the learners draw different batches already.'
 )
+UNTRIED = (
+    "its loader keeps the script's seed, since it may divide the data, and that cannot be checked. "
+    "If it does, pass own_order=False. If not, all learners draw the same batches: pass "
+    "own_order=True."
+)
 REORDERED = (
     "its webdataset does not shuffle its shards, and they are reordered so that learners read "
     "different ones. If each site has its own shards, own_order=False keeps their order; "
@@ -88,6 +93,8 @@ class DataOrder:
             return ""
         if self._has_reordered and options.own_order == "auto":
             return REORDERED
+        if self.division is not None and not self.division.indices:
+            return UNTRIED
         if SCRIPT.knows_slot:
             return ""
         if self._latest is not None:

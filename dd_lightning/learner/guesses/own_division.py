@@ -6,6 +6,7 @@ Such a script needs the same seed at all learners. Any other needs a seed for ea
 from __future__ import annotations
 
 import copy
+import zlib
 from dataclasses import dataclass
 from typing import Any
 
@@ -61,15 +62,20 @@ def _draw(loader: Any, most: int) -> tuple[list[int], int]:
     try:
         source = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
         for batch in copy.deepcopy(source, {id(loader.dataset): loader.dataset}):
-            indices += map(int, batch if hasattr(batch, "__len__") else [batch])
+            indices += map(_number_of, batch if hasattr(batch, "__len__") else [batch])
             batches += 1
             if max(len(indices), batches) >= most:
                 break
-    except Exception:  # a script's sampler may refuse to be copied, or draw other keys than numbers
+    except Exception:  # a script's sampler may refuse to be copied
         return [], 0
     finally:
         restore_rng(states)
     return indices, batches
+
+
+def _number_of(key: Any) -> int:
+    """A sampler may also draw other keys, such as pairs of an index and a resolution."""
+    return int(key) if hasattr(key, "__index__") else zlib.crc32(repr(key).encode())
 
 
 def _until_repeated(indices: list[int]) -> list[int]:
