@@ -40,7 +40,7 @@ RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
 # 3 has no `peak_rate`, 2 has no kept work in a cut, and 1 has a fixed `start_step`, no `first_step`
 STATE_VERSION = 5
 DATA_BEGINS_ANEW = (
-    "after a restart, its data begins again at the first batch, or where the script's checkpoint "
+    "after a restart, its data begins again at the first batch, or where its own checkpoint "
     "puts it. To continue after the last trained batch, give the LightningDataModule "
     "`skip_to(batches)`, or other loops `skip_to=`."
 )

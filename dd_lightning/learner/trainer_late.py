@@ -29,7 +29,7 @@ EPOCH_UNKNOWN = (
 )
 EPOCH_SKIPPED = (
     "a learner that joins late begins in the run's epoch, so code that waits for an earlier "
-    '`current_epoch` never runs. If the script has such code, pass start_epoch="zero"; otherwise '
+    '`current_epoch` never runs. If there is such code, pass start_epoch="zero"; otherwise '
     'start_epoch="run" ends this warning.'
 )
 EARLY_COPY = (

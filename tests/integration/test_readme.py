@@ -19,7 +19,7 @@ from tests.pages import DOCS, EXAMPLES, README, ROOT, arguments_of, fenced
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 OWN_PROJECT = DOCS / "own_project.md"
 SCRIPT = (EXAMPLES / "train.py").read_text()
-STEPS = int(SCRIPT.partition("max_steps=")[2].partition(",")[0])
+STEPS = int(SCRIPT.partition("max_steps=")[2].partition(")")[0])
 RUN_S = 240.0  # a tenth of it on two quiet cores
 
 
