@@ -12,7 +12,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.api import compose, launch, load_results
 from dd_lightning.records import read_events
 from tests.lab.report.manual_files import write_manual_files
-from tests.lab.report.test_fair_studies import read
+from tests.lab.report.test_fair_studies import add_run, read
 from tests.pages import DOCS, fenced
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
@@ -38,7 +38,7 @@ def test_the_manuals_example_runs_as_printed(tmp_path):
     exec(*fenced(DOCS / "studies.md", "python"), example)
     assert (sys.stdout, HydraConfig.instance().cfg) == before
     runs = example["runs"].set_index("run")
-    assert list(runs["algorithm.outer.lr"]) == [0.01, 0.05]
+    assert list(runs["algorithm.outer.lr"]) == [0.01, 0.02]
     assert example["curves"][["step", "seconds", "value"]].notna().all(axis=None)
     for name, curve in example["losses"].groupby("run"):
         assert len(curve) > 5 and curve.step.is_monotonic_increasing
@@ -82,6 +82,14 @@ def test_hydras_own_compose_gives_the_same_run_and_an_unfinished_run_is_read(tmp
     assert list(runs.status) == ["finished", "finished", "unfinished"]
     assert curves.groupby("run").value.apply(tuple).value_counts().tolist() == [3]
     assert load_results("runs", curves=[]).curves.empty
+
+
+def test_a_swept_setting_may_have_the_name_of_a_column(tmp_path):
+    for learner in ("ddp", "fsdp"):
+        add_run(tmp_path / "runs", f"learner={learner}")
+    curves = load_results("runs", curves="validation_loss").curves
+    assert list(curves["config.learner"]) == ["ddp", "ddp", "fsdp", "fsdp"]
+    assert list(curves.step) == [50, 100, 50, 100]
 
 
 @pytest.mark.parametrize(

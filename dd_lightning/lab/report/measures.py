@@ -109,6 +109,8 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
             raise SettingError(
                 f"study.timeline is {list(self.timeline)}; allowed: null, or [from, to] in seconds."
             )
+        if self.labels and len(set(self.labels.values())) < len(self.labels):
+            raise SettingError(f"study.labels is {self.labels}; allowed: labels that all differ.")
         if self.arms and self.arm not in self.arms:
             raise SettingError(f"study.arm is {self.arm!r}; allowed: {' | '.join(self.arms)}.")
 

@@ -129,7 +129,7 @@ def draw_measures(study: Study) -> Figure:
 
     drawn = study.plan.drawn
     figure = Figure(figsize=(max(8.0, 5.8 * len(drawn)), 4.2))
-    panels = figure.subplots(1, len(drawn), squeeze=False)[0]
+    panels = figure.subplots(1, len(drawn), squeeze=False, gridspec_kw={"wspace": 0.06})[0]
     for panel, name in zip(panels, drawn, strict=True):
         _draw_measure(panel, study, name)
     lines = {study.line_of(group) for group in study.groups}

@@ -27,6 +27,8 @@ POINT = ("name", "subset", "learner", "fragment", "step", "seconds", "tokens_mer
 class Results(NamedTuple):
     """Two tables, which both begin with `run`, the settings that differ between runs, and `seed`.
 
+    A setting that has the name of another column gets a prefix, as in `config.learner`.
+
     Attributes:
         runs: a row for each run, with its `status` and a column for each measure. Values have
             plain units: seconds, bytes, tokens, and shares from 0 to 1.
@@ -69,6 +71,8 @@ def load_results(
         points.extend((label, *point) for point in _points(run, names))
     index = pd.DataFrame(keys)
     values = pd.DataFrame(measures, dtype=float)
+    taken = {*POINT, *values}  # `learner` is also a group of settings.
+    index = index.rename(columns={name: f"config.{name}" for name in taken})
     measured = [name for name in values if name == LOSS or values[name].notna().any()]
     return Results(
         index.assign(status=[run.summary["status"] for run in runs]).join(values[measured]),

@@ -120,6 +120,7 @@ def test_interrupted_and_repeated_runs_are_no_seeds(tmp_path):
         ("study.x=every", "as algorithm.every | seed"),
         ("study.xlabel=a", "Did you mean study.x_label"),
         ("study.curves=[hours]", "study.curves"),
+        ("study.labels={a: x, b: x}", "labels that all differ"),
         ("learners=3", "Other settings need new runs"),
         ("study.stored=nowhere.csv", "nowhere.csv cannot be read"),
     ],
