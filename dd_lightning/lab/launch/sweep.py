@@ -487,7 +487,8 @@ class SaysHowToGoOn(Callback):
 
     def on_multirun_start(self, config: DictConfig, **_: Any) -> None:
         """Called by Hydra."""
-        HydraConfig.instance().set_config(copy.deepcopy(config))  # for `${hydra:...}` in the folder
+        if OmegaConf.is_interpolation(config.hydra.sweep, "dir"):  # It may use `${hydra:...}`.
+            HydraConfig.instance().set_config(copy.deepcopy(config))
         os.environ[PID] = str(os.getpid())
         os.environ[SWEPT] = " ".join(swept_names(config.hydra))
         sweep = str(config.hydra.sweep.dir)
