@@ -24,7 +24,7 @@ MAXIMIZED = re.compile(
 )
 MINIMIZED = re.compile(r"perplexity|bits_per_byte|val_loss|validation_loss(_.+)?")
 # Words in the name of a user's metric that suggest its direction
-ERRORS = re.compile(r"loss|err|error|r?mse|mae|mape|nll|ppl|perplexity|bp[bc]|[cw]er|fid|ece")
+ERRORS = re.compile(r"loss|err|error|r?mse|map?e|nll|ppl|perplexity|bp[bc]|[cw]er|fid|ece")
 SCORES = re.compile(r"acc\d*|f1|auc|auroc|precision|m?iou|bleu|psnr")
 LIKE_THE_LOSS = ("perplexity", "bits_per_byte", "validation_loss", "val_loss", "expert_")
 WORDS = {"zero_shot_accuracy": "zero-shot accuracy", "image_to_text_r1": "image-to-text recall@1"}
