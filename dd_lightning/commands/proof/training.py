@@ -227,7 +227,8 @@ class Worker:
         return record
 
     def _fit_as_learner(self, syncer: str, steps: int, callbacks: list[pl.Callback]) -> None:
-        strategy = DecoupledDiLoCoStrategy(syncer, self.learner, self._inner(), data="none")
+        make_strategy: Any = DecoupledDiLoCoStrategy  # its class is completed at run time
+        strategy = make_strategy(syncer, self.learner, self._inner(), data="none")
         self._fit(strategy, steps, range(self.learner, WORDS, 2), callbacks)
 
     def _inner(self) -> Any:

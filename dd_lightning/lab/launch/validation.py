@@ -87,8 +87,8 @@ class Validation(pl.Callback):
     def _begin(self, stage: TrainerFn) -> None:
         self._stage = stage
         self.module, self.data = self._build()
-        self._trainer: Any = validation_trainer(self._values)
-        self._trainer.callbacks += [self, *self._callbacks]
+        self._trainer = validation_trainer(self._values)
+        self._trainer.callbacks += [self, *self._callbacks]  # type: ignore[attr-defined]
         for owner in (self.module, self.data):
             _set_up_once(owner, stage)
 

@@ -144,6 +144,8 @@ class DataParallelStep(SingleDeviceStrategy):
         next_step: called before each optimizer step; the numbers of those that make it.
     """
 
+    lightning_module: Any  # never None while it trains
+
     def __init__(
         self,
         members: Sequence[Member],
@@ -159,7 +161,7 @@ class DataParallelStep(SingleDeviceStrategy):
         self._micro = -1  # micro-batch of the step under way, from 0
         self._batches: dict[int, Any] = {}
 
-    def connect(self, model: pl.LightningModule) -> None:
+    def connect(self, model: Any) -> None:
         """Lightning would clear the gradients between `training_step` and its backward pass; the
         module's hook is called before the first one instead."""
         super().connect(model)
@@ -224,7 +226,7 @@ class DataParallelStep(SingleDeviceStrategy):
         if is_new:
             if self._count_tokens is None:
                 self._count_tokens = TokenCounter(self.lightning_module, None)
-            member.tokens += self._count_tokens(batch)
+            member.tokens += int(self._count_tokens(batch))
             member.loss += _value(output)
             member.batches += 1
         return output

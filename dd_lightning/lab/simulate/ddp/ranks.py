@@ -32,8 +32,9 @@ class ProcessState:
 
     def install(self) -> ProcessState:
         """Make this the state of the process, and return the state that it replaces."""
-        replaced = ProcessState(rank_zero_only.rank, dist.GroupMember.WORLD)
-        rank_zero_only.rank = self.rank
+        of_lightning: Any = rank_zero_only
+        replaced = ProcessState(of_lightning.rank, dist.GroupMember.WORLD)
+        of_lightning.rank = self.rank
         dist.GroupMember.WORLD = self.group
         torch.set_default_dtype(self.dtype)
         return replaced
