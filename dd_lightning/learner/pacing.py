@@ -150,14 +150,11 @@ class Pacing:
     def _compare_options(self) -> None:
         """Warn if the checkpoint has undone a change. The script's own hooks have run by now."""
         schedulers = [schedule.scheduler for schedule in self.rates.schedules.all]
-        self._given, warnings = guarded(
-            "the optimizer",
-            ({}, []),
-            compare_options,
-            self._given,
-            self.rates.optimizers,
-            schedulers,
-        )
+        arguments = (self._given, self.rates.optimizers, schedulers)
+        result = guarded("the optimizer", None, compare_options, *arguments)
+        if result is None:
+            return
+        self._given, warnings = result
         for text in warnings:
             self._warn(text)
 

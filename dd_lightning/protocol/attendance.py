@@ -125,7 +125,7 @@ class Attendance:
         self._crashed_at.pop(name, None)
         if not member.released:
             state = LOST if member.state == LOST else LEFT
-            self._absences.setdefault(name, Absence(state, cause))
+            self._absences.setdefault(name, Absence(state, cause.rstrip(": ")))
 
     def explain(self, name: str, state: str, reason: str = "") -> None:
         """Take the reason of an absence from a site, from the launcher, or from a refusal."""

@@ -27,6 +27,7 @@ from dd_lightning.protocol.survivors import AWAITED
 SLOW_FACTOR = 1.5  # a step so much above the median names the step, else the link
 RATE_FACTOR = 3.0  # learning rates that differ by more are a warning
 SPARSE_FACTOR = 1.25  # effective H above so many H
+FAR_FACTOR = 2.0  # up to so many H it may be a busy moment, and has to last for timeouts.round
 QUICK_S = 0.5  # H steps that take less leave processes no time to answer, on whatever link
 ROUNDS_SEEN = 4  # merges per fragment before anything is said
 RATE_S = 60.0  # merges a minute are counted over the last so many seconds
@@ -42,6 +43,7 @@ class Advice:
         self.snapshots: dict[str, dict[int, tuple[RoundKey, int]]] = run.by_learner({})
         self.latency = MovingAverage()  # snapshot to apply, in steps
         self.began: tuple[int, int] | None = None  # run clock and merges at the first merge seen
+        self._began_s = 0.0
         self.merged_s: deque[float] = deque(maxlen=RATE_MERGES)
         self._merged_at: deque[int] = deque()  # the run clock at each merge of the last `window`
 
@@ -126,16 +128,19 @@ class Advice:
             self._merged_at.popleft()
         if self.began is None or run.reanchor:  # whole uploads say nothing of the usual pace
             self.began = (run.clock.value, run.merges)
+            self._began_s = now
         effective, every = self.effective_h, run.config.algorithm.sync_every
         if effective is None or run.merges - self.began[1] < self.window:
             return
         step_s = median_step(run.training) or 0.0
+        has_lasted = now >= self._began_s + run.config.timeouts.round
+        most = every * (SPARSE_FACTOR if has_lasted else FAR_FACTOR)
         if run.links.stretch > 1:  # the rounds follow the links, as a note has said
             self.began = None
             run.withdraw("effective_h")
         elif self._recent_h() <= SPARSE_FACTOR * every:
             run.withdraw("effective_h")
-        elif effective > SPARSE_FACTOR * every and step_s * every > QUICK_S:
+        elif effective > most and step_s * every > QUICK_S:
             remedy = f"give the links {effective / every:.1f} times the bandwidth"
             remedy += " (if they are not full, give the syncer more CPU time)"
             if self.schedule.room.num_fitting < (wanted := self.schedule.most_in_flight):

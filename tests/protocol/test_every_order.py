@@ -100,7 +100,8 @@ class Run:
     def __init__(self, variant):
         self.config, self.is_delayed = VARIANTS[variant]
         self.under_way = []  # (session, message, weights)
-        self.judge = Judge(10 * sum(BATCHES))
+        self.stretch = 2 if self.is_delayed else 1  # of a round, and so of all counts of steps
+        self.judge = Judge(10 * self.stretch * sum(BATCHES))
         self.sites = [Site(index, self.judge) for index in (0, 1)]
         self.now, self.saves, self.warnings, self.order = 0.0, [], [], []
         self.core = SyncerCore(self.config, run_id="r", epoch=1)
@@ -123,6 +124,11 @@ class Run:
             case link_.SendToSyncer():
                 core.receive(site.session, action.message, now)
             case link_.Deliver():
+                if site.core is None and site.file and not action.message.resumes:
+                    # A new process gives up its saved weights at its welcome. If the syncer crashes
+                    # during the download, they are lost, as the protocol page says.
+                    self.judge.overwritten(site.theta[0], self.theta)
+                    site.theta[0].zero_()
                 site.take(action.message, action.payload, now)
             case msg.Contribution():
                 header = site.link.header(action, VALUES if action.anchor is None else DELTA)
@@ -173,7 +179,7 @@ class Run:
                 self.core.receive(session, message, self.now, {"w000": weights})
 
     def train(self, steps):
-        for _ in range(steps):
+        for _ in range(self.stretch * steps):
             self.now += 1
             self.deliver()
             for site in self.sites:
@@ -243,10 +249,9 @@ class Run:
             if not self.sites[index].session:
                 self.come_back(index)
                 self.train(SHORT)
-        steps = 2 * SHORT if self.is_delayed else SHORT
-        self.train(steps)
+        self.train(SHORT)
         merges = self.core.run.merges
-        self.train(steps)
+        self.train(SHORT)
         assert self.core.run.merges > merges and self.theta.sum() >= best, (self.theta, best)
         self.judge.ended(self.theta, 0.8 * self.core.run.progress * BATCHES[0], self.warnings)
         self.judge.counted(self.core.run.tokens_merged, self.theta)
