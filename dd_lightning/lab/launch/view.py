@@ -268,9 +268,10 @@ class View:
 
     def _tell_news(self, status: dict[str, Any]) -> None:
         """The tape has all of the first syncer's; the status also those from before this view."""
+        in_order = [(WARNING * (row["event"] != "note"), row["text"]) for row in self._tape.read()]
         news = [("", text) for text in status.get("notes", ())]
         news += [(WARNING, text) for text in status.get("warnings", ())]
-        news += [(WARNING * (row["event"] != "note"), row["text"]) for row in self._tape.read()]
+        news = [message for message in news if message not in in_order] + in_order
         for one in status.get("refused", ()):
             news.append((WARNING, f"{one['who']} is refused: {one['reason']}"))
         for prefix, text in news:
