@@ -52,6 +52,7 @@ from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
 from dd_lightning.records import TAPE
 from dd_lightning.syncer import SyncerSettings, list_checkpoints
+from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.machine import free_cores
 from dd_lightning.theta import read_checkpoint
 
@@ -235,5 +236,6 @@ class VirtualHost:
 
     def _evaluate_file(self, file: Path, initial: bool = False, final: bool = False) -> None:
         theta = read_checkpoint(file)
-        self._evaluator.evaluate(theta.whole, file.name, initial, final, extra=theta.extra)
+        with kept_if_best(self._folder, [file]):
+            self._evaluator.evaluate(theta.whole, file.name, initial, final, extra=theta.extra)
         self._evaluated = file
