@@ -41,6 +41,7 @@ class LearnerEngine(TrainingEngine):
             self.optim.optimizers,
             scheduler=self.optim.lr_schedulers,
             max_steps=self.config.training.steps,
+            own_order=False,  # the loader above divides the data
         )
 
     def optim_step(self):

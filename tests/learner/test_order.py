@@ -5,7 +5,7 @@ import random
 import threading
 
 import pytest
-from torch.utils.data import DataLoader
+from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 
 from dd_lightning.learner.data.order import DataOrder
 from dd_lightning.learner.data.randomness import RandomStreams
@@ -87,3 +87,19 @@ def test_an_explicit_choice_wins_over_a_length_that_looks_like_a_share():
     SCRIPT.knows_slot = True
     first, second = (drawn(Sized(1, 0, 2), index, 2, own_order=True) for index in range(2))
     assert set(first) != set(second)
+
+
+@pytest.mark.parametrize("knows_slot", [False, True])
+@pytest.mark.parametrize("own_order", ["auto", False])
+def test_only_an_option_ends_the_warning_of_an_undivided_stream(knows_slot, own_order):
+    SCRIPT.knows_slot = knows_slot
+    order = DataOrder(Options.of(own_order=own_order))
+    order.apply(DataLoader(ChainDataset([])), RandomStreams(), DataSlot(1, 2), 2, 1)
+    assert ("nobody is known" in order.warning(True, True)) == (own_order == "auto")
+
+
+def test_the_start_line_says_that_a_sampler_over_all_learners_draws_a_part():
+    order = DataOrder(Options.of())
+    loader = DataLoader(ROWS, sampler=DistributedSampler(ROWS, 2, 1))
+    order.apply(loader, RandomStreams(), DataSlot(1, 2), 2, 1)
+    assert order.description(DataSlot(1, 2), False).startswith("the part")

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from dd_lightning.learner.data import tar_shards
-from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed
+from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed, parts_of
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
 from dd_lightning.learner.data.slots import SCRIPT
 from dd_lightning.learner.data.splits import length_of
@@ -18,8 +18,9 @@ from dd_lightning.learner.options import Options
 
 UNDIVIDED = (
     "it reads a stream that nobody is known to have divided, so all learners may draw the same "
-    'samples. Pass data="shard" (in a plain loop with `learner.prepare(loader)`), or choose files '
-    'or seeds by `dd_lightning.data_slot()`. If the streams differ already, pass data="none".'
+    'samples. Pass data="shard" (in a plain loop with `learner.prepare(loader)`), or for a '
+    "webdataset own_order=True. If the streams differ already, as when the script divides them by "
+    "`dd_lightning.data_slot()`, pass own_order=False."
 )
 UNSEEN = (
     "its batches cannot be compared with the other learners', since its loop shows no loader and "
@@ -53,6 +54,7 @@ class DataOrder:
         self._latest: Any = None  # the loader
         self._has_stream = False  # one that is left as the script has made it
         self._has_reordered = False
+        self._has_more_replicas = False  # than the learner has ranks
 
     def apply(
         self, loader: Any, streams: RandomStreams, slot: DataSlot, learners: int, ranks: int
@@ -62,6 +64,8 @@ class DataOrder:
         if not choice or loader is self._latest:
             return
         self._latest = loader
+        replicas = (getattr(part, "num_replicas", None) for part in parts_of(loader))
+        self._has_more_replicas |= any(type(count) is int and count > ranks for count in replicas)
         division = None
         if choice == "auto" and has_own_seed(loader):
             division = find_division(loader, ranks, slot.count, SCRIPT.knows_slot)
@@ -95,8 +99,6 @@ class DataOrder:
             return REORDERED
         if self.division is not None and not self.division.indices:
             return UNTRIED
-        if SCRIPT.knows_slot:
-            return ""
         if self._latest is not None:
             return UNDIVIDED if self._has_stream and counts_streams else ""
         if _is_reading_stream():
@@ -112,13 +114,18 @@ class DataOrder:
             return "what its loader gives, with the script's seeds of samplers"
         if self.division is not None:
             return "what its sampler draws with the script's seed, since that seems to be a part"
+        if self._has_more_replicas:
+            return "the part that its sampler's `rank` chooses, with the script's seed"
         if self.staggered is not None:
             return f"all shards, beginning with part {slot.index + 1}"
         if self._has_stream:
             return "the stream as the script has made it"
         if self._latest is None:
             return "what its loop draws, since no loader was passed to `prepare`"
-        return "all that its loader gives, in an order of its own if that loader shuffles"
+        return (
+            "all that its loader gives, in an order of its own if it shuffles by `seed`, "
+            "`generator` or the global random numbers"
+        )
 
 
 def _is_stream(loader: Any) -> bool:
