@@ -430,6 +430,8 @@ class LearnerHooks(Strategy):
             for remark in trainer_late.follow_epoch(trainer, plan, learner.first_step):
                 log_remark(remark)
                 learner._say(remark)
+        for text in self._shared_data.warnings:
+            learner._warn(text)
         learner.announcement.epoch = trainer.current_epoch
         for config in trainer.lr_scheduler_configs:
             if has_negative_length(config.scheduler):
@@ -541,7 +543,7 @@ class LearnerHooks(Strategy):
                 self._scored = None  # so that memory never holds two copies
                 session = self._joined._joined
                 self._scored = trainer_global.validate_global(self._trainer, session, run)
-            elif self._is_last_step:
+            if self._is_last_step:  # the last merge changes the weights that a checkpoint will hold
                 self._hand_in()
             return run()
 

@@ -1,5 +1,6 @@
 """Copies of a script prepare their data in turn. Threads stand for the processes."""
 
+import ctypes
 import dataclasses
 import os
 import shutil
@@ -159,3 +160,35 @@ def test_a_copy_that_waits_for_another_lets_it_prepare(mode, calls, monkeypatch,
     first.close()
     assert Path("calls").read_text() == str(calls)
     assert "after a wait" not in caplog.text
+
+
+@pytest.mark.parametrize("deletes_first", [False, True])
+def test_a_native_rewrite_pauses_the_others_and_warns_if_that_was_late(deletes_first, monkeypatch):
+    class Data:
+        prepare_data_per_node = True
+
+        def prepare_data(self):
+            is_second = Path("rows").exists()
+            if deletes_first:
+                Path("rows").unlink(missing_ok=True)
+            file = ctypes.CDLL(None).creat(b"rows", 0o600)
+            os.write(file, b"rows")
+            assert not is_second or paused.wait(60)
+            os.close(file)
+
+    def take_from_others(_, awaited):
+        if awaited == "pause":
+            paused.set()
+
+    paused = threading.Event()
+    monkeypatch.setattr(preparing, "SETTLE_S", 0)
+    monkeypatch.setattr(preparing, "_take_from_others", take_from_others)
+    copies = [preparing.SharedData(mode="each") for _ in range(2)]
+    for shared in copies:
+        data = Data()
+        shared.guard_hook(data)
+        data.prepare_data()
+        time.sleep(0.02)  # a tick of the clock that stamps files
+    for shared in copies:
+        shared.close()
+    assert [len(shared.warnings) for shared in copies] == [0, not deletes_first]

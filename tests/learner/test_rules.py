@@ -217,3 +217,21 @@ def test_a_cosine_over_no_number_of_epochs_is_warned_of(running):
 def test_a_wrong_choice_is_refused(name):
     with pytest.raises(SettingError, match=f"{name} is 'yes'; allowed: 'auto'"):
         DecoupledDiLoCoStrategy(**{name: "yes"})
+
+
+@pytest.mark.parametrize("monitor", ["score", "global/score"])
+def test_the_last_checkpoint_has_the_weights_that_earned_its_score(monitor):
+    class Scored(Regression):
+        def validation_step(self, *_):
+            self.log("score", self.net(torch.ones(3)).sum())
+
+    module = Scored(lr=0.01)
+    saver = pl.callbacks.ModelCheckpoint("best", monitor=monitor, save_top_k=-1)
+    strategy = DecoupledDiLoCoStrategy(ADDRESS, "0", validate_global=True)
+    options = QUIET | {"enable_checkpointing": True, "limit_val_batches": 1}
+    trainer = pl.Trainer(**options, strategy=strategy, max_steps=STEPS, callbacks=[saver])
+    trainer.fit(module, loader(shuffle=True), loader())
+    path, score = saver.best_k_models.popitem()
+    module.load_state_dict(torch.load(path)["state_dict"])
+    assert f"step={STEPS}" in path
+    assert module.net(torch.ones(3)).item() == pytest.approx(score.item())

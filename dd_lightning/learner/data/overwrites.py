@@ -1,7 +1,7 @@
 """Notices the moment before a `prepare_data` destroys a file that another process may be reading.
 
 Python reports its file operations as audit events. `torch.save` opens its file in C++, so it is
-wrapped. Other native writers, such as h5py, are not seen.
+wrapped. Other native writers, such as h5py, are noticed only while they write.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from typing import Any
 
 import torch.serialization
 
+from dd_lightning.learner.data.native_writes import on_open_rewrite
+
 TORCH_SAVE = "dd_lightning.torch_save"
 # The first argument of these events is the path that is lost. The target of a rename is replaced
 # atomically, which harms no reader.
@@ -26,10 +28,13 @@ _watches: list[_Watch] = []
 
 
 @contextlib.contextmanager
-def before_first_overwrite(action: Callable[[], None]) -> Iterator[None]:
+def before_first_overwrite(action: Callable[[], None]) -> Iterator[list[str]]:
     """Call `action` once, before the block rewrites or removes an older file or starts a process.
 
     Threads that the block starts are watched too.
+
+    Yields:
+        A list that gets the file for which `action` came late, since native code had opened it.
     """
     _install_audit_hook()
     names = vars(torch.serialization)
@@ -38,7 +43,8 @@ def before_first_overwrite(action: Callable[[], None]) -> Iterator[None]:
     watch = _Watch(action)
     _watches.append(watch)
     try:
-        yield
+        with on_open_rewrite(watch.see_open_file):
+            yield watch.noticed_late
     finally:
         _watches.remove(watch)
         names["_open_zipfile_writer"] = open_writer
@@ -46,16 +52,26 @@ def before_first_overwrite(action: Callable[[], None]) -> Iterator[None]:
 
 class _Watch:
     def __init__(self, action: Callable[[], None]) -> None:
+        self.noticed_late: list[str] = []
         self._action = action
         self._has_acted = False
         self._acting = threading.RLock()  # no thread writes until the action is complete
         self._created: set[str] = set()
+        self._reported: set[str] = set()  # the real paths that Python has announced
         self._other_threads = set(threading.enumerate()) - {threading.current_thread()}
 
     def see(self, event: str, arguments: tuple[Any, ...]) -> None:
         is_harmful = event in STARTING or self._destroys(event, arguments)
         if not is_harmful or threading.current_thread() in self._other_threads:
             return
+        self._act()
+
+    def see_open_file(self, path: str) -> None:
+        if not self._has_acted and path not in self._reported:
+            self.noticed_late.append(path)
+            self._act()
+
+    def _act(self) -> None:
         with self._acting:
             if not self._has_acted:
                 self._has_acted = True
@@ -71,6 +87,7 @@ class _Watch:
         if not isinstance(arguments[0], str | bytes | os.PathLike):
             return False
         path = os.path.abspath(os.fsdecode(arguments[0]))
+        self._reported.add(os.path.realpath(path))
         try:
             size = os.path.getsize(path)
         except OSError:

@@ -40,6 +40,11 @@ PAUSES = (
     "this learner pauses, because another one's prepare_data may overwrite files that it reads. "
     'To avoid that, let the hook skip files that exist, or pass prepare_data="once"'
 )
+NOTICED_LATE = (
+    "its prepare_data began to rewrite {path} through a native library before the other learners "
+    "could pause, so they may have read a partial file. Let the hook skip files that exist, or "
+    'delete them first with `Path.unlink`, or pass prepare_data="once".'
+)
 _calls: Counter[str] = Counter()  # of each hook in this process
 _ready = contextlib.ExitStack()  # locks that say, while this process lives, that its data is ready
 atexit.register(_ready.close)
@@ -70,6 +75,7 @@ def one_at_a_time() -> Iterator[None]:
 class _Locks(NamedTuple):
     """The lock files of the copies in one working directory."""
 
+    present: IO[bytes]  # shared by copies from their hook on
     setting_up: IO[bytes]  # shared by copies between their hook and their training
     reading: IO[bytes]  # shared by copies that may be reading their data
     overwriting: IO[bytes]  # held by a copy that wants the others to stop reading
@@ -87,6 +93,7 @@ class SharedData:
 
     def __init__(self, syncer: str = "", mode: str = "auto") -> None:
         self.is_preparing = False
+        self.warnings: list[str] = []  # for the run, which the learner joins later
         self._run = os.environ.get(RUN_CONFIG) or syncer
         self._mode = mode
         self._locks: dict[Path, _Locks] = {}
@@ -154,6 +161,7 @@ class SharedData:
                     self._locks[place] = _Locks(*(_open(place, name) for name in _Locks._fields))
                 self._call_or_skip(owner, folder)
                 for locks in self._locks.values():
+                    _lock(locks.present, fcntl.LOCK_SH, MOST_WAIT_S)
                     _lock(locks.setting_up, fcntl.LOCK_SH, MOST_WAIT_S)
                     _lock(locks.reading, fcntl.LOCK_SH, MOST_WAIT_S)
         finally:
@@ -166,7 +174,8 @@ class SharedData:
         attributes = dict(vars(owner))
         if _is_free(record, kind=fcntl.LOCK_EX):
             before = _generators()
-            _call(owner, self._locks[folder])
+            for path in _call(owner, self._locks[folder]):
+                self.warnings.append(NOTICED_LATE.format(path=path))
             record.truncate(0)
             record.write(packed({"before": before, "after": _generators()}))
         else:
@@ -188,7 +197,12 @@ class SharedData:
         return type(owner).__qualname__ if self._mode == "once" else ""
 
 
-def _call(owner: Any, locks: _Locks) -> None:
+def _call(owner: Any, locks: _Locks) -> list[str]:
+    """Call the hook, and return the files that it began to rewrite while others could read."""
+    if _is_free(locks.present, kind=fcntl.LOCK_EX):
+        owner.prepare_data()
+        return []
+
     def stop_readers() -> None:
         fcntl.flock(locks.overwriting, fcntl.LOCK_EX)
         _take_from_others(locks.reading, "pause")
@@ -196,8 +210,9 @@ def _call(owner: Any, locks: _Locks) -> None:
 
     try:
         _take_from_others(locks.setting_up, "have set up their data")
-        with before_first_overwrite(stop_readers):
+        with before_first_overwrite(stop_readers) as noticed_late:
             owner.prepare_data()
+        return noticed_late
     finally:
         for file in locks:
             fcntl.flock(file, fcntl.LOCK_UN)
