@@ -59,10 +59,10 @@ def main(argv: list[str] | None = None) -> int:
             arguments.passages,
             fine_tuning=FineTuning(arguments.folds, arguments.epochs),
         )
-        task = trained.values["task"]
+        task = {"name": type(trained.module).__name__} | trained.values["task"]
         answers = {
             "model": str(trained.file),
-            "task": task.get("name", type(trained.module).__name__),
+            "task": task["name"],
             "parameters": sum(parameter.numel() for parameter in trained.module.parameters()),
             "validation": trained.validate(),
             **evaluate(trained.module, task, questions, arguments.cache_dir),

@@ -194,6 +194,12 @@ def run_experiment(config: DictConfig) -> Any:
     learners, values = values["learners"], with_sites(values, hydra_config.overrides.task)
     mask_output(values)
     check_learners(learners, values["learners"], hydra_config.overrides.task)
+    if _is_given_in_epochs(values):
+        from dd_lightning.lab.launch.epochs import steps_of_epochs  # imports Lightning
+
+        # The task's settings may refer to this number, so all are resolved again.
+        config.trainer.max_steps = steps_of_epochs(values)
+        return run_experiment(config)
     if hydra_config.mode != RunMode.MULTIRUN:
         check_run_folder("hydra.run.dir", hydra_config.run.dir)
         return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
@@ -210,6 +216,14 @@ def run_experiment(config: DictConfig) -> Any:
             where = setting_as_typed("hydra.sweep.dir", str(hydra_config.sweep.dir))
             print(f"to continue: the same command with {where}", flush=True)
             raise
+
+
+def _is_given_in_epochs(values: dict[str, Any]) -> bool:
+    trainer = values.get("trainer")
+    if not isinstance(trainer, dict) or trainer.get("max_steps") != -1:
+        return False
+    epochs = trainer.get("max_epochs")
+    return isinstance(epochs, int) and epochs > 0 and "script" not in values["task"]
 
 
 def _is_worker() -> bool:
@@ -283,7 +297,9 @@ def _conclude(outcome: Outcome, folder: Path, values: dict[str, Any]) -> Any:
     if outcome.status == "interrupted" or outcome.was_told_to_end:
         raise KeyboardInterrupt
     if outcome.status == "failed" or outcome.problems:
-        reason = outcome.problems[0].partition("; end of ")[0]
+        # A crash, which comes with the end of a log, may be noticed after its consequences.
+        crashes = [problem for problem in outcome.problems if "; end of " in problem]
+        reason = (crashes or outcome.problems)[0].partition("; end of ")[0]
         how = "finished, but with a problem" if outcome.status == "finished" else "failed"
         raise RunFailed(f"the run in {folder} {how}: {reason}")
     return objective_of(folder, values)

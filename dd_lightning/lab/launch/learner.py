@@ -50,6 +50,7 @@ from dd_lightning.lab.launch.task import (
     build_module,
     takes_slots,
 )
+from dd_lightning.lab.launch.task_cautions import TaskCautions, learner_cautions
 from dd_lightning.lab.launch.task_trainer import is_plain, task_trainer
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.learner.checkpoints import remove, remove_unfinished
@@ -173,7 +174,10 @@ def train(
             IgnoredSettings(values),
             *callbacks_of_run(values, learner, folder),
         ]
-    first = [*slot_callbacks, OptimizerSettings(values)]
+    cautions = TaskCautions(learner_cautions, lambda text: strategy._joined._warn(text))
+    first = [*slot_callbacks, OptimizerSettings(values), cautions]
+    if experiment.learner.data == "shard" and not takes_slots(values):
+        ranks["use_distributed_sampler"] = True  # without it the strategy divides nothing
     trainer = task_trainer(values, module, folder, first, callbacks, strategy=strategy, **ranks)
     trainer.fit(module, datamodule=by_slot.data, ckpt_path=None if last is None else str(last))
 

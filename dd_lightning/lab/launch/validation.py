@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import lightning.pytorch as pl
+from lightning.pytorch.loggers.logger import DummyLogger
 from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.task_trainer import accelerator_here, precision_here
+from dd_lightning.lab.launch.task_trainer import accelerator_here, is_built_in, precision_here
 
 log = logging.getLogger(__name__)
 VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
@@ -41,6 +42,9 @@ class Validation(pl.Callback):
     The task is set up only once, so a random split stays that of the learners. The weights are
     loaded after that, since a module may make its layers in `setup`.
 
+    A user's task validates as at the end of `fit`, because its loss may depend on what only `fit`
+    provides, such as statistics of the training data.
+
     Args:
         build: makes the module and the data, and leaves the generators as a learner's `setup`
             finds them.
@@ -53,12 +57,14 @@ class Validation(pl.Callback):
         build: Callable[[], Task],
         callbacks: Sequence[pl.Callback] = (),
     ) -> None:
-        self.limit_batches: int | float = 1.0
+        is_ours = is_built_in(values)
+        own_limit = None if is_ours else values["trainer"].get("limit_val_batches")
+        self.limit_batches: int | float = own_limit or 1.0
         self._values = values
         self._build = build
         self._callbacks = callbacks
         self._has_worked = False
-        self._begin(TrainerFn.VALIDATING)
+        self._begin(TrainerFn.VALIDATING if is_ours else TrainerFn.FITTING)
 
     def metrics(self, load: Load = lambda module: None) -> dict[str, float]:
         """Return what the task logs with the weights that `load` puts into its module."""
@@ -66,29 +72,33 @@ class Validation(pl.Callback):
         try:
             found = self._validate()
         except Exception as error:
-            if self._has_worked or not self._depends_on_stage():
+            if self._has_worked or self._stage != TrainerFn.FITTING:
                 raise
-            # Many tasks validate only within `fit`, and set nothing up for `Trainer.validate`.
-            log.info('the task is set up for "fit", since "validate" has failed with %r', error)
-            self._begin(TrainerFn.FITTING)
-            found = self._validate()
+            # This machine may lack the training data, for example.
+            self._begin(TrainerFn.VALIDATING)
+            try:
+                found = self._validate()
+            except Exception as second_error:
+                raise error from second_error
+            log.warning('the task is set up for "validate", since "fit" has failed with %r', error)
         self._has_worked = True
         return found
 
     def on_validation_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         if self._stage == TrainerFn.FITTING and not self._has_worked:
-            pl_module.on_fit_start()
+            _imitate_fit(trainer)
         self._load(pl_module)
-
-    def _depends_on_stage(self) -> bool:
-        hooks = [("setup", self.data), ("setup", self.module), ("on_fit_start", self.module)]
-        return any(is_overridden(hook, owner) for hook, owner in hooks)
 
     def _begin(self, stage: TrainerFn) -> None:
         self._stage = stage
         self.module, self.data = self._build()
         self._trainer = validation_trainer(self._values)
         self._trainer.callbacks += [self, *self._callbacks]  # type: ignore[attr-defined]
+        if stage == TrainerFn.FITTING:
+            self._trainer.logger = _NoLogger()
+            self._trainer.log_every_n_steps = 1  # or Lightning warns of short epochs
+            self._trainer.fit_loop.max_epochs = self._values["trainer"].get("max_epochs") or -1
+            self._trainer.fit_loop.epoch_loop.max_steps = self._values["trainer"]["max_steps"]
         for owner in (self.module, self.data):
             _set_up_once(owner, stage)
 
@@ -96,6 +106,35 @@ class Validation(pl.Callback):
         self._trainer.limit_val_batches = self.limit_batches
         by_loader = self._trainer.validate(self.module, datamodule=self.data, verbose=False)
         return {name: value for metrics in by_loader or () for name, value in metrics.items()}
+
+
+class _NoLogger(DummyLogger):
+    """Accepts every call, such as `self.logger.experiment.add_image`, and writes nothing."""
+
+    @property
+    def save_dir(self) -> str:
+        return os.getcwd()
+
+    @property
+    def log_dir(self) -> str:
+        return self.save_dir
+
+
+def _imitate_fit(trainer: pl.Trainer) -> None:
+    """Begin as `fit` does, and set the counters to those of its last validation.
+
+    They stay there, so that a loss with a warm-up means the same along the whole curve.
+    """
+    try:
+        trainer.strategy.setup_optimizers(trainer)
+    except Exception as error:  # They may need a learner's GPU, and few validations use them.
+        log.info("the evaluator has no optimizers: %r", error)
+    trainer.lightning_module.on_fit_start()
+    loop = trainer.fit_loop.epoch_loop
+    loop.automatic_optimization.optim_progress.optimizer.step.total.completed = trainer.max_steps
+    loop.manual_optimization.optim_step_progress.total.completed = trainer.max_steps
+    epochs = trainer.fit_loop.epoch_progress.current
+    epochs.processed = epochs.completed = max(0, (trainer.max_epochs or 0) - 1)
 
 
 def _set_up_once(owner: Any, own_stage: TrainerFn) -> None:
@@ -123,6 +162,7 @@ def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:
     return pl.Trainer(
         accelerator=accelerator,
         precision=precision,
+        inference_mode=values["trainer"].get("inference_mode", True),
         devices=1,
         logger=False,
         enable_checkpointing=False,

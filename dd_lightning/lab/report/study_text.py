@@ -30,6 +30,12 @@ from dd_lightning.lab.report.study_effects import settings_without_effect
 SAME_COST = 0.02  # tokens, times and bytes that differ by a smaller share count as equal
 LATE_SHARE = 0.1  # of the run: a learner that begins later has missed a part that matters
 SAME_DATA = re.compile("(train on|read) the same (batches|samples)")  # in a run's warning
+NOTES_BY_WARNING = {
+    SAME_DATA: "several learners trained on the same data, which wastes their work",
+    re.compile("but the run is planned for"): "trainer.max_epochs and trainer.max_steps disagree",
+    re.compile("is scored without the average"): "the result ignores the task's weight averaging",
+    re.compile("lazy layers get other"): "the learners' lazy layers began with different weights",
+}
 MOST_ANSWERS = 4  # conditions that each get a sentence of the answer
 
 
@@ -158,7 +164,7 @@ def study_notes(study: Study) -> list[str]:
     parts = (
         settings_without_effect,
         _absent_learners,
-        _same_data,
+        _warned,
         _moved,
         _unequal_tokens,
         _late_learners,
@@ -186,17 +192,15 @@ def _lacks_learner(run: StudyRun) -> bool:
     return 0 < trained < (run.config.get("learners") or 0)
 
 
-def _same_data(study: Study) -> Iterator[str]:
-    names = [
-        study.name_of(group)
-        for group in study.groups
-        if any(SAME_DATA.search(text) for run in group.runs for text in run.series.warnings)
-    ]
-    if names:
-        yield (
-            f"With {listed(names)}, several learners trained on the same data, which wastes their "
-            "work. The reports of these runs say what to change."
-        )
+def _warned(study: Study) -> Iterator[str]:
+    for warning, note in NOTES_BY_WARNING.items():
+        names = [
+            study.name_of(group)
+            for group in study.groups
+            if any(warning.search(text) for run in group.runs for text in run.series.warnings)
+        ]
+        if names:
+            yield f"With {listed(names)}, {note}. The reports of these runs say what to change."
 
 
 def _moved(study: Study) -> Iterator[str]:

@@ -56,7 +56,8 @@ log = logging.getLogger(__name__)
 REFRESH_S = 1.0  # of virtual time: how often the view is looked after
 SAME_BATCHES = (
     "members of the baseline read the same batches, as this task's ranks would under DDP, so the "
-    "comparison flatters the learners. Add learner.data=shard to give each member a learner's part."
+    "comparison flatters the learners. Add learner.data=shard to give each member a learner's "
+    "part, or learner.data=seed if the task has a batch sampler of its own."
 )
 
 
@@ -177,6 +178,9 @@ class DataParallelRun:
 
     def present(self) -> tuple[int, ...]:
         return self._course.members
+
+    def warn(self, text: str) -> None:
+        self._tape.warn(text, self._course.now if self._course else 0.0)
 
     def begin_step(self) -> None:
         self._step = self._course.next_step()

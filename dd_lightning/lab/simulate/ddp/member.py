@@ -14,6 +14,7 @@ from torch import Tensor
 
 from dd_lightning.lab.launch import Settings, build_data, build_module
 from dd_lightning.lab.launch.task import has_ddp_samples, takes_slots
+from dd_lightning.lab.launch.task_cautions import TaskCautions, length_cautions
 from dd_lightning.lab.launch.task_trainer import is_plain, task_trainer
 from dd_lightning.lab.simulate.ddp.collectives import ThreadGroup
 from dd_lightning.lab.simulate.ddp.own_data import run_hooks_alone
@@ -47,6 +48,9 @@ class Job(Protocol):
 
     def present(self) -> Sequence[int]:
         """Return the members that are online."""
+
+    def warn(self, text: str) -> None:
+        """Add to the run's warnings."""
 
     def begin_step(self) -> None:
         """Let the time of the next step pass. Raises JobLost."""
@@ -90,7 +94,7 @@ class MemberProcess(pl.Callback):
             options["use_distributed_sampler"] = False
         if self._snapshot is not None:
             strategy.checkpoint_io = _FromMemory(self._snapshot)
-        first = [AverageGradients(strategy)]
+        first = [AverageGradients(strategy), TaskCautions(length_cautions, self._job.warn)]
         trainer = task_trainer(values, self.module, self._folder, first, [self], **options)
         file = self._snapshot.file if self._snapshot else None
         trainer.fit(self.module, datamodule=data, ckpt_path=file)

@@ -27,6 +27,7 @@ from dd_lightning.lab.simulate.ddp.collectives import ThreadGroup
 from dd_lightning.lab.simulate.ddp.own_data import CommonEpochs
 from dd_lightning.lab.simulate.ddp.ranks import ProcessState
 from dd_lightning.learner.data.sharding import DataSlot
+from dd_lightning.learner.data.tar_shards import is_pipeline
 
 
 class _Machine(LightningEnvironment):
@@ -122,7 +123,8 @@ class MemberStrategy(DDPStrategy):
             return dataloader
         if self._module.trainer.sanity_checking:
             return dataloader
-        if self._shard is not None and isinstance(dataloader, DataLoader):
+        is_divisible = isinstance(dataloader, DataLoader) or is_pipeline(dataloader)
+        if self._shard is not None and is_divisible:
             with self.alone():
                 dataloader = self._shard.shard(dataloader)
         return CommonEpochs(dataloader, self.ranks, self.alone)
