@@ -171,3 +171,9 @@ def test_the_baseline_pays_the_latency_at_every_step_and_learners_do_not(launch)
     assert summary("ours")["goodput"] > 0.9
     for learner in summary("ours")["per_learner"].values():
         assert learner["rtt_ms_p50"] == pytest.approx(500, rel=0.05)
+
+
+def test_a_sweep_whose_length_is_in_epochs_can_be_continued(launch):
+    words = f"{BASELINE} trainer.max_steps=-1 trainer.max_epochs=1 hydra.sweep.dir=sweep -m"
+    assert "finished: " in launch("seeded", words)
+    assert "skipped: " in launch("seeded", words)

@@ -194,19 +194,20 @@ def run_experiment(config: DictConfig) -> Any:
     learners, values = values["learners"], with_sites(values, hydra_config.overrides.task)
     mask_output(values)
     check_learners(learners, values["learners"], hydra_config.overrides.task)
+    as_given = values  # by which a sweep knows its job
     if _is_given_in_epochs(values):
         from dd_lightning.lab.launch.epochs import steps_of_epochs  # imports Lightning
 
         # The task's settings may refer to this number, so all are resolved again.
         config.trainer.max_steps = steps_of_epochs(values)
-        return run_experiment(config)
+        values = OmegaConf.to_container(config, resolve=True)
     if hydra_config.mode != RunMode.MULTIRUN:
         check_run_folder("hydra.run.dir", hydra_config.run.dir)
         return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
     check_run_folder("hydra.sweep.dir", hydra_config.sweep.dir)
     with (
         sweep.ends_with_sweep() if _is_worker() else nullcontext(),
-        sweep.own_folder(folder, values, hydra_config.overrides.task),
+        sweep.own_folder(folder, as_given, hydra_config.overrides.task),
     ):
         try:
             return _play_job(folder, sweep.as_job(values, hydra_config.overrides.task))

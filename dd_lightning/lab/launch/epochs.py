@@ -5,6 +5,7 @@ The syncer's settings, the run's clock, faults and curves all need that number b
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -38,6 +39,7 @@ def steps_of_epochs(values: Mapping[str, Any]) -> int:
         raise _uncountable("the module steps its optimizers itself")
     by_default = "shard" if settings.get("use_distributed_sampler", True) else "none"
     is_divided = (experiment.learner.data or by_default) == "shard" and not takes_slots(values)
+    logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel(logging.WARNING)
     trainer = pl.Trainer(
         accelerator="cpu",
         strategy=_FirstPart(experiment.num_data_slots if is_divided else 1),
