@@ -96,7 +96,8 @@ class Validation(pl.Callback):
         self._trainer.callbacks += [self, *self._callbacks]  # type: ignore[attr-defined]
         if stage == TrainerFn.FITTING:
             self._trainer.logger = _NoLogger()
-            self._trainer.log_every_n_steps = 1  # or Lightning warns of short epochs
+            # Lightning would warn of epochs that are shorter than this.
+            self._trainer.log_every_n_steps = 1  # type: ignore[attr-defined]
             self._trainer.fit_loop.max_epochs = self._values["trainer"].get("max_epochs") or -1
             self._trainer.fit_loop.epoch_loop.max_steps = self._values["trainer"]["max_steps"]
         for owner in (self.module, self.data):
@@ -133,7 +134,7 @@ def _imitate_fit(trainer: pl.Trainer) -> None:
     loop = trainer.fit_loop.epoch_loop
     loop.automatic_optimization.optim_progress.optimizer.step.total.completed = trainer.max_steps
     loop.manual_optimization.optim_step_progress.total.completed = trainer.max_steps
-    epochs = trainer.fit_loop.epoch_progress.current
+    epochs: Any = trainer.fit_loop.epoch_progress.current
     epochs.processed = epochs.completed = max(0, (trainer.max_epochs or 0) - 1)
 
 
