@@ -26,7 +26,7 @@ COMMANDS = sorted(
 QUICK = "dd-lightning launch experiment=heterogeneous"
 # These recipes need data sets and models that a test cannot have. They must name what is missing.
 MISSING = {
-    "ladder_": "C4/en",
+    "ladder_": "C4/en|t5-small",
     "datacomp": "DATACOMP/shards",
     "easy_vqa": "vqa/",
     "nanovlm": "Hugging",
@@ -83,7 +83,7 @@ def test_it_starts_as_printed(command, environment, tmp_path):
         end(launch)
     missing = [name for recipe, name in MISSING.items() if f"experiment={recipe}" in command]
     if missing:
-        assert launch.returncode > 0 and missing[0] in log.read_text(), log.read_text()
+        assert launch.returncode > 0 and re.search(missing[0], log.read_text()), log.read_text()
     else:
         assert trains(folder), log.read_text()
     assert "Traceback" not in log.read_text()

@@ -125,12 +125,13 @@ def warnings_of(run):
 
 
 def test_the_evaluator_logs_what_the_last_validation_of_a_plain_fit_does():
-    settings = {"max_epochs": 2, "max_steps": 24, "limit_val_batches": 2, "inference_mode": False}
+    settings = {"max_epochs": 2, "max_steps": 24, "inference_mode": False}
     settings["log_every_n_steps"] = 1
     plain = pl.Trainer(accelerator="cpu", logger=pl.loggers.CSVLogger("."), **settings)
     plain.fit(ReliesOnFit(), Points())
     expected = {name: value.item() for name, value in plain.callback_metrics.items()}
     words = " ".join(f"++trainer.{name}={value}" for name, value in settings.items())
+    words += " trainer.limit_val_batches=1"  # which shortens only the learners' own validation
     assert evaluated(configured(words, "ReliesOnFit")) == pytest.approx(expected)
 
 

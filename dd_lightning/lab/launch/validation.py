@@ -58,8 +58,7 @@ class Validation(pl.Callback):
         callbacks: Sequence[pl.Callback] = (),
     ) -> None:
         is_ours = is_built_in(values)
-        own_limit = None if is_ours else values["trainer"].get("limit_val_batches")
-        self.limit_batches: int | float = own_limit or 1.0
+        self.limit_batches: int | float = 1.0
         self._values = values
         self._build = build
         self._callbacks = callbacks
