@@ -213,7 +213,7 @@ def _leaves(node: yaml.MappingNode, lines: list[str], prefix: str) -> Iterator[K
         if isinstance(value, yaml.MappingNode) and value.value and not value.flow_style:
             yield from _leaves(value, lines, f"{name}.")
             continue
-        default = _default(value, lines)
+        default = re.sub(r"\$\{oc\.decode:'(\d+)'\}", r"\1", _default(value, lines))
         yield Key(name, default, _comment(key.start_mark, value.end_mark, lines))
 
 

@@ -414,16 +414,16 @@ def _compose(overrides: list[str]) -> dict[str, Any]:
     from hydra import compose, initialize_config_module
     from hydra.core.global_hydra import GlobalHydra
     from hydra.errors import HydraException
-    from omegaconf import OmegaConf
     from omegaconf.errors import OmegaConfBaseException
 
     from dd_lightning.lab.commands.launch import one_line
+    from dd_lightning.lab.launch.site_ranks import values_of
 
     GlobalHydra.instance().clear()
     try:
         with initialize_config_module(CONFIG_MODULE, version_base="1.3"):
             config = compose("config", overrides=with_open_keys(overrides))
-        values = OmegaConf.to_container(config, resolve=True)
+        values = values_of(config)
     except (HydraException, OmegaConfBaseException) as error:
         raise SettingError(one_line(error)) from error
     assert isinstance(values, dict)  # a Hydra configuration is a mapping

@@ -20,7 +20,7 @@ import yaml
 from hydra.core.hydra_config import HydraConfig
 from hydra.errors import HydraException
 from hydra.types import RunMode
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 from omegaconf.errors import (
     OmegaConfBaseException,
 )
@@ -67,6 +67,7 @@ from dd_lightning.lab.launch.resumed_changes import (
     record,
 )
 from dd_lightning.lab.launch.settings import with_order
+from dd_lightning.lab.launch.site_ranks import values_of, with_kept_ranks
 from dd_lightning.lab.launch.site_settings import SITES, with_sites
 from dd_lightning.lab.launch.syncers import make_folders
 from dd_lightning.lab.launch.takeover import follow_mirror, provide_key, take_over
@@ -190,7 +191,7 @@ def run_experiment(config: DictConfig) -> Any:
     hydra_config = HydraConfig.get()
     folder = Path(hydra_config.runtime.output_dir)
     check_headers(config, hydra_config.runtime.choices)
-    values: Any = OmegaConf.to_container(config, resolve=True, throw_on_missing=True)
+    values = values_of(config, throw_on_missing=True)
     learners, values = values["learners"], with_sites(values, hydra_config.overrides.task)
     mask_output(values)
     check_learners(learners, values["learners"], hydra_config.overrides.task)
@@ -200,7 +201,7 @@ def run_experiment(config: DictConfig) -> Any:
 
         # The task's settings may refer to this number, so all are resolved again.
         config.trainer.max_steps = steps_of_epochs(values)
-        values = OmegaConf.to_container(config, resolve=True)
+        values = values_of(config)
     if hydra_config.mode != RunMode.MULTIRUN:
         check_run_folder("hydra.run.dir", hydra_config.run.dir)
         return _watch(folder, values) if _is_on_cluster(folder, values) else _play(folder, values)
@@ -343,7 +344,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
         stored = _of_folder(folder, values)
         mask_output(stored)
         if sweep.holds_run(folder):
-            changes = completed(stored, changes)
+            changes = with_kept_ranks(folder, stored, completed(stored, changes))
         values = read_run(folder, resume, changes)
         mask_output(values)
         refuse_fixed(overrides, given, values)

@@ -120,6 +120,7 @@ class Launcher(Struct, frozen=True, kw_only=True):
     parameters: AtLeast1 | None = None  # of the model; the syncer's job asks for what they need
     frozen_parameters: Annotated[int, Meta(ge=0)] | None = None  # that learners hold beside those
     sites: dict[str, Any] | None = None  # by name, as `with_sites` has made them
+    ranks: dict[str, Any] | None = None  # an explicit `learner.devices`; the launcher notes it
     address: str | None = None  # that sites dial
     ssh_command: str = "ssh"  # with its options
     changed: tuple[str, ...] = ()  # the settings that resumes have changed; the launcher notes them

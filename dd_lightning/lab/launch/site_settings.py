@@ -21,6 +21,7 @@ from dd_lightning.yaml_files import parse_yaml, read_yaml
 
 SITES = "sites"  # launcher.name
 PRESET_DEVICES = 2  # of the groups in conf/learner
+RANKS = ("name", "devices")  # the keys of `learner` that a site's `gpus` can choose
 OVERRIDABLE = ("trainer", "task", "learner")  # the groups in which learners may differ
 DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that say what is trained on
 RUN_DATASET = "run"  # the files that the experiment itself names
@@ -233,13 +234,10 @@ def with_sites(values: dict[str, Any], typed: Iterable[str] = ()) -> dict[str, A
         for name, entry in entries.items():
             with noted():
                 tunnels.append(read_site(name, entry).tunnel)
-    chosen = _chosen_ranks(values, typed)
-    for name, entry in entries.items():
-        own = entry.get("learner") or {}
-        is_single = values["learner"]["name"] == "single"
-        fits_site = "name" not in own or (own["name"] == "single") == is_single
-        if chosen and entry.get("gpus") and fits_site and "devices" not in own:
-            entries[name] = entry | {"learner": chosen | own}
+    if chosen := _chosen_ranks(values, typed):
+        launcher = launcher | {"ranks": chosen}  # for sites that are added later
+    with_choice = values | {"launcher": launcher}
+    entries = {name: with_ranks(entry, with_choice) for name, entry in entries.items()}
     listen = launcher["listen"] or (LOOPBACK if all(tunnels) else OPEN_PORT)
     return values | {
         "learners": len(entries),
@@ -248,10 +246,22 @@ def with_sites(values: dict[str, Any], typed: Iterable[str] = ()) -> dict[str, A
     }
 
 
-def _chosen_ranks(values: Mapping[str, Any], typed: Iterable[str]) -> dict[str, Any]:
-    """Return the ranks that the user has chosen for a new run, which win over a site's `gpus`."""
-    if values["launcher"].get("resume") or "script" in values["task"]:
+def with_ranks(entry: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a site's settings with the ranks that the user has chosen for the whole run."""
+    chosen = _chosen_ranks(values)
+    own = entry.get("learner") or {}
+    if not chosen or not entry.get("gpus") or "devices" in own:
+        return dict(entry)
+    fits_site = "name" not in own or (own["name"] == "single") == (chosen["name"] == "single")
+    return {**entry, "learner": chosen | own} if fits_site else dict(entry)
+
+
+def _chosen_ranks(values: Mapping[str, Any], typed: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the ranks that the user has chosen, which win over a site's `gpus`."""
+    if "script" in values["task"]:
         return {}
+    if noted := values["launcher"].get("ranks"):
+        return dict(noted)
     keys = {word.partition("=")[0].lstrip("+") for word in typed}
     name = values["learner"]["name"]
     devices = values["learner"]["devices"]

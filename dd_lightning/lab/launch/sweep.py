@@ -44,6 +44,7 @@ from dd_lightning.lab.launch.extension import is_extended, with_changes
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
 from dd_lightning.lab.launch.own_code import own_code
 from dd_lightning.lab.launch.settings import LAST, check_settings
+from dd_lightning.lab.launch.site_ranks import values_of
 from dd_lightning.lab.launch.site_settings import merged, with_sites
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
@@ -158,7 +159,7 @@ def job_folder(number: int, *, _root_: DictConfig) -> str:
     config = OmegaConf.masked_copy(_root_, [key for key in _root_ if key != "hydra"])
     overrides = list(_root_.hydra.overrides.task)
     try:
-        values: Any = with_sites(OmegaConf.to_container(config, resolve=True), overrides)
+        values: Any = with_sites(values_of(config), overrides)
     except (OmegaConfBaseException, SettingError):  # the job will say so, in a folder of its own
         values = OmegaConf.to_container(config, resolve=False)
     sweep = Path(str(_root_.hydra.sweep.dir))

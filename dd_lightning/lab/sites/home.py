@@ -19,7 +19,7 @@ from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.head import HeadHost
 from dd_lightning.lab.launch.run import WATCH_S, Outcome, Run
 from dd_lightning.lab.launch.settings import Settings, check_site
-from dd_lightning.lab.launch.site_settings import SITES, read_site, shares_of, sites_of
+from dd_lightning.lab.launch.site_settings import SITES, read_site, shares_of, sites_of, with_ranks
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
 from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.sites.changes import write_changes
@@ -244,7 +244,7 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
         raise SettingError(f"the run has a site {name} already, with {site_path(run, name)}.")
     check_site(values, name, site)
     others = shares_of(values).values()
-    entries[name] = dict(entry)
+    entries[name] = with_ranks(entry, values)
     add_keys(run / KEYS, [name])
     file = write_site_file(run, values, name)
     text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)

@@ -169,7 +169,8 @@ def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
     """Return a site's settings. They omit the other sites, the mirror, and all loggers but CSV."""
     launcher, loggers = values["launcher"], values["logger"] or {}
     at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics", "recovery_key")
-    own = {key: value for key, value in launcher.items() if key not in (*at_home, "changed")}
+    noted = ("changed", "ranks")
+    own = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
     settings = {
         **values,
         "launcher": own | {"name": "local", "listen": LOOPBACK},
