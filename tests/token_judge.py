@@ -34,6 +34,10 @@ class Judge:
         assert lost <= 2 * gained + self.usual, f"{shown(new)} has overwritten {shown(held)}"
         self.most_dropped = max(self.most_dropped, float(lost - gained))
 
+    def gave_up(self, tokens, new):
+        """A machine has discarded weights with so many tokens before it got the new ones."""
+        self.most_dropped = max(self.most_dropped, tokens - float(new.sum()))
+
     def ended(self, weights, least, warnings):
         """The model has the `least` tokens that the run's step stands for, or a warning says how
         many are missing. So does one for any machine that has given up more than it got."""

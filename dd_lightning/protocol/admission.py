@@ -356,6 +356,10 @@ class Admission:
                 account.advance(fragment, message.odometer, "rollback", run.book_loss)
         if not member.reload and resume is None:
             run.shortfalls.joined(member)
+            is_interrupted = not message.continues and message.epoch != run.epoch
+            is_saved_undone = message.state_epoch < run.lineage_epoch or self._is_undone(message)
+            if is_interrupted and not is_saved_undone:
+                run.shortfalls.gave_up(member)
         member.start_step = max(self._start_step(member), message.continued_at or run.first_step)
         member.pace.begins_at = self.progress.place(member)
         if member.pace.begins_at is not None:

@@ -38,6 +38,7 @@ PHRASES = {
 CONSEQUENCES = {CRASHED: (STARTING, UNREACHABLE), REFUSED: (CRASHED, UNREACHABLE)}
 REVOKE = "dd-lightning keys revoke --dir RUN/keys --learner"
 REVIEW_EVERY_S = 1.0
+NOTABLE_SHARE = 0.1  # of a run's steps or tokens; to miss less is routine
 
 
 class Absence(NamedTuple):
@@ -53,6 +54,7 @@ class AttendedRun(RestartedRun, Protocol):
     slots: dict[str, int]
     generations: dict[str, int]
     lost_at: dict[str, float]
+    missed_steps: dict[str, int]
     revoked_s: float
     survivors: Survivors
 
@@ -203,6 +205,13 @@ class Attendance:
             return []
         return run.sizes.lacking(run.live)
 
+    def _may_be_needed(self, name: str) -> bool:
+        """Return whether much of the schedule has passed without a learner of unknown size."""
+        run = self.run
+        if name in run.revoked or not run.max_steps:
+            return False
+        return run.missed_steps.get(name, 0) > NOTABLE_SHARE * run.max_steps
+
     def _is_overdue(self, name: str, is_needed: bool, now: float) -> bool:
         run = self.run
         if name in run.survivors.awaited:  # that wait has a warning of its own
@@ -211,7 +220,8 @@ class Attendance:
         away_s = now - self._since_s.get(name, run.first_join_s)
         if state == LOST and name in self._since_s:  # a connection that only broke is back sooner
             return away_s >= run.config.timeouts.lease
-        is_routine = state in (QUEUED, STARTING, LEFT, REVOKED) and not is_needed
+        is_missed = is_needed or self._may_be_needed(name)
+        is_routine = state in (QUEUED, STARTING, LEFT, REVOKED) and not is_missed
         return away_s >= run.config.timeouts.start and not (is_routine or run.is_done)
 
     def _describe(self, name: str, is_needed: bool) -> str:
@@ -221,6 +231,11 @@ class Attendance:
             text += f" ({reason})"
         if is_needed:
             text += ", and the run is without most of its tokens"
+        elif self._may_be_needed(name):
+            text += (
+                ". Its size is unknown, so the schedule does not wait for it. If it brings most of "
+                "the tokens, stop the run until it can train"
+            )
         text += ". Look at its job and its log"
         if name in self._had_key:
             text += f". If it is gone for good: {REVOKE} {shlex.quote(name)}"

@@ -24,6 +24,7 @@ from dd_lightning.protocol.messages import (
     ApplyDone,
     Clock,
     Closed,
+    Contents,
     Contributed,
     Contribution,
     ContributionHeader,
@@ -180,6 +181,7 @@ class LearnerLink:
         self._connect_by_s: float | None = now + connect_timeout_s  # None: all has come
         self._prepares = False
         self._digests: tuple[str, ...] = ()
+        self._given_up: tuple[Contents | None, ...] = ()  # see `Join.contents`
         self._missing: set[int] | None = None  # fragments that have not come once; None: unknown
         self._received: dict[int, Version] = {}  # newest that came, by fragment
         self._ahead: dict[int, tuple[Fragment, Any]] = {}  # may have overtaken the welcome
@@ -271,6 +273,10 @@ class LearnerLink:
             held = (saved.odometer, saved.versions, saved.pending)
             self.held = JoinState(self.held.step, *held, contents=saved.contents)
             self.has_all_fragments()
+        elif (saved := self.first_join.saved) and saved.rollbacks == welcome.rollbacks:
+            self._given_up = saved.totals
+        elif self.first_join.rollbacks != welcome.rollbacks:
+            self._given_up = ()
         # for a syncer that has lost its records
         self.first_join = replace(
             self.first_join,
@@ -375,6 +381,8 @@ class LearnerLink:
     def report(self, held: JoinState, now: float, **progress: Any) -> None:
         """What the learner holds after a boundary, and its `progress`: see `ProgressReport.add`."""
         self.held = held
+        if held.versions:
+            self._given_up = ()
         urgent = self.progress.add(**progress)
         if self.phase == ATTACHED and (urgent or self.progress.is_due(now)):
             self._send_progress(now)
@@ -536,7 +544,7 @@ class LearnerLink:
             odometer=held.odometer,
             data_position=max(first.data_position, held.data_position),
             versions=held.versions,
-            contents=held.contents,
+            contents=held.contents if continues else self._given_up,
             sizes=self.sizes,
             received=tuple(
                 self._received.get(index, NOTHING_HELD)

@@ -103,6 +103,14 @@ class Saved(msgspec.Struct, frozen=True):
         """Where a process that goes on from these weights begins to count its tokens."""
         return max((tokens for _, tokens in self.pending), default=0)
 
+    @property
+    def totals(self) -> tuple[Contents | None, ...]:
+        """What each saved fragment contains, including the learner's unmerged work."""
+        return tuple(
+            base and Contents(base.tokens + tokens, base.step + steps)
+            for base, (steps, tokens) in zip(self.contents, self.pending, strict=False)
+        )
+
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, tag=True, forbid_unknown_fields=True):
     """Base of all messages."""
@@ -256,7 +264,9 @@ class Join(Message):
     first_has_merged: bool = False  # to a later one of several syncers: the first's `has_merged`
     gpu_memory_gb: float | None = None  # of its GPU; `algorithm.fragments=auto` asks
     batch_size: Count = 0  # samples in a micro-batch of all its ranks together; 0: unknown
-    contents: tuple[Contents | None, ...] = ()  # of `versions`, as each `Fragment` said
+    # Of `versions`, as each `Fragment` said. Without versions: of the saved weights that this
+    # process has given up for a download that is not complete.
+    contents: tuple[Contents | None, ...] = ()
     rolled_back_to: Contents | None = None  # as in its last welcome
     sizes: LargestSizes = ()  # as in its last `Pong`
     saved: Saved | None = None  # of a new process: it could go on from its checkpoint's weights

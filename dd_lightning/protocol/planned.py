@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from dd_lightning.protocol.attendance import NOTABLE_SHARE
 from dd_lightning.protocol.fates import some_names
 from dd_lightning.protocol.run_state import RunState
 
@@ -46,7 +47,7 @@ class PlannedLearners:
         if share < FAR_SHORT:
             run.warn_once("fell short", f"{text}. To train the rest, resume it with more steps")
             return text
-        if absent:
+        if absent or share < 1 - NOTABLE_SHARE:
             run.note(text)
         return ""
 

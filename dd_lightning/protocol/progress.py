@@ -227,6 +227,8 @@ class RunProgress:
 
     def _jump(self, reached: int, holder: Member | None) -> None:
         self.run.shortfalls.jumped(reached, holder)
+        if holder is not None and reached > self.run.progress and self._counts_steps(holder):
+            self._count_missed(reached - self.run.progress)
         self.run.progress = max(self.run.progress, reached)
 
     def _was_moved_ahead(self, member: Member, expected: int) -> bool:
@@ -320,6 +322,8 @@ class RunProgress:
             trained = self._tokens_per_s * run.step_s / self._worth
             forgone = max(0.0, run.sizes.step_tokens - trained)
             run.forgone_tokens += (reached - run.progress) * forgone
+        if reached > run.progress and self._counts_steps(voters[0]):
+            self._count_missed(reached - run.progress)
         run.progress = max(run.progress, reached)
         if index:
             self._compare_with_first(voters, reached)
@@ -328,6 +332,18 @@ class RunProgress:
         least, most = run.progress - self.slack, run.progress + self.slack + self._bunch
         for member in stepped:
             member.pace.lead = min(max(member.pace.lead or 0, least), most)
+
+    def _count_missed(self, steps: int) -> None:
+        """Count the steps that planned learners miss, until their sizes turn those into tokens."""
+        run = self.run
+        for name in run.config.planned:
+            share = run.sizes.share_of(name)
+            if name in run.members and run.members[name].join.continues and share is None:
+                run.missed_steps.pop(name, None)  # it has trained while the syncer was away
+            elif share is not None:
+                run.forgone_tokens += run.missed_steps.pop(name, 0) * share * run.sizes.step_tokens
+            elif name not in run.revoked and name not in run.finished_learners:
+                run.missed_steps[name] = run.missed_steps.get(name, 0) + steps
 
     def _counts_steps(self, member: Member) -> bool:
         """Return whether the learner's steps move the run, and not a budget's merged tokens."""

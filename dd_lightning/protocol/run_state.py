@@ -425,6 +425,7 @@ class RunState:
         self.past: dict[str, PastLives] = {}  # by learner: accounts that need no row of their own
         self._total: tuple[int, float] | None = None  # tokens_merged after so many merges
         self.forgone_tokens = 0.0  # that absent learners would have trained in the steps so far
+        self.missed_steps: dict[str, int] = {}  # by planned learners whose sizes are not known yet
         # rounds
         self.started = False  # rounds may open
         self.clock = RunClock(config.quorum)
@@ -761,6 +762,7 @@ class RunState:
             "gaps": self.shortfalls.state(),
             "attendance": self.attendance.state(),
             "forgone_tokens": self.forgone_tokens,
+            "missed_steps": dict(self.missed_steps),
             "sizes": self.sizes.state(),
             "rolled_back_to": self.rolled_back_to and list(self.rolled_back_to),
             "stopped": all(member.released for member in self.live) and not self.lost_at,
@@ -832,3 +834,4 @@ class RunState:
                 del table[forgotten]
         self.attendance.restore(state.get("attendance", {}))  # it also has those that never joined
         self.forgone_tokens = state.get("forgone_tokens", 0.0)
+        self.missed_steps = dict(state.get("missed_steps", {}))

@@ -25,6 +25,11 @@ NOT_TAKEN = (
     "learner {learner} came with about {tokens:,} tokens more than the global weights, and these "
     "are not in the model. The run goes on from its own step, and trains other data instead"
 )
+GIVEN_UP = (
+    "learner {learner} had given up its checkpoint's weights for a download when the syncer was "
+    "lost. They held about {tokens:,} tokens more than the model. Unless another learner brings "
+    "that training back, the run goes on without it"
+)
 UNDONE = "rollback missing"  # key of the problem
 ROLLBACK_TAKEN = "a learner has brought the weights from after the rollback, so do not repeat it"
 ROLLBACK_MISSING = (
@@ -62,6 +67,7 @@ class Shortfalls:
         self._recovered: set[int] = set()  # fragments whose last merge was a recovery merge
         # fragments that lack a rollback, each with a start of the syncer whose weights have it
         self._sound_from: dict[int, int] = {}
+        self._given_up: dict[str, dict[int, int]] = run.by_learner({})  # tokens, by fragment
         self._saved_step = 0  # of the checkpoint
         self._repeating: dict[str, None] = run.by_learner({})  # whose data may repeat
         self._has_later_merges = False  # than the checkpoint
@@ -96,6 +102,22 @@ class Shortfalls:
             if is_comparable and ahead > self._usual_steps and tokens > NEAR * round_tokens(run):
                 text = NOT_TAKEN.format(learner=member.learner, tokens=tokens)
                 run.warn_once(text, text)
+
+    def gave_up(self, member: Member) -> None:
+        """Compare the saved weights that a learner gave up for a download that then broke off."""
+        run = self.run
+        stated = enumerate(member.join.contents[: len(run.versions)])
+        held = {fragment: saved.tokens for fragment, saved in stated if saved}
+        if surplus := self._surplus(held):
+            self._given_up[member.learner] = held
+            text = GIVEN_UP.format(learner=member.learner, tokens=surplus)
+            run.warn_once(f"given up {member.learner}", text)
+
+    def _surplus(self, held: Mapping[int, int]) -> int:
+        """Return by how many tokens these fragments exceed the model's; 0 if that is usual."""
+        contents = self.run.lineage.contents
+        most = max((tokens - contents(index).tokens for index, tokens in held.items()), default=0)
+        return most if most > (NEAR + 1) * round_tokens(self.run) else 0
 
     def knows_rollback(self, join: Join) -> None:
         """Report a learner's later rollback, unless the model is from before its step."""
@@ -155,6 +177,10 @@ class Shortfalls:
                 for key in [key for key in run.warned if key.startswith("lacks ")]:
                     run.end_problem(key)
                 run.note("the steps that the model lacked are recovered")
+        for learner, held in list(self._given_up.items()):
+            if source is not None and not self._surplus(held):
+                del self._given_up[learner]
+                run.end_problem(f"given up {learner}", f"what {learner} had given up is recovered")
         self._has_later_merges |= source is not None and source.inherited > before
         if self._has_later_merges:
             for learner in self._repeating:

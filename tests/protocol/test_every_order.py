@@ -40,15 +40,22 @@ class Site(Toy):
     def __init__(self, index, judge):
         self.index, self.judge, self.theta = index, judge, [torch.zeros(2, dtype=torch.float64)]
         self.session, self.lives, self.position, self.core, self.file = "", 0, 0, None, {}
+        self.given_up = 0.0  # the tokens of its checkpoint, while it downloads other weights
         self.restart()
 
     def write(self, fragment, tensors):
         self.judge.overwritten(self.theta[0], tensors["w000"])
+        self.judge.gave_up(self.given_up, tensors["w000"])
+        self.given_up = 0.0
         super().write(fragment, tensors)
 
     def restart(self):
         """Save a checkpoint, and become a new process that has loaded it."""
-        if self.core:
+        if self.core and not self.core.loaded:  # it has written no newer checkpoint
+            self.theta[0].copy_(self.saved_weights)
+            self.given_up = 0.0
+        elif self.core:
+            self.saved_weights = self.theta[0].clone()
             held = self.core.join_state()
             saved = msg.Saved(held.versions, held.pending, held.contents, 0, None, self.link.sizes)
             self.file = {"saved": saved, "state_epoch": self.core.epoch, "step": self.position}
@@ -126,8 +133,9 @@ class Run:
             case link_.Deliver():
                 if site.core is None and site.file and not action.message.resumes:
                     # A new process gives up its saved weights at its welcome. If the syncer crashes
-                    # during the download, they are lost, as the protocol page says.
+                    # during the download, `heal` demands a warning that counts their tokens.
                     self.judge.overwritten(site.theta[0], self.theta)
+                    site.given_up = float(site.theta[0].sum())
                     site.theta[0].zero_()
                 site.take(action.message, action.payload, now)
             case msg.Contribution():
@@ -295,6 +303,33 @@ def play(run, name, *arguments):
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_the_model_keeps_its_tokens_in_every_order(variant, length, least):
     assert try_orders(Run(variant), length) > least
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_a_crash_during_a_restarted_learners_download_names_what_is_lost(has_saved):
+    run = Run("delayed")
+    run.cut_off(1)
+    run.train(2 * LONG)
+    if has_saved:
+        run.save()
+    else:
+        del run.saves[1:]
+    run.evict(0)
+    run.come_back(0)
+    run.crash()
+    run.heal()
+    assert ("learner 0 had given up" in str(run.warnings)) != has_saved, run.warnings
+
+
+def test_that_warning_ends_when_another_learner_brings_the_training_back():
+    run = Run("delayed")
+    run.evict(0)
+    run.come_back(0)
+    run.take_over()
+    run.come_back(0)
+    assert "had given up" in str(run.core.status(run.now)["warnings"])
+    run.heal()
+    assert "had given up" not in str(run.core.status(run.now)["warnings"])
 
 
 if __name__ == "__main__":

@@ -148,6 +148,27 @@ def test_a_small_site_moves_the_clock_once_the_large_one_is_given_up():
     assert 15 < percent < 35 and 50 <= thousands <= 61
 
 
+class LargeSiteIsQueued(Unequal):
+    def start(self, site, spec):
+        if site == 0 or self.now > 60:
+            super().start(site, spec)
+        else:
+            self.queued = spec
+
+
+def test_a_large_site_that_is_queued_from_the_start_is_missed_aloud():
+    plan = {"planned": ["1000", "1001"], "timeouts": {"start": 3}}
+    run = LargeSiteIsQueued([SMALL, LARGE], steps=100, **plan).run(1)
+    run.syncers[0].core.run.attendance.explain("1001", "queued")
+    assert "1001 is queued" not in str(status(run.run(8))["warnings"])
+    assert "1001 is queued. Its size is unknown" in str(status(run.run(30))["warnings"])
+    run.restart_syncer(0, 1)
+    run.run(70).start(1, run.queued)
+    assert not status(run.run(85))["warnings"]
+    ((percent, thousands),) = run.run().named(r"fell short.* (\d+)% of the expected (\d+),")
+    assert 20 < percent < 40 and 85 <= thousands <= 105
+
+
 def test_a_small_site_makes_no_quorum_that_would_overwrite_the_large_site():
     run = Unequal([LARGE, SMALL], steps=100).run(20)
     run.change_link(0, 0.6)
