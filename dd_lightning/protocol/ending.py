@@ -508,7 +508,10 @@ class RunEnding:
         status, reason = self.decided
         run.end_problem(WAITING)
         if not self.is_moving and (never_came := self.planned.never_came):
-            run.warn_once("never came", never_came)
+            if status == "interrupted":  # they may still come after a resume
+                run.note(never_came)
+            else:
+                run.warn_once("never came", never_came)
             reason += f"; {never_came}"
         if status == "finished" and (shortfall := self.planned.say_shortfall()):
             reason += f"; {shortfall}"

@@ -75,6 +75,16 @@ def test_the_learners_of_a_stopped_run_are_not_absent():
     assert not driven.core.status(driven.now)["absent"]
 
 
+def test_a_stop_before_all_sites_have_come_gives_no_warning():
+    run = Unequal([SITE], planned=["1000"]).run(5)
+    (syncer,) = run.syncers
+    syncer.core.run.attendance.follow_keys(["1000", "added"], run.now)
+    run.stop_and_resume(3, 5)
+    run.run(20)
+    assert "never came: added" in str(syncer.events("note"))
+    assert not syncer.events("warning")
+
+
 @pytest.mark.parametrize("slow_step", range(5))
 def test_one_slow_step_does_not_set_a_learners_pace(slow_step):
     driven = ScriptedCore(2)

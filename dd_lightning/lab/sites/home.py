@@ -31,6 +31,7 @@ from dd_lightning.records.site_reports import STATES, UNREACHED, final_report
 from dd_lightning.records.tape import read_recent
 from dd_lightning.scheduler import is_started_again
 from dd_lightning.transport import LEARNER, add_keys, key_file, load_dial_keys
+from dd_lightning.transport.keys import ALLOWED_FILE, read_allowed
 from dd_lightning.yaml_files import read_stored
 
 STOP_S = 30.0  # for the sites that SSH has started to leave, once the run is over
@@ -181,6 +182,8 @@ class HomeHost(HeadHost):
         for name, site in sites_of(values).items():
             try:
                 key = load_dial_keys(key_file(keys, LEARNER, name)).public
+                if name not in self._names and key not in read_allowed(keys / ALLOWED_FILE):
+                    raise SettingError("its key was revoked")
             except SettingError as error:  # it was revoked, and its key is not replaced yet
                 if self._keys.get(name) != b"":
                     self._say(f"site {name} gets no file: {error}")

@@ -24,6 +24,7 @@ from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.syncer.settings import load_config
 from dd_lightning.tasks.optimizer import OptimizerConfig, optimizer_of
+from dd_lightning.transport.keys import add_keys, revoke_keys
 from dd_lightning.yaml_files import read_stored
 from tests.sites import settings_of, write_run
 from tests.trainers import QUIET
@@ -199,6 +200,20 @@ def test_the_run_waits_for_sites_that_have_left_before_its_end(tmp_path, codes, 
     for name, code in zip(SITES, codes, strict=True):
         SiteReports(tmp_path, print).take(name, {"exit_code": code})
     assert host.expects_learners() == waits
+
+
+def test_a_resume_invites_a_revoked_site_only_once_it_has_a_new_key(tmp_path):
+    write_run(tmp_path, SITES)
+    revoke_keys(tmp_path / "keys", ["a"])
+    said = []
+    host = HomeHost(settings_of(SITES), tmp_path, said.append)
+    host.sleep(0)
+    assert "site a gets no file: its key was revoked" in said
+    assert "join a.site" not in str(said)
+    (tmp_path / "keys" / "learner-a.key").unlink()
+    add_keys(tmp_path / "keys", ["a"])
+    host.sleep(0)
+    assert "join a.site" in said[-1]
 
 
 @pytest.mark.parametrize(
