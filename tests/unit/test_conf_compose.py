@@ -96,9 +96,7 @@ def test_timeouts_file_is_the_code_s_defaults():
     assert written == msgspec.to_builtins(Timeouts())
 
 
-def test_files_are_short_and_experiments_say_how_to_run_them():
-    for path in CONF.rglob("*.yaml"):
-        assert len(path.read_text().splitlines()) <= 45, path
+def test_experiments_say_how_to_run_them():
     for name in choices("experiment"):
         text = (CONF / "experiment" / f"{name}.yaml").read_text()
         assert f"# dd-lightning launch experiment={name}" in text

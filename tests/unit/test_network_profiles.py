@@ -100,7 +100,8 @@ def test_bandwidth_scale_leaves_the_round_trip() -> None:
 
 def test_default_fills_in_and_the_pair_wins() -> None:
     links = {"default": {"rtt_ms": 10, "mbit_s": 5, "loss": 0.5}, "a-b": {"loss": 0.25}}
-    link = WanProfile.from_config(config(links=links)).link("a")
+    with pytest.warns(UserWarning, match="default.loss has no effect"):
+        link = WanProfile.from_config(config(links=links)).link("a")
     assert (link.rtt_ms, link.up_mbit_s, link.loss) == (10, 5, 0.25)
 
 
