@@ -29,6 +29,7 @@ MINUTES = "takes minutes; composed and checked below"
 HOST = "wants a host of the user's; the same command on loopback: "
 ELSEWHERE = {
     "make demo": "what it runs is composed by test_conf_experiments; takes minutes",
+    "dd-lightning doctor --train": "takes minutes; run as printed by test_proof",
     "make test": "runs this test",
     "dd-lightning launch experiment=smoke network=us_eu": "run by test_launch_smoke",
     "dd-lightning launch experiment=smoke chaos=": "test_chaos_choices, make test-all",
@@ -89,7 +90,7 @@ def elsewhere(command):
 
 
 def runs_here(command):
-    if command[0] != "dd-lightning" or "run/keys" in command:
+    if command[0] != "dd-lightning" or {"run/keys", "--train"} & {*command}:
         return False
     if command[1] == "launch":
         return command[2:4] == ["experiment=smoke", "mode=simulate"] and "network=us_eu" in command
