@@ -9,7 +9,6 @@ from __future__ import annotations
 from msgspec import structs
 
 from dd_lightning.protocol.accounts import Account
-from dd_lightning.protocol.attendance import REFUSED
 from dd_lightning.protocol.config import FIXED
 from dd_lightning.protocol.first_upload import FirstUpload
 from dd_lightning.protocol.forgetting import forget_replaced, was_forgotten
@@ -28,6 +27,7 @@ from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState
+from dd_lightning.protocol.site_states import REFUSED
 from dd_lightning.protocol.slots import DataSlots
 from dd_lightning.version import __version__
 

@@ -11,17 +11,19 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from dd_lightning.protocol.members import LOST, Member
+from dd_lightning.protocol.site_states import (
+    CRASHED,
+    LEFT,
+    NOT_BACK,
+    NOT_JOINED,
+    QUEUED,
+    REFUSED,
+    REVOKED,
+    STARTING,
+    UNREACHABLE,
+)
 from dd_lightning.protocol.survivors import RestartedRun, Survivors
 
-NOT_JOINED = "not joined"
-NOT_BACK = "not back"  # since the syncer was started again
-QUEUED = "queued"
-STARTING = "starting"
-CRASHED = "crashed"
-REFUSED = "refused"
-UNREACHABLE = "unreachable"  # by the launcher's SSH
-LEFT = "has left"
-REVOKED = "revoked"
 PHRASES = {
     NOT_JOINED: "has not joined yet",
     NOT_BACK: "has not come back since the resume",

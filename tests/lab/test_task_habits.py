@@ -1,5 +1,6 @@
 """Habits of tasks that were written for a plain Trainer, which judges the results."""
 
+import gc
 import json
 
 import lightning.pytorch as pl
@@ -183,6 +184,7 @@ def test_members_divide_a_web_loader_as_learners_do():
                 writer.write({"__key__": str(index), "cls": index})
     words = "algorithm=data_parallel learner.data=shard trainer.max_epochs=1"
     run = launch(configured(words, data="Tars"), "run")
+    gc.collect()  # or the files that webdataset has left open would be reported in a later test
     assert load_results(run).runs.tokens.item() == 16
     assert not warnings_of(run)
 

@@ -47,8 +47,8 @@ from dd_lightning.lab.sites.site_file import (
 )
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import SyncerConfig, read_struct
-from dd_lightning.protocol.attendance import CRASHED, QUEUED, STARTING
 from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST
+from dd_lightning.protocol.site_states import CRASHED, QUEUED, STARTING
 from dd_lightning.records.overview import TimeLeft, merged_share, share_done, site_line
 from dd_lightning.records.site_reports import SiteReport
 from dd_lightning.scheduler import UNSENT, is_started_again
