@@ -106,13 +106,14 @@ constraints:
 FLOORS ?= build/floors
 LOWEST := torch==2.9.0 torchvision==0.24.0 lightning==2.5.5 pytorch-lightning==2.5.5 \
 	webdataset==0.2.86
-LIBRARY := tests/conformance $(wildcard tests/algorithm tests/learner tests/syncer) \
+LIBRARY := tests/conformance tests/algorithm tests/learner tests/syncer \
+	--ignore tests/learner/state/test_state_libraries.py \
 	$(foreach name,algorithm inner learner loop own readme sharding strategy syncer trainer, \
 	$(wildcard tests/unit/test_$(name)*.py tests/integration/test_$(name)*.py))
 TASKS := $(wildcard tests/tasks tests/gpu/test_older_and_newer_torch.py) \
-	$(foreach name,chat head_loss pretraining streaming text vision, \
+	$(foreach name,text vision, \
 	$(wildcard tests/unit/test_$(name)*.py))
-NEEDS_DATASETS := tests/learner/test_splits.py::test_only_another_split_leaks
+NEEDS_DATASETS := tests/learner/data/test_splits.py::test_only_another_split_leaks
 # tests of what came with Lightning 2.6: WeightAveraging, and `weights_only`
 NEWER := weight_averaging or averaged_end or no_plain_values
 FLOORS_INSTALL := $(FLOORS)/bin/python -m pip install --quiet --no-compile $(LOWEST)

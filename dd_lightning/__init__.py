@@ -13,6 +13,7 @@ import lazy_loader
 from dd_lightning.deprecated import find_moved_packages
 from dd_lightning.deprecated_algorithm import add_old_names
 from dd_lightning.lightnings import is_known, stand_in
+from dd_lightning.moved_modules import find_moved_modules
 from dd_lightning.registration import register_strategy
 from dd_lightning.version import __version__ as __version__
 
@@ -26,6 +27,7 @@ _DERIVED = {
 }
 
 find_moved_packages()
+find_moved_modules()
 add_old_names()
 register_strategy()
 

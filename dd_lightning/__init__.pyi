@@ -4,10 +4,10 @@ from .errors import SettingError as SettingError
 from .learner.data.preparing import one_at_a_time as one_at_a_time
 from .learner.data.sharding import DataSlot as DataSlot
 from .learner.data.slots import data_slot as data_slot
-from .learner.fabric import FabricStrategy as FabricStrategy
 from .learner.folders import own_path as own_path
-from .learner.huggingface import DecoupledDiLoCoCallback as DecoupledDiLoCoCallback
 from .learner.learner import Learner as Learner
+from .learner.loops.fabric import FabricStrategy as FabricStrategy
+from .learner.loops.huggingface import DecoupledDiLoCoCallback as DecoupledDiLoCoCallback
 from .learner.monitor import DecoupledDiLoCoMonitor as DecoupledDiLoCoMonitor
 from .learner.strategy import DecoupledDiLoCoStrategy as DecoupledDiLoCoStrategy
 from .protocol.config import SyncerConfig as SyncerConfig

@@ -47,7 +47,7 @@ COMMANDS = {
 # These commands' modules import torch, so their help comes from a module with `make_parser`.
 FLAGS = {
     "syncer": "dd_lightning.syncer.flags",
-    "learner": "dd_lightning.lab.launch.learner_flags",
+    "learner": "dd_lightning.lab.launch.jobs.learner_flags",
     "estimate": "dd_lightning.lab.commands.estimate_flags",
     "export": "dd_lightning.commands.export_flags",
 }

@@ -16,8 +16,9 @@ from hydra.core.plugins import Plugins
 from hypothesis import HealthCheck, given, settings, strategies
 
 from tests import suites
-from tests.loader_patches import shared_by_threads
+from tests.integration.conftest import prepared_text, simulate, syncer  # noqa: F401 - for all folders
 from tests.startup import quick_imports
+from tests.support.loader_patches import shared_by_threads
 
 quick_imports.install()
 os.environ["PYTHONPATH"] = quick_imports.python_path()

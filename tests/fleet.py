@@ -28,12 +28,12 @@ from dd_lightning.protocol import (
 )
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
-from dd_lightning.protocol.link_plan import cost
-from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.protocol.bandwidth.link_plan import cost
+from dd_lightning.protocol.recovery.rollback import rolled_back
 from tests.fleet_checks import check_core, check_learner
 from tests.fleet_cuts import FleetCuts
 from tests.fleet_learner import TICK, Life, Rounded, Spec
-from tests.fleet_lineage import Ancestry
+from tests.support.fleet_lineage import Ancestry
 
 MOST_EVENTS = 200_000
 

@@ -6,9 +6,9 @@ import random
 from dataclasses import dataclass, field, replace
 
 from tests.fleet import Fleet
-from tests.fleet_clock import ClockFleet
 from tests.fleet_learner import Spec
-from tests.fleet_links import LinkFleet
+from tests.support.fleet_clock import ClockFleet
+from tests.support.fleet_links import LinkFleet
 
 LEARNER_FAULTS = ("kill", "kill_back", "cut", "silent", "pause", "checkpoint")
 ALL_FAULTS = (*LEARNER_FAULTS, "syncer", "syncer")

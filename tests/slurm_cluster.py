@@ -20,7 +20,7 @@ from typing import Self
 
 import psutil
 
-from tests.apt_packages import unpack_packages
+from tests.support.apt_packages import unpack_packages
 
 PACKAGES = (
     *("libhwloc15", "liblua5.1-0", "libmunge2", "munge"),

@@ -68,7 +68,9 @@ MERGE_RULES: dict[str, Any] = {
     "whitened": ImportPath("dd_lightning.algorithm.merge.Whitened"),
     "adaptive": ImportPath("dd_lightning.algorithm.merge.Adaptive"),
     "whitened_average": ImportPath("dd_lightning.algorithm.merge.WhitenedAverage"),
-    "auto": ImportPath("dd_lightning.algorithm.merge.WhitenedAverage"),  # protocol/merge_choice.py
+    "auto": ImportPath(
+        "dd_lightning.algorithm.merge.WhitenedAverage"
+    ),  # protocol/defaults/merge_choice.py
     "iso_c": ImportPath("dd_lightning.algorithm.methods.IsoC"),
     "sparse_average": ImportPath("dd_lightning.algorithm.methods.SparseAverage"),
 }
@@ -79,7 +81,9 @@ CODECS: dict[str, Any] = {
     "int4": ImportPath("dd_lightning.algorithm.codecs.Int4Codec"),
     "int2": ImportPath("dd_lightning.algorithm.codecs.Int2Codec"),
     "int1": ImportPath("dd_lightning.algorithm.codecs.Int1Codec"),
-    "auto": ImportPath("dd_lightning.algorithm.codecs.Int4Codec"),  # see protocol/link_plan.py
+    "auto": ImportPath(
+        "dd_lightning.algorithm.codecs.Int4Codec"
+    ),  # see protocol/bandwidth/link_plan.py
     "topk": ImportPath("dd_lightning.algorithm.top_k.TopKCodec"),
 }
 FRAGMENTERS: dict[str, Any] = {

@@ -22,7 +22,7 @@ from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
-from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step, flaws, step_of
+from dd_lightning.protocol.saving.saved_steps import SavedStep, are_of_one_step, flaws, step_of
 from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
 from dd_lightning.syncer.best import best_files
 from dd_lightning.syncer.history import checkpoint_at, read_history

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name, split_name
 from dd_lightning.protocol import Extra, Fate, Why, some_names
-from dd_lightning.protocol.fates import IN_MODULE
+from dd_lightning.protocol.model.fates import IN_MODULE
 from dd_lightning.theta import SyncerCheckpoint, build_network, load_into
 from dd_lightning.transport import digest_of, digest_text, tensor_of
 

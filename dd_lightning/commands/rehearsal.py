@@ -30,7 +30,7 @@ from dd_lightning.commands import rehearsal_nodes as nodes
 from dd_lightning.commands.status import addresses_of
 from dd_lightning.errors import SettingError
 from dd_lightning.gpus import about_unusable_gpus
-from dd_lightning.learner.interfaces import gloo_group
+from dd_lightning.learner.process.interfaces import gloo_group
 from dd_lightning.protocol import Query
 from dd_lightning.records import format_bytes
 from dd_lightning.transport import OperatorChannel, load_dial_keys, lookup

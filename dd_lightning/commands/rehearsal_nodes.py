@@ -20,9 +20,9 @@ from torch import nn
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.stopping import SignalStop
+from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.values import GroupValues, ModelValues
-from dd_lightning.protocol import automatic
+from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.learner_core import rebased
 from dd_lightning.records import format_bytes
 

@@ -21,7 +21,7 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.commands.status import TIMEOUT_S, UNREACHABLE, Asker, add_arguments
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
-from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step
+from dd_lightning.protocol.saving.saved_steps import SavedStep, are_of_one_step
 from dd_lightning.syncer.folder import RunLock, RunLocked
 from dd_lightning.syncer.parts import choose_common
 from dd_lightning.transport import Declined, each_syncer

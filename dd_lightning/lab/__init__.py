@@ -22,6 +22,6 @@ def callbacks_of_script() -> list[Any]:
 
 def observers_of_script(learner: Any) -> list[Any]:
     """The same for a `Learner` in any other loop: an entry point that it calls in such a script."""
-    from dd_lightning.lab.launch.observers import observers_of
+    from dd_lightning.lab.launch.training.observers import observers_of
 
     return observers_of(learner, Path(os.environ[RUN_CONFIG]))

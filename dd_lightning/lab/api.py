@@ -24,8 +24,8 @@ from dd_lightning.lab.commands.launch import RunFailed, allow_engine_options, ru
 from dd_lightning.lab.commands.shared_flags import as_settings, quoted
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.lab.launch import check_run_folder, close_fork_server
-from dd_lightning.lab.launch.own_code import MAIN, reread_code, targets_in
-from dd_lightning.lab.launch.refusals import one_line
+from dd_lightning.lab.launch.configuration.refusals import one_line
+from dd_lightning.lab.launch.resuming.own_code import MAIN, reread_code, targets_in
 from dd_lightning.lab.launch.sweep import CURVE_POINTS, holds_run
 from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
 from dd_lightning.lab.report.tables import Results, load_results

@@ -32,15 +32,15 @@ from .cuts import write_whole as write_whole
 from .data.samplers import sampler_kwargs as sampler_kwargs
 from .errors import CannotTakePart as CannotTakePart
 from .errors import NotARun as NotARun
-from .fabric import FabricStrategy as FabricStrategy
 from .group import Group as Group
-from .huggingface import DecoupledDiLoCoCallback as DecoupledDiLoCoCallback
 from .inner import clip_by_norm as clip_by_norm
 from .inner_state import GroupInnerState as GroupInnerState
 from .inner_state import InnerExchange as InnerExchange
 from .inner_state import InnerState as InnerState
 from .inner_state import raw_bytes as raw_bytes
 from .learner import Learner as Learner
+from .loops.fabric import FabricStrategy as FabricStrategy
+from .loops.huggingface import DecoupledDiLoCoCallback as DecoupledDiLoCoCallback
 from .monitor import DecoupledDiLoCoMonitor as DecoupledDiLoCoMonitor
 from .options import Options as Options
 from .options import identify as identify

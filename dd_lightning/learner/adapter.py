@@ -20,8 +20,8 @@ from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checks.base import Closure
 from dd_lightning.learner.comm import Runtime
 from dd_lightning.learner.options import Options
+from dd_lightning.learner.process.stopping import SignalStop, TrainerStop
 from dd_lightning.learner.shards import is_dtensor
-from dd_lightning.learner.stopping import SignalStop, TrainerStop
 from dd_lightning.scheduler import RUN_CONFIG
 
 log = logging.getLogger(__name__)

@@ -30,10 +30,10 @@ from dd_lightning.cores import usable_cores
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import CannotTakePart
-from dd_lightning.learner.machine import codec_threads
+from dd_lightning.learner.exchange.workers import Worker, WorkerThread
 from dd_lightning.learner.options import check_codec
+from dd_lightning.learner.process.machine import codec_threads
 from dd_lightning.learner.transfers import Copies, Staging
-from dd_lightning.learner.workers import Worker, WorkerThread
 from dd_lightning.protocol import (
     ATTACHED,
     CHUNK_BYTES,
@@ -58,7 +58,7 @@ from dd_lightning.protocol import (
     Welcome,
     as_cut,
 )
-from dd_lightning.protocol.merge_watch import MergeWatch
+from dd_lightning.protocol.safeguards.merge_watch import MergeWatch
 from dd_lightning.transport import (
     WIDEST_BYTES,
     Encoded,

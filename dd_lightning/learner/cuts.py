@@ -29,8 +29,8 @@ from dd_lightning.learner.folders import folder_name
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import LightningModule, Trainer
+from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 from dd_lightning.learner.shards import is_dtensor, local_part, place_of
-from dd_lightning.learner.trainer_loops import UncopiedCallback
 from dd_lightning.learner.transfers import BackgroundCopy
 from dd_lightning.protocol import CutTaken
 

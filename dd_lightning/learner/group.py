@@ -22,8 +22,8 @@ from torch import Tensor, nn
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.errors import CannotTakePart
-from dd_lightning.learner.interfaces import gloo_group
-from dd_lightning.learner.stopping import SignalStop
+from dd_lightning.learner.process.interfaces import gloo_group
+from dd_lightning.learner.process.stopping import SignalStop
 
 MOST_ERROR_BYTES = 4000
 KNOWN_S = 2.0  # how long rank 0 waits until the others know its error

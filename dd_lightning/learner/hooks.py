@@ -23,14 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
-from dd_lightning.learner import (
-    checkpoints,
-    interrupts,
-    saved_weights,
-    trainer_folders,
-    trainer_global,
-    trainer_late,
-)
+from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import MOST_SKIPPED, MOST_WITHOUT_STEP, TrainerAdapter
 from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.comm import Runtime
@@ -40,9 +33,11 @@ from dd_lightning.learner.data.samplers import keep_order, sampler_kwargs, with_
 from dd_lightning.learner.data.sharding import DataSlot, is_shard, shard_loader
 from dd_lightning.learner.data.slots import SCRIPT, ask_slot, told
 from dd_lightning.learner.data.tar_shards import is_pipeline
+from dd_lightning.learner.exchange import saved_weights
+from dd_lightning.learner.exchange.joining import Session
+from dd_lightning.learner.exchange.meaning import with_datamodule
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.joining import Session
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import (
     SIGTERMException,
@@ -50,12 +45,13 @@ from dd_lightning.learner.lightning import (
     TorchCheckpointIO,
     TrainerFn,
 )
-from dd_lightning.learner.meaning import with_datamodule
+from dd_lightning.learner.loops import trainer_folders, trainer_global, trainer_late
+from dd_lightning.learner.loops.trainer_loops import FirstCallback, TrainerLoops
+from dd_lightning.learner.loops.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
 from dd_lightning.learner.options import Identity, Options
+from dd_lightning.learner.process import interrupts
+from dd_lightning.learner.process.stopping import LEFT_CODE, TrainerStop
 from dd_lightning.learner.shards import local_part
-from dd_lightning.learner.stopping import LEFT_CODE, TrainerStop
-from dd_lightning.learner.trainer_loops import FirstCallback, TrainerLoops
-from dd_lightning.learner.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.errors import SettingError
-from dd_lightning.learner import checkpoints, interrupts, saved_weights
+from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.announcement import Announcement, log_remark, tell
 from dd_lightning.learner.checks.base import Check, Closure, Training
@@ -33,27 +33,34 @@ from dd_lightning.learner.checks.ranks import RanksAgree
 from dd_lightning.learner.checks.refits import FINISHED, NEW_MODEL, Finished
 from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.unsaved import Unsaved
+from dd_lightning.learner.clock.pacing import Pacing
 from dd_lightning.learner.counting import StepCounter, TokenCounter
 from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed
 from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot, is_shard, shuffles
 from dd_lightning.learner.data.slots import as_on_rank_zero, told
-from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.exchange import saved_weights
+from dd_lightning.learner.exchange.joining import Joining, Session
+from dd_lightning.learner.exchange.last_download import LastDownload
+from dd_lightning.learner.exchange.logged import LoggedValues
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
-from dd_lightning.learner.joining import Joining, Session
-from dd_lightning.learner.last_download import LastDownload
-from dd_lightning.learner.logged import LoggedValues
+from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.optimizers import members_of, share_muon
 from dd_lightning.learner.options import Options
-from dd_lightning.learner.pacing import Pacing
+from dd_lightning.learner.process import interrupts
+from dd_lightning.learner.process.stopping import (
+    LEFT_CODE,
+    MOVED_CODE,
+    Terminated,
+    quiet_on_sigterm,
+)
 from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.copies import following
 from dd_lightning.learner.state.entries import stepped_by, stepping
 from dd_lightning.learner.state.global_weights import load_shared
-from dd_lightning.learner.stopping import LEFT_CODE, MOVED_CODE, Terminated, quiet_on_sigterm
 from dd_lightning.learner.wrappers import unwrapped
 from dd_lightning.protocol import (
     MOST_REMARK_CHARACTERS,

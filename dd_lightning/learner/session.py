@@ -25,10 +25,10 @@ from dd_lightning.learner.checkpoints import STATE_VERSION, rng_states
 from dd_lightning.learner.comm import Delivery
 from dd_lightning.learner.counting import StepClock
 from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.exchange.unsent import save_unsent
 from dd_lightning.learner.inner_state import InnerExchange, InnerState
 from dd_lightning.learner.state.other_state import OtherState
 from dd_lightning.learner.transfers import StateCopies
-from dd_lightning.learner.unsent import save_unsent
 from dd_lightning.protocol import (
     NOTHING_HELD,
     Checkpointed,
@@ -39,7 +39,7 @@ from dd_lightning.protocol import (
     Welcome,
 )
 from dd_lightning.protocol.messages import Remark, SnapshotTaken, TakeSnapshot
-from dd_lightning.protocol.saved_steps import SavedStep, are_of_one_step
+from dd_lightning.protocol.saving.saved_steps import SavedStep, are_of_one_step
 from dd_lightning.scheduler import UNSENT
 
 log = logging.getLogger(__name__)

@@ -9,12 +9,12 @@ from datetime import timedelta
 from typing import Any, Self
 
 from dd_lightning.deprecated import OldStrategyMembers, with_options_as_attributes
-from dd_lightning.learner.fabric import FabricStrategy, is_of_fabric
 from dd_lightning.learner.hooks import LearnerHooks
 from dd_lightning.learner.inner import inner_strategy, over
 from dd_lightning.learner.lightning import Strategy
+from dd_lightning.learner.loops.fabric import FabricStrategy, is_of_fabric
+from dd_lightning.learner.loops.trainer_folders import wrap_lightning
 from dd_lightning.learner.options import Options
-from dd_lightning.learner.trainer_folders import wrap_lightning
 
 
 class CombinedStrategy(LearnerHooks):

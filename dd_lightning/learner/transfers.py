@@ -31,7 +31,7 @@ from torch import Tensor
 from dd_lightning.algorithm import PIECE, large_empty
 from dd_lightning.algorithm.sums import in_threads
 from dd_lightning.errors import SettingError
-from dd_lightning.learner.machine import (
+from dd_lightning.learner.process.machine import (
     BLENDED_FRAGMENTS,
     MOST_OF_MODEL,
     PINNED_FRAGMENTS,

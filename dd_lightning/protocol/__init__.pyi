@@ -35,6 +35,8 @@ from .cuts import Cuts as Cuts
 from .cuts import join_of_cut as join_of_cut
 from .cuts import record_cut as record_cut
 from .cuts import restore_cut as restore_cut
+from .delivery.downloads import KEPT_CHANGES as KEPT_CHANGES
+from .delivery.kept_versions import KEPT_VERSIONS as KEPT_VERSIONS
 from .donations import CHUNK_BYTES as CHUNK_BYTES
 from .donations import MOST_DONORS as MOST_DONORS
 from .donations import MOST_ENTRIES as MOST_ENTRIES
@@ -46,15 +48,6 @@ from .donations import Entry as Entry
 from .donations import StateLink as StateLink
 from .donations import StateSource as StateSource
 from .donations import TransferError as TransferError
-from .downloads import KEPT_CHANGES as KEPT_CHANGES
-from .fates import MOST_EXTRA_BYTES as MOST_EXTRA_BYTES
-from .fates import SMALL_CONSTANT_BYTES as SMALL_CONSTANT_BYTES
-from .fates import Fate as Fate
-from .fates import FateReport as FateReport
-from .fates import Why as Why
-from .fates import some_names as some_names
-from .guard import NON_FINITE as NON_FINITE
-from .kept_versions import KEPT_VERSIONS as KEPT_VERSIONS
 from .layout import Layout as Layout
 from .layout import as_cut as as_cut
 from .layout import build_layout as build_layout
@@ -140,6 +133,12 @@ from .messages import decode_at_learner as decode_at_learner
 from .messages import decode_at_syncer as decode_at_syncer
 from .messages import encode as encode
 from .messages import seal as seal
+from .model.fates import MOST_EXTRA_BYTES as MOST_EXTRA_BYTES
+from .model.fates import SMALL_CONSTANT_BYTES as SMALL_CONSTANT_BYTES
+from .model.fates import Fate as Fate
+from .model.fates import FateReport as FateReport
+from .model.fates import Why as Why
+from .model.fates import some_names as some_names
 from .read_settings import check_keys as check_keys
 from .read_settings import did_you_mean as did_you_mean
 from .read_settings import read_struct as read_struct
@@ -152,4 +151,5 @@ from .run_state import RunState as RunState
 from .run_state import SentPull as SentPull
 from .run_state import Start as Start
 from .run_state import SyncerPlugin as SyncerPlugin
+from .safeguards.guard import NON_FINITE as NON_FINITE
 from .syncer_core import SyncerCore as SyncerCore

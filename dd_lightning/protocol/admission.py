@@ -9,9 +9,10 @@ from __future__ import annotations
 from msgspec import structs
 
 from dd_lightning.protocol.accounts import Account
+from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.config import FIXED
-from dd_lightning.protocol.first_upload import FirstUpload
-from dd_lightning.protocol.forgetting import forget_replaced, was_forgotten
+from dd_lightning.protocol.data.slots import DataSlots
+from dd_lightning.protocol.delivery.first_upload import FirstUpload
 from dd_lightning.protocol.layout import Layout, build_layout
 from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
@@ -23,12 +24,11 @@ from dd_lightning.protocol.messages import (
     SendInitial,
     Welcome,
 )
-from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.room import needs_places_ahead
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RefusalRows, RunState
-from dd_lightning.protocol.site_states import REFUSED
-from dd_lightning.protocol.slots import DataSlots
+from dd_lightning.protocol.sites.forgetting import forget_replaced, was_forgotten
+from dd_lightning.protocol.sites.site_states import REFUSED
 from dd_lightning.version import __version__
 
 MOST_IDS = 64  # learner ids whose refusals are counted apart

@@ -24,7 +24,7 @@ from dd_lightning.algorithm import (
     check_outer,
 )
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol import automatic
+from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.messages import Join
 from dd_lightning.protocol.read_settings import read_struct
 

@@ -7,7 +7,7 @@ receiver acknowledges them, and the donor is at most a window of them ahead. Whe
 a link dies, that transfer is lost, and another donor begins anew.
 
 Under `algorithm.peer_state=auto`, a state that would take long to come is not sent. The joiner then
-begins with an empty optimizer, and warms up its learning rate (`learner/rates.py`).
+begins with an empty optimizer, and warms up its learning rate (`learner/clock/rates.py`).
 
 Here are the pieces, the learner's part (`StateLink`) and the syncer's (`Donations`). How a state is
 read from an optimizer and put into one is in `learner/inner_state.py`.
@@ -24,10 +24,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from dd_lightning.protocol.actions import RelayState
+from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.layout import SMALL_MODEL
 from dd_lightning.protocol.learner_link import LearnerLink, LinkPlugin
-from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
 from dd_lightning.protocol.members import FINISHING, JOINING, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import (
     DonateState,

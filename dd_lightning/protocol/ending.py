@@ -17,10 +17,11 @@ from msgspec.structs import replace
 from dd_lightning.errors import NO_QUORUM
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.actions import MOVED, Done
-from dd_lightning.protocol.checkpoints import Checkpoints
+from dd_lightning.protocol.bandwidth.link_plan import FULL
+from dd_lightning.protocol.bandwidth.participation import upload_bits
+from dd_lightning.protocol.clock.last_merge import LastMerge
+from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.config import STAY_UNTIL_STOPPED_S
-from dd_lightning.protocol.last_merge import LastMerge
-from dd_lightning.protocol.link_plan import FULL
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, Final, Member, median_step
 from dd_lightning.protocol.messages import (
     BY_ITSELF,
@@ -32,13 +33,12 @@ from dd_lightning.protocol.messages import (
     Pull,
     Released,
 )
-from dd_lightning.protocol.participation import upload_bits
-from dd_lightning.protocol.planned import WAITING, PlannedLearners
-from dd_lightning.protocol.progress import RunProgress
 from dd_lightning.protocol.room import is_small
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import Round, RunState
+from dd_lightning.protocol.saving.checkpoints import Checkpoints
 from dd_lightning.protocol.schedule import Schedule
+from dd_lightning.protocol.sites.planned import WAITING, PlannedLearners
 
 USUAL_TURNS = 4  # a learner may lose the work of so many of its turns at a run's end
 

@@ -26,9 +26,9 @@ from dd_lightning.algorithm import (
     split_name,
 )
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.checkpoint_interval import DISK_RATE
 from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
+from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
 
 LEAST_RATE = 50e6 / 8  # bytes a second, that a link is expected to have for the first values
 THINNEST_RATE = 2e6 / 8  # bytes a second, below which a learner gives up on its first weights

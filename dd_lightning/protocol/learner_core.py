@@ -20,10 +20,8 @@ import torch
 from msgspec import structs
 from torch import Tensor
 
+from dd_lightning.protocol.bandwidth.link_plan import FULL_BITS, PROMPT_SHARE
 from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig
-from dd_lightning.protocol.guard import DEFERRED
-from dd_lightning.protocol.lineage import OUTDATED
-from dd_lightning.protocol.link_plan import FULL_BITS, PROMPT_SHARE
 from dd_lightning.protocol.messages import (
     HELD,
     Applied,
@@ -41,6 +39,8 @@ from dd_lightning.protocol.messages import (
     Version,
     Welcome,
 )
+from dd_lightning.protocol.recovery.lineage import OUTDATED
+from dd_lightning.protocol.safeguards.guard import DEFERRED
 
 NOTHING_HELD: Version = (-1, -1)
 NO_ROUND: RoundKey = (-1, -1)

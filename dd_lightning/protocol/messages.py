@@ -169,7 +169,7 @@ class TensorPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Extra(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """An entry of the model's `state_dict` that the layout does not cover, or a remark on one that
-    it does. It travels in the header of a payload; `protocol/fates.py` has the rules."""
+    it does. It travels in the header of a payload; `protocol/model/fates.py` has the rules."""
 
     name: str
     fate: str

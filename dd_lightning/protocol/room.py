@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from dd_lightning.protocol.link_plan import cost
+from dd_lightning.protocol.bandwidth.link_plan import cost
 from dd_lightning.protocol.members import FINISHING, Member
 from dd_lightning.protocol.messages import ContributionHeader, RoomUpTo
 

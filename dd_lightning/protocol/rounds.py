@@ -13,24 +13,25 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile
 
-from dd_lightning.protocol import holding, participation
+from dd_lightning.protocol import holding
 from dd_lightning.protocol.actions import DownloadPlan, Merge
-from dd_lightning.protocol.downloads import Downloads
-from dd_lightning.protocol.guard import FAULTS
-from dd_lightning.protocol.head_start import (
+from dd_lightning.protocol.bandwidth import participation
+from dd_lightning.protocol.bandwidth.head_start import (
     answers_at,
     asked_at,
     head_start_s,
     longest_answer_s,
     slow_ones,
 )
-from dd_lightning.protocol.kept_versions import KeptVersions
+from dd_lightning.protocol.bandwidth.link_plan import WHOLE_BITS, cost
+from dd_lightning.protocol.defaults.merge_choice import MergeChoice
+from dd_lightning.protocol.delivery.downloads import Downloads
+from dd_lightning.protocol.delivery.kept_versions import KeptVersions
+from dd_lightning.protocol.delivery.offers import Offers
 from dd_lightning.protocol.layout import first_transfer_s
-from dd_lightning.protocol.lineage import OUTDATED, Next
-from dd_lightning.protocol.link_plan import WHOLE_BITS, cost
-from dd_lightning.protocol.lost_work import LostWork
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
-from dd_lightning.protocol.merge_choice import MergeChoice
+from dd_lightning.protocol.merges.lost_work import LostWork
+from dd_lightning.protocol.merges.round_rows import record_contribution
 from dd_lightning.protocol.messages import (
     HELD,
     Closed,
@@ -40,10 +41,10 @@ from dd_lightning.protocol.messages import (
     RoundKey,
     Verdict,
 )
-from dd_lightning.protocol.offers import Offers
+from dd_lightning.protocol.recovery.lineage import OUTDATED, Next
 from dd_lightning.protocol.room import Room
-from dd_lightning.protocol.round_rows import record_contribution
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
+from dd_lightning.protocol.safeguards.guard import FAULTS
 
 MANY_CANCELLED = 6  # rounds in a row, after which the operator is told; or one of each fragment
 PATIENCE = 3.0  # a round waits so many times as long as an answer usually takes

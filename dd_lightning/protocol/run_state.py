@@ -26,16 +26,11 @@ from dd_lightning.protocol.accounts import (
     ledger_rows,
 )
 from dd_lightning.protocol.actions import Action, Record, Send, Warn
-from dd_lightning.protocol.attendance import Attendance
+from dd_lightning.protocol.bandwidth.links import Links
+from dd_lightning.protocol.clock.sizes import Sizes
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.health import Health
 from dd_lightning.protocol.layout import Layout, first_transfer_s, whole_state_s
 from dd_lightning.protocol.learner_core import NOTHING_HELD
-from dd_lightning.protocol.learner_settings import LearnerSettings
-from dd_lightning.protocol.lineage import Lineage, Weights
-from dd_lightning.protocol.links import Links
-from dd_lightning.protocol.loss_watch import LossWatch
-from dd_lightning.protocol.meaning import Meaning
 from dd_lightning.protocol.members import (
     FINISHING,
     JOINING,
@@ -53,10 +48,15 @@ from dd_lightning.protocol.messages import (
     RoundKey,
     Version,
 )
+from dd_lightning.protocol.model.meaning import Meaning
 from dd_lightning.protocol.pacing import Pacer
-from dd_lightning.protocol.shortfalls import Shortfalls
-from dd_lightning.protocol.sizes import Sizes
-from dd_lightning.protocol.survivors import Survivors
+from dd_lightning.protocol.recovery.lineage import Lineage, Weights
+from dd_lightning.protocol.recovery.shortfalls import Shortfalls
+from dd_lightning.protocol.recovery.survivors import Survivors
+from dd_lightning.protocol.safeguards.health import Health
+from dd_lightning.protocol.safeguards.learner_settings import LearnerSettings
+from dd_lightning.protocol.safeguards.loss_watch import LossWatch
+from dd_lightning.protocol.sites.attendance import Attendance
 from dd_lightning.version import __version__
 
 MINUTE_S = 60.0

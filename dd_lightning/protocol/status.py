@@ -19,10 +19,10 @@ from dd_lightning.protocol.config import LATE_SHARE
 from dd_lightning.protocol.members import LOST, TRAINING, Member, median_rho, median_step
 from dd_lightning.protocol.messages import Applied, ContributionHeader, RoundKey
 from dd_lightning.protocol.pacing import FEW_LEARNERS
+from dd_lightning.protocol.recovery.survivors import AWAITED
 from dd_lightning.protocol.rounds import PATIENCE
 from dd_lightning.protocol.run_state import Round, RunState
 from dd_lightning.protocol.schedule import Schedule
-from dd_lightning.protocol.survivors import AWAITED
 
 SLOW_FACTOR = 1.5  # a step so much above the median names the step, else the link
 RATE_FACTOR = 3.0  # learning rates that differ by more are a warning

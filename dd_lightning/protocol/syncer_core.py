@@ -17,19 +17,17 @@ from dd_lightning.protocol import holding
 from dd_lightning.protocol.accounts import FORGOTTEN
 from dd_lightning.protocol.actions import Action, Merge, MergeResult, SetInitial
 from dd_lightning.protocol.admission import REVOKED, Admission
-from dd_lightning.protocol.checkpoints import Checkpoints
-from dd_lightning.protocol.common_steps import CommonSteps
+from dd_lightning.protocol.bandwidth.stalls import Stalls
+from dd_lightning.protocol.clock.progress import RunProgress
 from dd_lightning.protocol.config import SyncerConfig
-from dd_lightning.protocol.data_comparison import DataComparison
+from dd_lightning.protocol.data.data_comparison import DataComparison
+from dd_lightning.protocol.delivery.first_download import FirstDownload
+from dd_lightning.protocol.delivery.last_download import LastDownloads
 from dd_lightning.protocol.ending import RunEnding
-from dd_lightning.protocol.fates import FateReport
-from dd_lightning.protocol.first_download import FirstDownload
-from dd_lightning.protocol.health import ALL_KEPT_OUT, KEPT_OUT
-from dd_lightning.protocol.intake import Intake
-from dd_lightning.protocol.last_download import LastDownloads
 from dd_lightning.protocol.layout import first_fragment_wait_s, first_transfer_s, restored_layout
-from dd_lightning.protocol.lineage import MOST_LAG
 from dd_lightning.protocol.members import FINISHING, GONE, JOINING, LOST, PAUSED, TRAINING, Member
+from dd_lightning.protocol.merges.intake import Intake
+from dd_lightning.protocol.merges.results import Results
 from dd_lightning.protocol.messages import (
     STOPPED_EARLY,
     Applied,
@@ -54,15 +52,17 @@ from dd_lightning.protocol.messages import (
     TakeSnapshot,
     TensorInfo,
 )
-from dd_lightning.protocol.model_files import FilesCollector
-from dd_lightning.protocol.progress import RunProgress
-from dd_lightning.protocol.remarks import Remarks
-from dd_lightning.protocol.replacement import Replacement
-from dd_lightning.protocol.results import Results
+from dd_lightning.protocol.model.fates import FateReport
+from dd_lightning.protocol.model.model_files import FilesCollector
+from dd_lightning.protocol.model.remarks import Remarks
+from dd_lightning.protocol.recovery.lineage import MOST_LAG
+from dd_lightning.protocol.recovery.replacement import Replacement
 from dd_lightning.protocol.rounds import PATIENCE, Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
+from dd_lightning.protocol.safeguards.health import ALL_KEPT_OUT, KEPT_OUT
+from dd_lightning.protocol.saving.checkpoints import Checkpoints
+from dd_lightning.protocol.saving.common_steps import CommonSteps
 from dd_lightning.protocol.schedule import Schedule
-from dd_lightning.protocol.stalls import Stalls
 from dd_lightning.protocol.status import Advice, learner_stats, run_status
 
 ROUTINE = (Progress, ContributionHeader, Received, Applied)  # may share a review (`pacing.py`)

@@ -36,7 +36,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     problem: Line = ""  # that lasts, such as a full disk; "" ends the one before
     # A syncer of 0.7.0 ignores the fields below.
     logged: tuple[Line, ...] = ()  # warnings in its learner's log, which may be long outdated
-    state: Line = ""  # of a learner that is not connected, as in `protocol/attendance.py`
+    state: Line = ""  # of a learner that is not connected, as in `protocol/sites/attendance.py`
 
 
 def kind_of(warning: str) -> str:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from dd_lightning.algorithm import Move, Source, as_source, computed, products
 from dd_lightning.protocol import Contribution, ContributionHeader, Merge
-from dd_lightning.protocol.guard import Finding, Guard, Measured
+from dd_lightning.protocol.safeguards.guard import Finding, Guard, Measured
 
 
 @dataclass(slots=True, eq=False)

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.saved_steps import flaws, step_of
+from dd_lightning.protocol.saving.saved_steps import flaws, step_of
 from dd_lightning.syncer.folder import list_checkpoints, number_of
 
 UNDONE = "undone"  # in a run's `syncer/`: what rollbacks have left behind; it is never thinned

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from dd_lightning.protocol import SyncerConfig, room_bytes
-from dd_lightning.protocol.checkpoint_interval import BYTES_A_PARAMETER as CHECKPOINT_BYTES
+from dd_lightning.protocol.saving.checkpoint_interval import BYTES_A_PARAMETER as CHECKPOINT_BYTES
 
 MOST_THREADS = 32  # of merge_threads=auto; a larger model is better served by several syncers
 PARAMETERS_A_THREAD = 125e6  # whose merges one thread keeps up with, at steps of a second

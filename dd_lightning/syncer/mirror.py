@@ -6,7 +6,8 @@
     starts/START.json    a start of the syncer, with the run's settings; it claims the mirror
 
 Only what a copy lists is ever read, and each file is checked against its digest. So an upload that
-was cut off is never taken, and the next copy removes it. `protocol/checkpoints.py` says when.
+was cut off is never taken, and the next copy removes it. `protocol/saving/checkpoints.py` says
+when.
 """
 
 from __future__ import annotations

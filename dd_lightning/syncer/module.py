@@ -55,9 +55,9 @@ from dd_lightning.protocol import (
     Version,
     WriteCheckpoint,
 )
-from dd_lightning.protocol.guard import Guard
-from dd_lightning.protocol.lineage import MOST_LAG
-from dd_lightning.protocol.merge_choice import rule_of
+from dd_lightning.protocol.defaults.merge_choice import rule_of
+from dd_lightning.protocol.recovery.lineage import MOST_LAG
+from dd_lightning.protocol.safeguards.guard import Guard
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
 from dd_lightning.syncer.own_work import fit_own_work, start_of_work
 from dd_lightning.theta import FORMAT, STATE_KEY, stored_extra

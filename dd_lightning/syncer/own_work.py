@@ -1,4 +1,5 @@
-"""Makes the uploads of learners that need help (`protocol/links.py`) comparable with the others'.
+"""Makes the uploads of learners that need help (`protocol/bandwidth/links.py`) comparable with the
+others'.
 
 Such an upload may hold the work of several rounds, and few bits make it shorter and noisier. It is
 scaled to the length of one round's work, and weighs no more than that.

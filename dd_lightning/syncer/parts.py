@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.saved_steps import SavedStep, common_checkpoint
+from dd_lightning.protocol.saving.saved_steps import SavedStep, common_checkpoint
 from dd_lightning.records import TAPE
 from dd_lightning.syncer.folder import RunLock, link_checkpoint, list_checkpoints, number_of
 from dd_lightning.syncer.history import UNDONE, read_core, read_history

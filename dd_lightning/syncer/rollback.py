@@ -23,8 +23,8 @@ import yaml
 from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing, write_atomically
 from dd_lightning.masking import bare_url
-from dd_lightning.protocol.rollback import rolled_back
-from dd_lightning.protocol.saved_steps import SavedStep
+from dd_lightning.protocol.recovery.rollback import rolled_back
+from dd_lightning.protocol.saving.saved_steps import SavedStep
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape_parts import copy_tape

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dd_lightning.protocol.checkpoints import Checkpoints
+from dd_lightning.protocol.saving.checkpoints import Checkpoints
 
 TRIES = 2  # the second write to a full disk first deletes older checkpoints
 

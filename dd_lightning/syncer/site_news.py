@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dd_lightning.protocol.messages import Size
 from dd_lightning.protocol.run_state import RunState
-from dd_lightning.protocol.site_states import STARTING, UNREACHABLE
+from dd_lightning.protocol.sites.site_states import STARTING, UNREACHABLE
 from dd_lightning.records.site_reports import UNREACHED, SiteReports
 from dd_lightning.records.tape import TAPE, read_recent
 

@@ -1,4 +1,5 @@
-"""Leaves out the bytes of first weights that the learner holds (`protocol/first_download.py`).
+"""Leaves out the bytes of first weights that the learner holds
+(`protocol/delivery/first_download.py`).
 
 The syncer sends only the fragment's header. The learner puts its own values in place of the bytes,
 and the header's checksum shows that they are the same.

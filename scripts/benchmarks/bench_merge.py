@@ -38,8 +38,8 @@ from dd_lightning.protocol import (
     TensorInfo,
     build_layout,
 )
-from dd_lightning.protocol.merge_choice import LEAST_BF16_TILE, Choice
-from dd_lightning.protocol.merge_cost import STRIPS, MergeCost
+from dd_lightning.protocol.defaults.merge_choice import LEAST_BF16_TILE, Choice
+from dd_lightning.protocol.defaults.merge_cost import STRIPS, MergeCost
 from dd_lightning.syncer import Merger, SyncerModule, Theta
 from dd_lightning.syncer.candidates import screen
 from dd_lightning.transport import (

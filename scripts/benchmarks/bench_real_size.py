@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.protocol.automatic import SHORT_RUN_STEPS
+from dd_lightning.protocol.defaults.automatic import SHORT_RUN_STEPS
 from dd_lightning.records import SUMMARY, TAPE, read_tape
 
 COMMAND = (sys.executable, "-m", "dd_lightning.cli")

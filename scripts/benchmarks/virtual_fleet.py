@@ -18,8 +18,8 @@ from typing import Any
 from dd_lightning.protocol import LearnerCore, LearnerLink, SyncerConfig, SyncerCore
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.bandwidth.link_plan import FULL_BITS, SCALE_BITS, WHOLE_BITS, cost
 from dd_lightning.protocol.learner_link import Deliver, SendToSyncer
-from dd_lightning.protocol.link_plan import FULL_BITS, SCALE_BITS, WHOLE_BITS, cost
 
 MAX_STEPS = 250_000  # a month of steps of 10 s; it decides the settings that are `auto`
 LATENCY_S = 0.03

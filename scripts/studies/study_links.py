@@ -32,7 +32,7 @@ from dd_lightning.lab.launch import check_settings, check_task
 from dd_lightning.lab.network import BITS_PER_BYTE
 from dd_lightning.lab.simulate import SimulatedRun
 from dd_lightning.lab.simulate.stand_in import element_bytes
-from dd_lightning.protocol.automatic import decide
+from dd_lightning.protocol.defaults.automatic import decide
 from dd_lightning.records import SUMMARY, TAPE, read_tape
 from dd_lightning.tasks.text.docstrings import GROUPS
 

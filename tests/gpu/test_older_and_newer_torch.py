@@ -9,7 +9,7 @@ from torch import nn
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.stopping import SignalStop
+from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.transfers import copy_into
 from tests.gpu.devices import IS_REAL, on_gpu
 

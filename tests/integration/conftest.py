@@ -8,8 +8,6 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
-from tests.memory_syncer import memory_syncers
-
 SIMULATED = [
     "experiment=smoke",
     "mode=simulate",
@@ -30,6 +28,8 @@ SIMULATED = [
 @pytest.fixture
 def syncer(monkeypatch):
     """Makes a syncer of a configuration; every strategy of the test then reaches it."""
+    from tests.memory_syncer import memory_syncers
+
     with memory_syncers(monkeypatch) as start:
         yield start
 

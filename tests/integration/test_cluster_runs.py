@@ -19,8 +19,8 @@ import pytest
 
 from dd_lightning.records import read_tape
 from tests.pages import ROOT
-from tests.ray_cluster import ray_environment
 from tests.slurm_cluster import PREEMPTING, SlurmCluster
+from tests.support.ray_cluster import ray_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 WAIT_S, RUN_S = 240.0, 600.0

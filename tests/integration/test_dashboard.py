@@ -21,7 +21,7 @@ from dd_lightning.records import check_loggers, close_logs
 from dd_lightning.records.loggers import follow_tape
 from dd_lightning.transport import free_pair
 from tests.fleet_tapes import fleet_tape
-from tests.unit.test_running_summary import append
+from tests.records.test_running_summary import append
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 SCRIPT = Path(__file__).parents[2] / "scripts" / "dashboard.py"

@@ -19,7 +19,7 @@ from omegaconf import OmegaConf
 from dd_lightning.cli import COMMANDS, main
 from dd_lightning.lab.commands.launch import allow_engine_options
 from dd_lightning.lab.launch import check_settings
-from dd_lightning.lab.launch.site_settings import with_sites
+from dd_lightning.lab.launch.configuration.site_settings import with_sites
 from dd_lightning.syncer import parse
 from tests.pages import PAGES, README, ROOT, commands, fenced
 

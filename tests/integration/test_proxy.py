@@ -17,8 +17,8 @@ from validate_wan import expected_request_s
 from dd_lightning.lab.network import ShapingProxy, WanProfile
 from dd_lightning.transport import free_pair
 from tests import virtual_links
-from tests.idle_clock import now, run
 from tests.simulated_requests import simulated_times
+from tests.support.idle_clock import now, run
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

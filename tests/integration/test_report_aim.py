@@ -19,8 +19,8 @@ from PIL import Image
 from dd_lightning.records import check_loggers, close_logs, read_tape
 from dd_lightning.records.loggers import follow_tape
 from tests.fleet_tapes import fleet_tape
+from tests.records.test_running_summary import append
 from tests.simulated_runs import TINY, simulate
-from tests.unit.test_running_summary import append
 
 pytest.importorskip("aim", reason="Aim has no build for Python 3.13")
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
@@ -32,7 +32,7 @@ from pathlib import Path
 from dd_lightning.records import close_logs, points
 from dd_lightning.records.loggers import follow_tape
 from tests.fleet_tapes import fleet_tape
-from tests.unit.test_running_summary import append
+from tests.records.test_running_summary import append
 points.LEAST_INTERVAL_S = 0.0
 events, folder, repo = fleet_tape(2, 30), Path(sys.argv[1]), sys.argv[2]
 append(folder, events[: len(events) // 2])

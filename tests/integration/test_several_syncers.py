@@ -251,7 +251,7 @@ def test_a_new_learner_refuses_parts_that_were_resumed_from_different_steps(sync
     def admitted(plugin, member):
         return {"resumed_from": ((192, 64)[plugin.run.config.part[0]], 0, False, "")}
 
-    monkeypatch.setattr("dd_lightning.protocol.common_steps.CommonSteps.admitted", admitted)
+    monkeypatch.setattr("dd_lightning.protocol.saving.common_steps.CommonSteps.admitted", admitted)
     syncers(first=config("0/2"), second=config("1/2"))
     with pytest.raises(CannotTakePart, match="rollback RUN --to-step 64"):
         fit_plain(Regression(), loader(), 4, DecoupledDiLoCoStrategy(BOTH, learner=0))
@@ -263,7 +263,7 @@ def test_a_new_learner_says_if_only_the_first_part_has_gone_back(syncers, monkey
         is_first = plugin.run.config.part[0] == 0
         return {"resumed_from": (64, 0, False, "")} if is_first else {"reached": reached}
 
-    monkeypatch.setattr("dd_lightning.protocol.common_steps.CommonSteps.admitted", admitted)
+    monkeypatch.setattr("dd_lightning.protocol.saving.common_steps.CommonSteps.admitted", admitted)
     first, _ = syncers(first=config("0/2"), second=config("1/2"))
     fit_plain(Regression(), loader(), 4, DecoupledDiLoCoStrategy(BOTH, learner=0))
     assert ("lacks the steps from 64" in str(first.events("warning"))) == (reached == 192)

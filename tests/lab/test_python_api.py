@@ -11,9 +11,9 @@ from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.api import compose, launch, load_results
 from dd_lightning.records import read_events
-from tests.lab.report.manual_files import write_manual_files
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.pages import DOCS, fenced
+from tests.support.manual_files import write_manual_files
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 SMALL = ("task=sine", "mode=simulate", "learners=2", "trainer.max_steps=24")

@@ -16,9 +16,9 @@ from dd_lightning.learner import DecoupledDiLoCoStrategy, FabricStrategy, NotARu
 from dd_lightning.learner.folders import Places
 from dd_lightning.protocol import SyncerConfig
 from tests.draws import each_seed
-from tests.learner.drawn_files import Copy, Files
-from tests.loops import ADDRESS, Net
 from tests.memory_syncer import memory_syncers
+from tests.support.drawn_files import Copy, Files
+from tests.support.loops import ADDRESS, Net
 from tests.trainers import QUIET, WAIT_S, Regression, loader
 
 pytestmark = [
@@ -41,7 +41,7 @@ REPORTED = {
 def start(monkeypatch, tmp_path):
     """A function that starts a run. Its learners may come one after the other."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("dd_lightning.learner.fabric.at_end_of_script", lambda _: None)
+    monkeypatch.setattr("dd_lightning.learner.loops.fabric.at_end_of_script", lambda _: None)
     algorithm = {"preset": "auto", "min_learners": 1, "quorum": 1}
     config = {"learners": 2, "algorithm": algorithm, "timeouts": {"stay": WAIT_S}}
     with memory_syncers(monkeypatch) as start:

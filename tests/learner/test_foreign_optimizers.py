@@ -13,8 +13,8 @@ from dd_lightning.learner.checks.steps import MOST_REPLAYED
 from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.transfers import StateCopies
 from dd_lightning.protocol import DonateState, StateFailed, SyncerConfig
-from tests import loops
 from tests.memory_syncer import memory_syncers
+from tests.support import loops
 
 pytestmark = pytest.mark.unit
 

@@ -11,8 +11,8 @@ from dd_lightning.cli import main
 from dd_lightning.learner import values
 from dd_lightning.learner.transfers import Accelerator
 from dd_lightning.protocol import SyncerConfig
-from tests.llamas import llama
 from tests.memory_syncer import memory_syncers
+from tests.support.llamas import llama
 
 pytestmark = pytest.mark.unit
 slow = pytest.mark.slow

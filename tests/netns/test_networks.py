@@ -124,7 +124,7 @@ def print_sum_of_ranks(rank: int, interface: str) -> None:
     import torch
     import torch.distributed as dist
 
-    from dd_lightning.learner.interfaces import VARIABLE, gloo_group
+    from dd_lightning.learner.process.interfaces import VARIABLE, gloo_group
 
     timeout = timedelta(seconds=60)
     os.environ[VARIABLE] = interface

@@ -19,11 +19,11 @@ import yaml
 
 from dd_lightning.cli import main
 from dd_lightning.records import Account, read_account, read_tape
-from tests.apt_packages import unpack_packages
 from tests.netns.namespaces import ip, unavailable
 from tests.pages import EXAMPLES
 from tests.sites import BIN, commands, status_of
-from tests.streamed_data import pair, put, tar_of
+from tests.support.apt_packages import unpack_packages
+from tests.support.streamed_data import pair, put, tar_of
 
 pytestmark = [pytest.mark.netns, pytest.mark.patient, pytest.mark.slow, pytest.mark.timeout(1500)]
 PACKAGES = ("openssh-server", "libwrap0", "tinyproxy-bin", "socat")

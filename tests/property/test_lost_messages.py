@@ -3,7 +3,7 @@
 One run has it all: a learner that is killed and comes back, one cut off, one that leaves, a twin
 that is refused, one taken over, a contribution that does not hold, a straggler that is told to
 finish, version 0 from the second learner after the first died. The messages that this run does not
-need have stories of their own, in `tests/lost_message_stories.py`.
+need have stories of their own, in `tests/support/lost_message_stories.py`.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from msgspec.structs import replace as changed
 from dd_lightning.protocol import messages as msg
 from tests.draws import in_turn
 from tests.fleet import MessageFault
-from tests.fleet_clock import ClockFleet
 from tests.fleet_learner import Spec
-from tests.lost_message_stories import STORIES
+from tests.support.fleet_clock import ClockFleet
+from tests.support.lost_message_stories import STORIES
 
 pytestmark = pytest.mark.property
 ALL = {kind.__name__ for kind in (*get_args(msg.TO_SYNCER), *get_args(msg.TO_LEARNER))}

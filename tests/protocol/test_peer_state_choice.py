@@ -5,7 +5,7 @@ import pytest
 from dd_lightning.protocol.donations import TAKES_LONG
 from tests.fleet_donors import DonatingFleet
 from tests.fleet_learner import Spec
-from tests.stand_in_runs import FAST, play, settings_of
+from tests.support.stand_in_runs import FAST, play, settings_of
 
 
 @pytest.mark.unit

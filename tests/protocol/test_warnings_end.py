@@ -3,8 +3,8 @@
 import pytest
 
 from dd_lightning.protocol import messages as msg
-from tests.fleet_unequal import Unequal
 from tests.scripted_core import ScriptedCore
+from tests.support.fleet_unequal import Unequal
 
 pytestmark = pytest.mark.unit
 SITE = (100, 1.0)

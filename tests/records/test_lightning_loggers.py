@@ -10,8 +10,8 @@ from dd_lightning.errors import SettingError
 from dd_lightning.records import check_loggers, close_logs, summarize
 from dd_lightning.records.lightning_logger import check_targets
 from dd_lightning.records.loggers import follow_tape
+from tests.records.test_running_summary import append
 from tests.tapes import small_tape
-from tests.unit.test_running_summary import append
 
 pytestmark = pytest.mark.unit
 LOGGERS = "lightning.pytorch.loggers"

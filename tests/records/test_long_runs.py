@@ -14,7 +14,7 @@ from dd_lightning.cli import main
 from dd_lightning.lab.launch import finish_run
 from dd_lightning.lab.report import report_run
 from dd_lightning.protocol import SyncerCore
-from dd_lightning.protocol.rollback import rolled_back
+from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.records import LOGGER_KINDS, TAPE, follower, read_tape, summarize
 from dd_lightning.records.bounded import Downsampled
@@ -24,9 +24,9 @@ from dd_lightning.records.running_summary import STATE, read_record, read_result
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape_parts import parts_folder, uncompressed
 from tests.fleet_tapes import fleet_tape
+from tests.records.test_running_summary import append
 from tests.tapes import Tape, assert_valid
 from tests.unit.test_report_run_log import Kept, evaluation
-from tests.unit.test_running_summary import append
 
 pytestmark = pytest.mark.unit
 WAIT_S = 60.0

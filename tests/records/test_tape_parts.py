@@ -17,7 +17,7 @@ from dd_lightning.records.tape import read_recent
 from dd_lightning.records.tape_parts import copy_tape, parts_folder, uncompressed
 from dd_lightning.syncer.mirror import Mirror
 from tests.file_limits import limiter
-from tests.unit.test_syncer_mirror import FIRST, Site
+from tests.syncer.test_mirror import FIRST, Site
 
 pytestmark = pytest.mark.unit
 

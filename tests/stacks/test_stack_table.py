@@ -7,7 +7,7 @@ import pytest
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.stopping import SignalStop
+from dd_lightning.learner.process.stopping import SignalStop
 from dd_lightning.learner.values import GroupValues
 from dd_lightning.transport import digest_of
 from tests.pages import DOCS

@@ -13,7 +13,7 @@ from omegaconf import OmegaConf
 
 import dd_lightning.conf as conf
 from dd_lightning.lab.launch import build_module, check_settings, check_task, inner_of
-from dd_lightning.lab.launch.site_settings import with_sites
+from dd_lightning.lab.launch.configuration.site_settings import with_sites
 from dd_lightning.protocol import PRESETS, AlgorithmConfig, SyncerConfig, Timeouts
 from dd_lightning.tasks.text.gpt import Block
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.fleet import Fleet, Spec, of_a_large_model
-from tests.fleet_links import LinkFleet
+from tests.support.fleet_links import LinkFleet
 
 pytestmark = pytest.mark.unit
 

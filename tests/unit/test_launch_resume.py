@@ -17,7 +17,7 @@ from dd_lightning.lab.launch import (
     without_effect,
     write_configs,
 )
-from dd_lightning.lab.launch.command_line import with_open_keys
+from dd_lightning.lab.launch.configuration.command_line import with_open_keys
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

@@ -9,7 +9,7 @@ import zipfile
 import pytest
 
 from dd_lightning.lab.launch import Child, ProcessStarter, check_settings
-from dd_lightning.lab.launch.logs import DataProgress
+from dd_lightning.lab.launch.jobs.logs import DataProgress
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

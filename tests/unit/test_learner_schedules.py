@@ -8,10 +8,10 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 
-from dd_lightning.learner.rates import StepRates
-from dd_lightning.learner.schedulers import WatchedSchedule
-from dd_lightning.learner.schedules import Schedules
-from dd_lightning.learner.trainer_schedules import EpochPlan, TrainerSchedule
+from dd_lightning.learner.clock.rates import StepRates
+from dd_lightning.learner.clock.schedulers import WatchedSchedule
+from dd_lightning.learner.clock.schedules import Schedules
+from dd_lightning.learner.loops.trainer_schedules import EpochPlan, TrainerSchedule
 from tests.trainers import QUIET, loader
 
 pytestmark = pytest.mark.unit

@@ -56,8 +56,13 @@ def test_a_package_imports_only_those_above_it_in_the_architecture():
     for name in order:
         for file in (package / name).glob("*.py"):
             for imported in imports(file):
-                above = [one for one in order if imported.startswith(one.replace("/", "."))]
-                assert not above or order.index(above[0]) <= order.index(name), (file, imported)
+                holders = [one for one in order if f"{imported}.".startswith(dotted(one))]
+                if holders and not holders[-1].startswith(f"{name}/"):  # it may use its own folders
+                    assert order.index(holders[-1]) <= order.index(name), (file, imported)
+
+
+def dotted(folder: str) -> str:
+    return f"{folder}/".replace("/", ".")
 
 
 def imports(file: Path) -> list[str]:

@@ -15,8 +15,8 @@ import pytest
 from dd_lightning.records import LOGGER_KINDS, RunLog, check_loggers, close_logs, write_mfu
 from dd_lightning.records.loggers import RunInfo, follow_tape
 from dd_lightning.records.points import Point
+from tests.records.test_running_summary import append
 from tests.tapes import Tape
-from tests.unit.test_running_summary import append
 
 pytestmark = pytest.mark.unit
 WAIT_S = 10.0  # far more than a thread needs

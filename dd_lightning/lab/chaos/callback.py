@@ -21,7 +21,7 @@ from dd_lightning.lab.chaos.orders import DONE, ORDERS, NewRows, append, pause
 from dd_lightning.lab.chaos.plan import FaultPlan
 from dd_lightning.lab.chaos.poisoning import Poisoning
 from dd_lightning.learner.lightning import LightningModule, Trainer
-from dd_lightning.learner.trainer_loops import UncopiedCallback
+from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 
 log = logging.getLogger(__name__)
 STEPS_MEASURED = 50

@@ -39,11 +39,15 @@ from dd_lightning.lab.commands.estimate_text import (
     size,
 )
 from dd_lightning.lab.commands.shared_flags import as_settings, sites_setting
-from dd_lightning.lab.launch.command_line import check_learners, check_site_keys, with_open_keys
-from dd_lightning.lab.launch.job_memory import state_parts
+from dd_lightning.lab.launch.clusters.job_memory import state_parts
+from dd_lightning.lab.launch.clusters.syncer_job import evaluator_memory
+from dd_lightning.lab.launch.configuration.command_line import (
+    check_learners,
+    check_site_keys,
+    with_open_keys,
+)
+from dd_lightning.lab.launch.configuration.site_settings import sites_of, with_sites
 from dd_lightning.lab.launch.settings import NO_NETWORK, check_settings, is_data_parallel
-from dd_lightning.lab.launch.site_settings import sites_of, with_sites
-from dd_lightning.lab.launch.syncer_job import evaluator_memory
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report.stored_settings import is_below
 from dd_lightning.lab.simulate import (
@@ -56,13 +60,13 @@ from dd_lightning.lab.simulate import (
 )
 from dd_lightning.lab.simulate.estimate import Machine
 from dd_lightning.lab.simulate.estimate_plan import Plan, Planner, Run
-from dd_lightning.learner.machine import CPUS_PER_GPU, codec_threads, node_memory
+from dd_lightning.learner.process.machine import CPUS_PER_GPU, codec_threads, node_memory
 from dd_lightning.protocol import SyncerConfig, TensorInfo, build_layout
-from dd_lightning.protocol.checkpoint_interval import (
+from dd_lightning.protocol.saving.checkpoint_interval import (
     BYTES_A_PARAMETER,
     checkpoint_interval_s,
 )
-from dd_lightning.protocol.checkpoints import mirror_interval_s
+from dd_lightning.protocol.saving.checkpoints import mirror_interval_s
 from dd_lightning.syncer.machine import checkpoint_bytes, free_cores, request_for
 
 CONFIG_MODULE = "dd_lightning.conf"
@@ -417,7 +421,7 @@ def _compose(overrides: list[str]) -> dict[str, Any]:
     from omegaconf.errors import OmegaConfBaseException
 
     from dd_lightning.lab.commands.launch import one_line
-    from dd_lightning.lab.launch.site_ranks import values_of
+    from dd_lightning.lab.launch.configuration.site_ranks import values_of
 
     GlobalHydra.instance().clear()
     try:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from dd_lightning.lab.launch.syncer_settings import value_at
+from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.simulate.estimate_defaults import BATCH_TOKENS
 from dd_lightning.lab.simulate.estimate_plan import Workload
 from dd_lightning.protocol import TensorInfo

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dd_lightning.algorithm import refuse
-from dd_lightning.lab.launch.site_settings import Site
+from dd_lightning.lab.launch.configuration.site_settings import Site
 from dd_lightning.lab.network import Link, WanProfile
 from dd_lightning.lab.network.profiles import SAME_REGION
 from dd_lightning.protocol import did_you_mean

@@ -11,12 +11,18 @@ from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands.estimate_model import BATCH, Workloads
 from dd_lightning.lab.commands.estimate_places import Places, places_of, region_of
-from dd_lightning.lab.launch.command_line import with_open_keys
+from dd_lightning.lab.launch.clusters.slurm_scripts import gpus_per_node
+from dd_lightning.lab.launch.configuration.command_line import with_open_keys
+from dd_lightning.lab.launch.configuration.site_gpus import nodes_of
+from dd_lightning.lab.launch.configuration.site_settings import (
+    CURRENCY,
+    DATA_FILES,
+    Site,
+    all_faults,
+    sites_of,
+)
+from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.launch.settings import Settings, learner_values
-from dd_lightning.lab.launch.site_gpus import nodes_of
-from dd_lightning.lab.launch.site_settings import CURRENCY, DATA_FILES, Site, all_faults, sites_of
-from dd_lightning.lab.launch.slurm_scripts import gpus_per_node
-from dd_lightning.lab.launch.syncer_settings import value_at
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report.stored_settings import flatten, is_below, name_of
 from dd_lightning.lab.simulate.estimate import Machine

@@ -24,8 +24,8 @@ from dd_lightning.algorithm import refuse
 from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.files import local_path
+from dd_lightning.lab.launch.configuration.site_settings import parse_entry
 from dd_lightning.lab.launch.processes import Interrupt
-from dd_lightning.lab.launch.site_settings import parse_entry
 from dd_lightning.lab.sites import background
 from dd_lightning.lab.sites.runner import SiteRunner, rank_in_job
 from dd_lightning.lab.sites.site_file import OF_A_PLAN, FileWatch, SiteFile, write_addresses

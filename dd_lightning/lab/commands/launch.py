@@ -55,22 +55,22 @@ from dd_lightning.lab.launch import (
     watch_run,
     without_effect,
 )
-from dd_lightning.lab.launch.command_line import check_learners, with_open_keys
-from dd_lightning.lab.launch.devices import take_gpu_for_job
-from dd_lightning.lab.launch.extension import refuse_fixed
-from dd_lightning.lab.launch.own_code import own_code
-from dd_lightning.lab.launch.refusals import check_flags, check_headers, one_line
-from dd_lightning.lab.launch.resumed_changes import (
+from dd_lightning.lab.launch.configuration.command_line import check_learners, with_open_keys
+from dd_lightning.lab.launch.configuration.refusals import check_flags, check_headers, one_line
+from dd_lightning.lab.launch.configuration.site_ranks import values_of, with_kept_ranks
+from dd_lightning.lab.launch.configuration.site_settings import SITES, with_sites
+from dd_lightning.lab.launch.jobs.devices import take_gpu_for_job
+from dd_lightning.lab.launch.jobs.syncers import make_folders
+from dd_lightning.lab.launch.resuming.extension import refuse_fixed
+from dd_lightning.lab.launch.resuming.own_code import own_code
+from dd_lightning.lab.launch.resuming.resumed_changes import (
     check_changed_task,
     completed,
     differences,
     record,
 )
+from dd_lightning.lab.launch.resuming.takeover import follow_mirror, provide_key, take_over
 from dd_lightning.lab.launch.settings import with_order
-from dd_lightning.lab.launch.site_ranks import values_of, with_kept_ranks
-from dd_lightning.lab.launch.site_settings import SITES, with_sites
-from dd_lightning.lab.launch.syncers import make_folders
-from dd_lightning.lab.launch.takeover import follow_mirror, provide_key, take_over
 from dd_lightning.lab.launch.view import (
     SHOWS_DETAILS,
     View,
@@ -197,7 +197,7 @@ def run_experiment(config: DictConfig) -> Any:
     check_learners(learners, values["learners"], hydra_config.overrides.task)
     as_given = values  # by which a sweep knows its job
     if _is_given_in_epochs(values):
-        from dd_lightning.lab.launch.epochs import steps_of_epochs  # imports Lightning
+        from dd_lightning.lab.launch.training.epochs import steps_of_epochs  # imports Lightning
 
         # The task's settings may refer to this number, so all are resolved again.
         config.trainer.max_steps = steps_of_epochs(values)

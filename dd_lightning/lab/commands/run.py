@@ -20,7 +20,7 @@ from dd_lightning.cores import usable_cores
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.commands import launch
 from dd_lightning.lab.commands.shared_flags import folder_setting, quoted, sites_setting
-from dd_lightning.lab.launch.devices import visible_gpus
+from dd_lightning.lab.launch.jobs.devices import visible_gpus
 
 SETTING = re.compile(r"^[~+]*\w[\w./@-]*=")  # of the launcher, before the script
 EXAMPLE = "dd-lightning run --learners 2 train.py"

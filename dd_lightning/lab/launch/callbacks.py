@@ -15,7 +15,7 @@ from dd_lightning.lab.chaos import FaultCallback, FaultPlan
 from dd_lightning.lab.launch.settings import Experiment, learner_values, run_shape
 from dd_lightning.lab.launch.simulated import STEPS
 from dd_lightning.learner.lightning import Callback, LightningModule, Trainer
-from dd_lightning.learner.trainer_loops import UncopiedCallback
+from dd_lightning.learner.loops.trainer_loops import UncopiedCallback
 from dd_lightning.protocol import read_struct
 
 

@@ -19,16 +19,16 @@ from typing import Any
 from msgspec import structs
 
 from dd_lightning.commands import Asker
+from dd_lightning.lab.launch.clusters.syncer_job import about_syncer_job
 from dd_lightning.lab.launch.engine import JOBS, Engine, NoAnswer, RunProcesses, failed_jobs
-from dd_lightning.lab.launch.logs import failure_reason
+from dd_lightning.lab.launch.jobs.logs import failure_reason
+from dd_lightning.lab.launch.jobs.syncers import saving_s
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.launch.run import Outcome
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import ProcessStarter, write_configs
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 from dd_lightning.lab.launch.sweep import read_status
-from dd_lightning.lab.launch.syncer_job import about_syncer_job
-from dd_lightning.lab.launch.syncers import saving_s
 from dd_lightning.lab.launch.view import View
 from dd_lightning.records import SUMMARY, TAPE
 

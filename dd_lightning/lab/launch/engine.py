@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from dd_lightning.lab.launch.learner_command import learner_command, learner_identity
+from dd_lightning.lab.launch.jobs.learner_command import learner_command, learner_identity
+from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, SYNCER
-from dd_lightning.lab.launch.syncers import syncer_arguments
 from dd_lightning.transport import LEARNER
 
 DEVICES = "DD_DEVICES"  # the GPUs that an engine has booked for a learner: a rank for each

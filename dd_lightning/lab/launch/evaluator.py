@@ -26,7 +26,7 @@ from torch import Tensor
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.task import task_validation
-from dd_lightning.lab.launch.validation import VALIDATION_LOSS, loss_name
+from dd_lightning.lab.launch.training.validation import VALIDATION_LOSS, loss_name
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import Extra
 from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations

@@ -20,8 +20,8 @@ from pathlib import Path
 import yaml
 
 from dd_lightning.errors import ExitCode, report_error
+from dd_lightning.lab.launch.clusters.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.engine import ended_jobs
-from dd_lightning.lab.launch.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.processes import leave_at_once
 from dd_lightning.lab.launch.run import WATCH_S, LocalHost, Run
 from dd_lightning.lab.launch.settings import LAST, check_settings

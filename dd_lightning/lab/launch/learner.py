@@ -35,14 +35,13 @@ from torch import nn
 
 from dd_lightning.errors import SettingError, report_error
 from dd_lightning.lab.launch.callbacks import IgnoredSettings, callbacks_of_run, own_rank
-from dd_lightning.lab.launch.data_slots import SlotData
+from dd_lightning.lab.launch.configuration.site_settings import RUN_DATASET, Share
 from dd_lightning.lab.launch.engine import DEVICES
-from dd_lightning.lab.launch.learner_flags import make_parser
-from dd_lightning.lab.launch.optimizer_settings import OptimizerSettings
+from dd_lightning.lab.launch.jobs.learner_flags import make_parser
 from dd_lightning.lab.launch.processes import leave_at_once
+from dd_lightning.lab.launch.resuming.optimizer_settings import OptimizerSettings
+from dd_lightning.lab.launch.resuming.steering import steered_in
 from dd_lightning.lab.launch.settings import GROUPS, Experiment, Learner, data_share, learner_values
-from dd_lightning.lab.launch.site_settings import RUN_DATASET, Share
-from dd_lightning.lab.launch.steering import steered_in
 from dd_lightning.lab.launch.supervision import FINISHED_CODE, LEFT_CODE, MOVED_CODE
 from dd_lightning.lab.launch.task import (
     accelerator_here,
@@ -50,12 +49,13 @@ from dd_lightning.lab.launch.task import (
     build_module,
     takes_slots,
 )
-from dd_lightning.lab.launch.task_cautions import TaskCautions, learner_cautions
-from dd_lightning.lab.launch.task_trainer import is_plain, task_trainer
+from dd_lightning.lab.launch.training.data_slots import SlotData
+from dd_lightning.lab.launch.training.task_cautions import TaskCautions, learner_cautions
+from dd_lightning.lab.launch.training.task_trainer import is_plain, task_trainer
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Runtime, newest_whole
 from dd_lightning.learner.checkpoints import remove, remove_unfinished
-from dd_lightning.learner.machine import STATE_BYTES
-from dd_lightning.learner.stopping import Terminated
+from dd_lightning.learner.process.machine import STATE_BYTES
+from dd_lightning.learner.process.stopping import Terminated
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT

@@ -22,8 +22,8 @@ from typing import Any, NoReturn, Self
 
 from dd_lightning.commands import THREAD_VARIABLES
 from dd_lightning.lab.launch.forks import Fork, ForkServer, end_with_parent
-from dd_lightning.lab.launch.logs import failure_reason
-from dd_lightning.lab.launch.patience import Patience, bytes_moved
+from dd_lightning.lab.launch.jobs.logs import failure_reason
+from dd_lightning.lab.launch.jobs.patience import Patience, bytes_moved
 
 POLL_S = 0.02
 AT_ONCE_S = 0.3  # between signals that are one

@@ -15,13 +15,13 @@ import ray
 
 from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.launch.clusters.job_memory import with_learner_memory
+from dd_lightning.lab.launch.clusters.ray_jobs import Job, Nodes, ProcessDied
+from dd_lightning.lab.launch.clusters.syncer_job import syncer_options
 from dd_lightning.lab.launch.engine import DEVICES, JOBS, RunProcesses, learner_job, syncer_job
-from dd_lightning.lab.launch.job_memory import with_learner_memory
-from dd_lightning.lab.launch.ray_jobs import Job, Nodes, ProcessDied
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role, syncer_role
-from dd_lightning.lab.launch.syncer_job import syncer_options
-from dd_lightning.learner.machine import CPUS_PER_GPU
+from dd_lightning.learner.process.machine import CPUS_PER_GPU
 
 FOLDER = "ray"  # of logs
 CANCEL_S = 10.0  # at most, for cancelled tasks to end

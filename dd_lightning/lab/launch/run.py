@@ -22,7 +22,7 @@ from typing import Any, Protocol
 from dd_lightning.errors import NO_QUORUM, UNSAVED
 from dd_lightning.lab.chaos import RunChaos, SmallDisk, pause, resume
 from dd_lightning.lab.launch.finish import finish_run
-from dd_lightning.lab.launch.patience import Patience
+from dd_lightning.lab.launch.jobs.patience import Patience
 from dd_lightning.lab.launch.processes import Child, Interrupt, end_all
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import ChildFailed, ProcessStarter, write_configs

@@ -25,15 +25,7 @@ from msgspec.structs import replace
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.chaos import FaultPlan, RunShape
-from dd_lightning.lab.launch.disks import is_on_network_disk
-from dd_lightning.lab.launch.simulated import (
-    JoinLeaveSchedule,
-    Positive,
-    Seconds,
-    Simulate,
-    StepTimes,
-)
-from dd_lightning.lab.launch.site_settings import (
+from dd_lightning.lab.launch.configuration.site_settings import (
     DATA_FILES,
     OVERRIDABLE,
     SITES,
@@ -42,7 +34,15 @@ from dd_lightning.lab.launch.site_settings import (
     merged,
     sites_of,
 )
-from dd_lightning.lab.launch.syncer_settings import syncer_config, with_stored_keys
+from dd_lightning.lab.launch.configuration.syncer_settings import syncer_config, with_stored_keys
+from dd_lightning.lab.launch.jobs.disks import is_on_network_disk
+from dd_lightning.lab.launch.simulated import (
+    JoinLeaveSchedule,
+    Positive,
+    Seconds,
+    Simulate,
+    StepTimes,
+)
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.report import DEFAULT, StudyPlan, check_objective
 from dd_lightning.lab.report.measures import with_task_directions
@@ -53,11 +53,11 @@ from dd_lightning.protocol import (
     AlgorithmConfig,
     SyncerConfig,
     Timeouts,
-    automatic,
     check_keys,
     read_struct,
 )
-from dd_lightning.protocol.checkpoint_interval import automatic_interval_s
+from dd_lightning.protocol.defaults import automatic
+from dd_lightning.protocol.saving.checkpoint_interval import automatic_interval_s
 from dd_lightning.records import LOGGER_KINDS, check_loggers
 from dd_lightning.transport.addresses import PORTS_A_SYNCER, all_addresses
 

@@ -24,10 +24,7 @@ from dd_lightning.cores import CORES
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.gpus import AMD_GPUS, GPUS
-from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
-from dd_lightning.lab.launch.processes import scrubbed_environment
-from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.lab.launch.slurm_scripts import (
+from dd_lightning.lab.launch.clusters.slurm_scripts import (
     FATE,
     FATE_FILE,
     HEAD,
@@ -37,6 +34,9 @@ from dd_lightning.lab.launch.slurm_scripts import (
     BatchScripts,
     sbatch_arguments,
 )
+from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses
+from dd_lightning.lab.launch.processes import scrubbed_environment
+from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import SYNCER, learner_role
 
 COMMAND_S = 60.0  # for an answer of Slurm

@@ -23,12 +23,15 @@ from dd_lightning.cores import usable_cores
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.gpus import showing_only
-from dd_lightning.lab.launch.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
 from dd_lightning.lab.launch.early import package_of
 from dd_lightning.lab.launch.forks import PYTHON, ForkServer
-from dd_lightning.lab.launch.learner_command import learner_command, learner_identity
-from dd_lightning.lab.launch.logs import DataProgress
-from dd_lightning.lab.launch.patience import AT_START_BYTES, Patience
+from dd_lightning.lab.launch.jobs.devices import COUNT, PROBLEM, deal_gpus, visible_gpus
+from dd_lightning.lab.launch.jobs.learner_command import learner_command, learner_identity
+from dd_lightning.lab.launch.jobs.logs import DataProgress
+from dd_lightning.lab.launch.jobs.patience import AT_START_BYTES, Patience
+from dd_lightning.lab.launch.jobs.syncers import KEYS as KEYS
+from dd_lightning.lab.launch.jobs.syncers import SYNCER_CONFIG as SYNCER_CONFIG
+from dd_lightning.lab.launch.jobs.syncers import make_folders, syncer_arguments
 from dd_lightning.lab.launch.processes import Child, Interrupt, scrubbed_environment
 from dd_lightning.lab.launch.settings import Settings, learner_values, parse_listen
 from dd_lightning.lab.launch.supervision import (
@@ -39,10 +42,7 @@ from dd_lightning.lab.launch.supervision import (
     syncer_index,
     syncer_role,
 )
-from dd_lightning.lab.launch.syncers import KEYS as KEYS
-from dd_lightning.lab.launch.syncers import SYNCER_CONFIG as SYNCER_CONFIG
-from dd_lightning.lab.launch.syncers import make_folders, syncer_arguments
-from dd_lightning.learner.machine import CPUS_PER_GPU
+from dd_lightning.learner.process.machine import CPUS_PER_GPU
 from dd_lightning.protocol import AUTO
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.transport import (
@@ -196,7 +196,7 @@ class ProcessStarter:
 
     def _deal_gpus(self) -> None:
         """Give out the GPUs that torch finds, and say who has which."""
-        command = _python("-m", "dd_lightning.lab.launch.devices")
+        command = _python("-m", "dd_lightning.lab.launch.jobs.devices")
         child = self._start(PREPARE, command)
         try:
             count = self.wait_for(child, COUNT)

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 from dd_lightning.errors import REPLACED, ExitCode
 from dd_lightning.lab.chaos import NewRows
+from dd_lightning.lab.launch.jobs.restarts import DONE as DONE
+from dd_lightning.lab.launch.jobs.restarts import GIVE_UP, RESTART, Restarts
+from dd_lightning.lab.launch.jobs.restarts import LEFT as LEFT
+from dd_lightning.lab.launch.jobs.restarts import MOST_BACK_OFF_S as MOST_BACK_OFF_S
 from dd_lightning.lab.launch.processes import Child
-from dd_lightning.lab.launch.restarts import DONE as DONE
-from dd_lightning.lab.launch.restarts import GIVE_UP, RESTART, Restarts
-from dd_lightning.lab.launch.restarts import LEFT as LEFT
-from dd_lightning.lab.launch.restarts import MOST_BACK_OFF_S as MOST_BACK_OFF_S
-from dd_lightning.protocol.health import KEPT_OUT
+from dd_lightning.protocol.safeguards.health import KEPT_OUT
 from dd_lightning.records.tape_parts import uncompressed
 
 SYNCER, PROXY, EVALUATOR = "syncer", "proxy", "evaluator"

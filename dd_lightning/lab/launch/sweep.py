@@ -40,12 +40,12 @@ from omegaconf.errors import OmegaConfBaseException
 
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.launch.extension import is_extended, with_changes
+from dd_lightning.lab.launch.configuration.site_ranks import values_of
+from dd_lightning.lab.launch.configuration.site_settings import merged, with_sites
 from dd_lightning.lab.launch.forks import PR_SET_PDEATHSIG
-from dd_lightning.lab.launch.own_code import own_code
+from dd_lightning.lab.launch.resuming.extension import is_extended, with_changes
+from dd_lightning.lab.launch.resuming.own_code import own_code
 from dd_lightning.lab.launch.settings import LAST, check_settings
-from dd_lightning.lab.launch.site_ranks import values_of
-from dd_lightning.lab.launch.site_settings import merged, with_sites
 from dd_lightning.lab.launch.starter import CONFIG, CUTS
 from dd_lightning.lab.launch.view import dashboard_lines, setting_as_typed
 from dd_lightning.lab.report import JOB

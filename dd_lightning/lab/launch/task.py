@@ -38,10 +38,19 @@ from dd_lightning.lab.launch.settings import (
     with_order,
 )
 from dd_lightning.lab.launch.starter import AFTER_STDIN, CONFIG, FROZEN, PARAMETERS, REFUSED
-from dd_lightning.lab.launch.task_trainer import accelerator_here, is_built_in, trainer_arguments
-from dd_lightning.lab.launch.task_trainer import precision_here as precision_here
-from dd_lightning.lab.launch.validation import VALIDATION_LOSS as VALIDATION_LOSS
-from dd_lightning.lab.launch.validation import Load, Validation, loss_name, validation_trainer
+from dd_lightning.lab.launch.training.task_trainer import (
+    accelerator_here,
+    is_built_in,
+    trainer_arguments,
+)
+from dd_lightning.lab.launch.training.task_trainer import precision_here as precision_here
+from dd_lightning.lab.launch.training.validation import VALIDATION_LOSS as VALIDATION_LOSS
+from dd_lightning.lab.launch.training.validation import (
+    Load,
+    Validation,
+    loss_name,
+    validation_trainer,
+)
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import read_struct
 from dd_lightning.records import ACCOUNT

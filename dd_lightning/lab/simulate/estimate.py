@@ -29,7 +29,7 @@ from dd_lightning.lab.simulate.estimate_links import (
     ways_of,
 )
 from dd_lightning.lab.simulate.stand_in import element_bytes
-from dd_lightning.learner.machine import (
+from dd_lightning.learner.process.machine import (
     DEFAULT_GPU_MEMORY_BYTES,
     MOST_CODEC_THREADS,
     NCCL_BYTES,
@@ -47,11 +47,11 @@ from dd_lightning.protocol import (
     SyncerConfig,
     room_bytes,
 )
-from dd_lightning.protocol.downloads import group_of
-from dd_lightning.protocol.first_download import LEAST_ELEMENTS
-from dd_lightning.protocol.link_plan import FULL, RETURN_USE, cost, too_few_merges
-from dd_lightning.protocol.merge_cost import USUAL_TENSORS as USUAL_TENSORS
-from dd_lightning.protocol.merge_cost import MergeCost
+from dd_lightning.protocol.bandwidth.link_plan import FULL, RETURN_USE, cost, too_few_merges
+from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS as USUAL_TENSORS
+from dd_lightning.protocol.defaults.merge_cost import MergeCost
+from dd_lightning.protocol.delivery.downloads import group_of
+from dd_lightning.protocol.delivery.first_download import LEAST_ELEMENTS
 from dd_lightning.syncer import machine
 
 THETA_BYTES = 4  # an element of Θ on its way to the learners, where it is sent whole

@@ -1,7 +1,7 @@
 """Predicts how a network affects a run's round interval, compression and merged tokens.
 
-The protocol's own rules (`protocol/link_plan.py`) choose each link's bit width and the rounds in
-which it takes part. Here they get modelled transfer times in place of measured times.
+The protocol's own rules (`protocol/bandwidth/link_plan.py`) choose each link's bit width and the
+rounds in which it takes part. Here they get modelled transfer times in place of measured times.
 """
 
 from __future__ import annotations
@@ -25,8 +25,7 @@ from dd_lightning.lab.network import (
     transfer_s,
 )
 from dd_lightning.protocol import AUTO, LATE_SHARE, SyncerConfig
-from dd_lightning.protocol.learner_link import PING_EVERY_S
-from dd_lightning.protocol.link_plan import (
+from dd_lightning.protocol.bandwidth.link_plan import (
     FULL,
     MOST_LEAD,
     PROMPT_SHARE,
@@ -37,8 +36,9 @@ from dd_lightning.protocol.link_plan import (
     overwritten_steps,
     round_interval_s,
 )
+from dd_lightning.protocol.bandwidth.participation import SLOW
+from dd_lightning.protocol.learner_link import PING_EVERY_S
 from dd_lightning.protocol.messages import MOST_SIZES
-from dd_lightning.protocol.participation import SLOW
 from dd_lightning.transport import PIECE_BYTES, PIECES
 
 REPORT_BYTES = 450  # a learner's report after each step

@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import structs
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.site_gpus import Gpus
+from dd_lightning.lab.launch.configuration.site_gpus import Gpus
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.simulate.estimate import Estimate, Machine, device_memory
 from dd_lightning.lab.simulate.estimate_defaults import MFU

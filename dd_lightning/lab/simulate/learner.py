@@ -29,8 +29,8 @@ from dd_lightning.lab.simulate.processes import VirtualProcess
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import Action, Actor, Event
 from dd_lightning.learner import Attempts, Comm, Delivery
+from dd_lightning.learner.process.stopping import Terminated
 from dd_lightning.learner.session import SLICE_S
-from dd_lightning.learner.stopping import Terminated
 from dd_lightning.protocol import LearnerLink, TensorInfo
 from dd_lightning.transport import DATA
 

@@ -22,8 +22,8 @@ from dd_lightning.lab.launch import KILLED_CODE, Child, Evaluator
 from dd_lightning.lab.simulate.network import VirtualNetwork, VirtualSyncerChannel
 from dd_lightning.lab.simulate.time import SYNCER_NEXT, Actor, RandomState
 from dd_lightning.protocol import Done, Layout, SyncerConfig
-from dd_lightning.protocol.merge_choice import expected_s
-from dd_lightning.protocol.merge_cost import MergeCost
+from dd_lightning.protocol.defaults.merge_choice import expected_s
+from dd_lightning.protocol.defaults.merge_cost import MergeCost
 from dd_lightning.syncer import (
     EXIT_CODES,
     Bell,

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode, OutageError
-from dd_lightning.lab.launch.logs import failure_reason
+from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.sites.runner import LEAVE_S, POLL_S, STOP, SiteRunner
 from dd_lightning.scheduler import RETURNS

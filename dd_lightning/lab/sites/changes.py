@@ -16,9 +16,9 @@ import msgspec
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.launch.site_settings import OVERRIDABLE, read_site, sites_of
-from dd_lightning.lab.launch.steering import FILES, is_among, is_steerable, of_site
-from dd_lightning.lab.launch.syncer_settings import MAX_STEPS, set_value, value_at
+from dd_lightning.lab.launch.configuration.site_settings import OVERRIDABLE, read_site, sites_of
+from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, set_value, value_at
+from dd_lightning.lab.launch.resuming.steering import FILES, is_among, is_steerable, of_site
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, settings_of_site, with_site
 from dd_lightning.records.site_reports import CHANGES
 from dd_lightning.transport.keys import make_private_folder

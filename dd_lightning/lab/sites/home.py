@@ -16,10 +16,16 @@ import yaml
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.configuration.site_settings import (
+    SITES,
+    read_site,
+    shares_of,
+    sites_of,
+    with_ranks,
+)
 from dd_lightning.lab.launch.head import HeadHost
 from dd_lightning.lab.launch.run import WATCH_S, Outcome, Run
 from dd_lightning.lab.launch.settings import Settings, check_site
-from dd_lightning.lab.launch.site_settings import SITES, read_site, shares_of, sites_of, with_ranks
 from dd_lightning.lab.launch.starter import CONFIG, KEYS
 from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.sites.changes import write_changes

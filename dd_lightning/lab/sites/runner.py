@@ -27,15 +27,21 @@ from dd_lightning.commands import THREAD_VARIABLES
 from dd_lightning.errors import ExitCode, OutageError, SettingError
 from dd_lightning.lab.chaos import FaultPlan
 from dd_lightning.lab.launch.cluster import ASK_ENGINE_MOST_S, ASK_ENGINE_S, engine_of
+from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, value_at
 from dd_lightning.lab.launch.engine import NoAnswer, RunProcesses, ended_jobs, learner_job
-from dd_lightning.lab.launch.learner_command import learner_command, learner_identity
-from dd_lightning.lab.launch.logs import NewLines, failure_reason
+from dd_lightning.lab.launch.jobs.learner_command import learner_command, learner_identity
+from dd_lightning.lab.launch.jobs.logs import NewLines, failure_reason
+from dd_lightning.lab.launch.jobs.restarts import (
+    CRASH_LOOP,
+    FINAL,
+    QUICK_CRASH_S,
+    RESTART,
+    Restarts,
+)
 from dd_lightning.lab.launch.processes import Child, Interrupt, wait_while_busy
-from dd_lightning.lab.launch.restarts import CRASH_LOOP, FINAL, QUICK_CRASH_S, RESTART, Restarts
 from dd_lightning.lab.launch.settings import NO_NETWORK, Experiment, Settings, run_shape
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.supervision import learner_role
-from dd_lightning.lab.launch.syncer_settings import MAX_STEPS, value_at
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.sites.changes import ARGUMENTS, current_settings, trains_alike
 from dd_lightning.lab.sites.site_file import (
@@ -48,14 +54,14 @@ from dd_lightning.lab.sites.site_file import (
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol import SyncerConfig, read_struct
 from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST
-from dd_lightning.protocol.site_states import CRASHED, QUEUED, STARTING
+from dd_lightning.protocol.sites.site_states import CRASHED, QUEUED, STARTING
 from dd_lightning.records.overview import TimeLeft, merged_share, share_done, site_line
 from dd_lightning.records.site_reports import SiteReport
 from dd_lightning.scheduler import UNSENT, is_started_again
 from dd_lightning.transport import load_dial_keys
 
 COMMAND = (sys.executable, "-m", "dd_lightning.cli")
-HAND_IN = (sys.executable, "-m", "dd_lightning.learner.unsent")
+HAND_IN = (sys.executable, "-m", "dd_lightning.learner.exchange.unsent")
 FULL_BYTES = 1 << 20  # a disk with less room counts as full
 STOP = "stop"  # a file in the site's folder: whoever runs the site there is to leave
 CURRENT = "current.yaml"  # the file's settings with the run's changes, as the learner reads them

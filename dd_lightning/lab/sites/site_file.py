@@ -13,8 +13,7 @@ import msgspec
 import yaml
 
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
-from dd_lightning.lab.launch.site_settings import (
+from dd_lightning.lab.launch.configuration.site_settings import (
     LOOPBACK,
     RUN_DATASET,
     Share,
@@ -24,10 +23,11 @@ from dd_lightning.lab.launch.site_settings import (
     shares_of,
     sites_of,
 )
+from dd_lightning.lab.launch.configuration.syncer_settings import value_at
+from dd_lightning.lab.launch.jobs.syncers import make_folders
+from dd_lightning.lab.launch.resuming.steering import OPTIMIZER, has_one_rate
+from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
 from dd_lightning.lab.launch.starter import KEYS
-from dd_lightning.lab.launch.steering import OPTIMIZER, has_one_rate
-from dd_lightning.lab.launch.syncer_settings import value_at
-from dd_lightning.lab.launch.syncers import make_folders
 from dd_lightning.protocol import read_struct
 from dd_lightning.syncer.parts import syncer_folders
 from dd_lightning.transport import LEARNER, Address, Ports, key_file, load_dial_keys, parse_address

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dd_lightning.errors import ExitCode
-from dd_lightning.lab.launch.logs import NewLines
+from dd_lightning.lab.launch.configuration.site_settings import Site
+from dd_lightning.lab.launch.jobs.logs import NewLines
 from dd_lightning.lab.launch.processes import Child
 from dd_lightning.lab.launch.settings import Launcher
-from dd_lightning.lab.launch.site_settings import Site
 from dd_lightning.lab.launch.supervision import MOST_BACK_OFF_S
 from dd_lightning.lab.sites.background import ATTACHED
 from dd_lightning.lab.sites.remote_shell import HEARTBEAT_S, Transcript, remote_script

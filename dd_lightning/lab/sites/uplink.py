@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from dd_lightning.errors import OutageError, SettingError
-from dd_lightning.lab.launch.site_settings import RUN_DATASET
+from dd_lightning.lab.launch.configuration.site_settings import RUN_DATASET
 from dd_lightning.masking import mask_text
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.records.site_reports import (

@@ -12,8 +12,8 @@ from dd_lightning.learner.data import tar_shards
 from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed, parts_of
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
 from dd_lightning.learner.data.slots import SCRIPT
-from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.guesses.own_division import Division, find_division
+from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.options import Options
 
 UNDIVIDED = (

@@ -18,8 +18,7 @@ import torch
 from torch.utils.data import DistributedSampler, dataset
 
 from dd_lightning.learner.checkpoints import restore_rng, rng_states
-
-_INNER = ("base_dataloader", "batch_sampler", "sampler", "_sampler")  # attributes, of loaders too
+from dd_lightning.learner.loaders import parts_of
 
 
 def mixed(seed: int, salt: str) -> int:
@@ -158,18 +157,3 @@ def has_own_seed(loader: Any) -> bool:
         for part in parts_of(loader)
         for name in ("seed", "initial_seed", "generator")
     )
-
-
-def parts_of(loader: Any) -> Iterator[Any]:
-    """Yield a loader, its samplers and batch samplers, and the objects that they wrap."""
-    found, seen = [loader], {id(None), id(loader)}
-    for part in found:
-        yield part
-        inner = [getattr(part, name, None) for name in _INNER]
-        if isinstance(part, DistributedSampler):  # Lightning's wrapper of another sampler
-            inner.append(getattr(part.dataset, "_sampler", None))
-        inner += getattr(part, "batch_samplers", ())  # of sentence-transformers
-        for one in inner:
-            if id(one) not in seen:
-                seen.add(id(one))
-                found.append(one)

@@ -14,34 +14,17 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler
+from torch.utils.data import DataLoader, Subset, SubsetRandomSampler
 
-from dd_lightning.learner.checkpoints import restore_rng, rng_states
-from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.data.randomness import parts_of
+from dd_lightning.learner.loaders import length_of as length_of
+from dd_lightning.learner.loaders import unguarded_length
 from dd_lightning.protocol.messages import MOST_KEYS
 
 MOST_INDICES = 2_000_000  # a larger subset is not looked at
 MOST_ROWS = 20_000  # only the first rows of the underlying data set get keys
 MOST_ELEMENTS, MOST_FIELDS = 64, 16  # of one sample
 Sketch = tuple[int, ...]
-
-
-def length_of(data: Any) -> int:
-    """Return the length of a loader or data set, or 0 for a stream and for what has none."""
-    states = rng_states()  # a batch sampler may shuffle in order to count its batches
-    length = guarded("the length of the data", 0, _length, data)
-    restore_rng(states)
-    return length
-
-
-def _length(data: Any) -> int:
-    if isinstance(getattr(data, "dataset", data), IterableDataset):
-        return 0  # asking a stream's loader for its length would switch on a warning of torch's
-    try:
-        return len(data)
-    except (TypeError, NotImplementedError):
-        return 0
 
 
 def sketch_split(training: Any, validation: Any) -> tuple[Sketch, Sketch]:
@@ -52,7 +35,7 @@ def sketch_split(training: Any, validation: Any) -> tuple[Sketch, Sketch]:
     source, rows = _source(training)
     if validation is not None:
         held_out = _keys(*_source(validation))
-    elif rows is not None and 0 < 0.6 * _length(source) < len(rows):
+    elif rows is not None and 0 < 0.6 * unguarded_length(source) < len(rows):
         held_out = _keys(source, np.setdiff1d(np.arange(min(len(source), MOST_ROWS)), rows))
     else:
         return (), ()
@@ -88,7 +71,9 @@ def _source(data: Any) -> tuple[Any, Any]:
         chosen, data = [*chosen, own], range(data.len())
     rows = None
     for indices in chosen:
-        if not 0 < _length(indices) <= MOST_INDICES or not getattr(indices, "is_cpu", True):
+        if not 0 < unguarded_length(indices) <= MOST_INDICES or not getattr(
+            indices, "is_cpu", True
+        ):
             return None, None
         numbers = np.asarray(indices)
         if numbers.dtype.kind not in "iu" or numbers.ndim != 1:
@@ -99,18 +84,18 @@ def _source(data: Any) -> tuple[Any, Any]:
 
 def _columns(data: Any) -> list[Any]:
     """Return the data set's sequences in host memory that have an entry for each sample."""
-    if not (length := _length(data)):
+    if not (length := unguarded_length(data)):
         return []
     found = [data]
     for value in getattr(data, "__dict__", {}).values():
         found += [value, *value[:MOST_FIELDS]] if type(value) is tuple else [value]
     kinds = (list, np.ndarray, torch.Tensor, Subset)  # no subclasses, which may read files
     found = [one for one in found if type(one) in kinds]
-    return [one for one in found if _is_readable(one) and _length(one) == length]
+    return [one for one in found if _is_readable(one) and unguarded_length(one) == length]
 
 
 def _keys(source: Any, rows: Any, folders: bool = True) -> set[int]:
-    length, columns = _length(source), _columns(source)
+    length, columns = unguarded_length(source), _columns(source)
     numbers: Sequence[int] = range(min(length, MOST_ROWS))
     if rows is not None:
         numbers = np.unique(rows[rows < min(length, MOST_ROWS)]).tolist()

@@ -11,9 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from dd_lightning.learner.checkpoints import restore_rng, rng_states
-from dd_lightning.learner.data.randomness import parts_of
-from dd_lightning.learner.data.splits import length_of
 from dd_lightning.learner.guesses.code import is_of_project
+from dd_lightning.learner.loaders import length_of, parts_of
 
 MOST_DRAWN = 200_000
 NEARLY = 0.9  # a sampler may drop its incomplete batches

@@ -35,7 +35,7 @@ from dd_lightning.protocol import (
     Why,
     some_names,
 )
-from dd_lightning.protocol.fates import IN_MODULE
+from dd_lightning.protocol.model.fates import IN_MODULE
 from dd_lightning.transport import (
     can_average,
     dense_bytes,

@@ -11,8 +11,8 @@ import torch
 from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.plugins.io import TorchCheckpointIO
 
+from dd_lightning.lab.launch.jobs.logs import TRACEBACK, failure_reason
 from dd_lightning.lab.launch.learner import Checkpoints
-from dd_lightning.lab.launch.logs import TRACEBACK, failure_reason
 
 pytestmark = pytest.mark.unit
 FULL = OSError(errno.ENOSPC, "No space left on device")

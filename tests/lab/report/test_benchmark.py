@@ -25,7 +25,7 @@ from tuning import LOW_DECAY, METHODS, OUTER_MOMENTUM, OUTER_RATE, RATE, search
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.report.stored_rows import benchmark_file
 from dd_lightning.lab.report.stored_settings import flatten
-from dd_lightning.protocol.automatic import decide
+from dd_lightning.protocol.defaults.automatic import decide
 from dd_lightning.yaml_files import read_yaml
 from tests.pages import ROOT
 

@@ -17,8 +17,8 @@ from dd_lightning.lab.report import read_study
 from dd_lightning.lab.report.aim_view import shown_of
 from dd_lightning.lab.report.study_curves import AXES, curve_of
 from dd_lightning.records import runs_in
-from tests.lab.report.manual_files import write_manual_files
 from tests.pages import DOCS, ROOT, arguments_of
+from tests.support.manual_files import write_manual_files
 from tests.sweeps import stamps
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual, pytest.mark.slow]

@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch.nn.utils.parametrizations import spectral_norm
 
-from tests.stand_in_runs import FAST, play, settings_of
+from tests.support.stand_in_runs import FAST, play, settings_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 

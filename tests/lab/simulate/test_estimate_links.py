@@ -11,8 +11,8 @@ from dd_lightning.cli import main
 from dd_lightning.lab.commands.run import to_overrides
 from dd_lightning.lab.simulate import estimate_run
 from tests.fleet import of_a_large_model
-from tests.protocol.test_links import GOOD, fleet_of
-from tests.stand_in_runs import FAST, play, settings_of
+from tests.protocol.bandwidth.test_links import GOOD, fleet_of
+from tests.support.stand_in_runs import FAST, play, settings_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 NEED = 356  # Mbit/s: a twelfth of a billion parameters in 4 bits, every second

@@ -11,11 +11,11 @@ import torch
 from dd_lightning.cli import main
 from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.launch import check_settings
-from dd_lightning.lab.launch.site_gpus import read_gpus
-from dd_lightning.lab.launch.site_settings import sites_of, with_sites
+from dd_lightning.lab.launch.configuration.site_gpus import read_gpus
+from dd_lightning.lab.launch.configuration.site_settings import sites_of, with_sites
 from dd_lightning.lab.simulate.estimate_plan import SPEED_UPS, loss_efficiency
 from tests.pages import DOCS
-from tests.stand_in_runs import Vectors, play, settings_of
+from tests.support.stand_in_runs import Vectors, play, settings_of
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = pytest.mark.unit

@@ -6,7 +6,7 @@ import torch
 from dd_lightning.learner import Learner
 from tests.draws import in_turn
 from tests.integration.test_replay import replayed
-from tests.stand_in_runs import FAST, Vectors, play, settings_of
+from tests.support.stand_in_runs import FAST, Vectors, play, settings_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 FAULTS = "chaos=plan chaos.not_before=start chaos.faults="
@@ -24,7 +24,7 @@ class PartlyIdle(Vectors):
 
 @pytest.fixture(autouse=True)
 def partly_idle(monkeypatch):
-    monkeypatch.setattr("tests.stand_in_runs.Vectors", PartlyIdle)
+    monkeypatch.setattr("tests.support.stand_in_runs.Vectors", PartlyIdle)
 
 
 def idle_of(folder):
@@ -81,14 +81,14 @@ class Anchored(Vectors):
 def test_a_late_learner_is_replayed_as_its_release_began_it(
     is_of_0_6, tmp_path, capsys, monkeypatch
 ):
-    monkeypatch.setattr("tests.stand_in_runs.Vectors", Anchored)
+    monkeypatch.setattr("tests.support.stand_in_runs.Vectors", Anchored)
     if not is_of_0_6:  # the event log does not say which versions a start hook has seen
         monkeypatch.setattr(Anchored, "on_train_start", lambda _: None)
     words = "trainer.max_steps=24 trainer.limit_train_batches=10 simulate.joins={1:14}"
     with monkeypatch.context() as old:
         if is_of_0_6:
-            old.setattr("dd_lightning.learner.joining.__version__", "0.6.0")
-            old.setattr("dd_lightning.learner.trainer_late.follow_epoch", lambda *_: [])
+            old.setattr("dd_lightning.learner.exchange.joining.__version__", "0.6.0")
+            old.setattr("dd_lightning.learner.loops.trainer_late.follow_epoch", lambda *_: [])
             old.setattr(Learner, "show_global_weights", lambda _: None)
         found = play(settings_of([FAST, FAST], f"{words} simulate.parameters=1e5"), tmp_path)
     assert found.events("join")[1]["start_step"] > 10

@@ -5,7 +5,7 @@ import pytest
 from dd_lightning.lab.launch import check_task
 from dd_lightning.lab.simulate import SimulatedRun
 from tests.simulated_runs import Silent
-from tests.stand_in_runs import FAST, settings_of
+from tests.support.stand_in_runs import FAST, settings_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 LATE = "learners=2 algorithm.max_learners=2 simulate.joins={1:100} trainer.max_steps=30"

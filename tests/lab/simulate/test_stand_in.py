@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dd_lightning.lab.network import BITS_PER_BYTE
-from tests.stand_in_runs import FAST, play, settings_of
+from tests.support.stand_in_runs import FAST, play, settings_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 WEIGHTS, INT4 = 4e9, 1e9 * (0.5 + 4 / 256)  # bytes of the whole model

@@ -19,9 +19,9 @@ from dd_lightning.transport import free_pair
 from dd_lightning.yaml_files import read_yaml
 from tests.lab.sites.test_ssh_accounts import debian, home, sshd, written  # noqa: F401 (fixtures)
 from tests.pages import DOCS, arguments_of
-from tests.servers import s3_server
 from tests.sites import BIN, commands, status_of
-from tests.streamed_data import put
+from tests.support.servers import s3_server
+from tests.support.streamed_data import put
 from tests.syncer_process import until
 
 pytestmark = [

@@ -10,9 +10,9 @@ import pytest
 
 from dd_lightning.lab.sites.site_file import SiteFile
 from dd_lightning.transport import free_pair
-from tests.proxies import forwarder
 from tests.sites import BIN, commands
-from tests.streamed_data import document, put, write_texts
+from tests.support.proxies import forwarder
+from tests.support.streamed_data import document, put, write_texts
 
 pytestmark = [
     pytest.mark.integration,

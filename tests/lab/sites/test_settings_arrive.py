@@ -14,13 +14,13 @@ import torch
 
 from dd_lightning.lab.commands import launch
 from dd_lightning.lab.launch import check_settings, write_configs
-from dd_lightning.lab.launch.extension import CHANGEABLE, JOB_OPTIONS, OF_A_SITE
+from dd_lightning.lab.launch.configuration.site_settings import OVERRIDABLE, Site, parse_entry
+from dd_lightning.lab.launch.jobs.learner_command import learner_command
+from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
 from dd_lightning.lab.launch.learner import train
-from dd_lightning.lab.launch.learner_command import learner_command
+from dd_lightning.lab.launch.resuming.extension import CHANGEABLE, JOB_OPTIONS, OF_A_SITE
+from dd_lightning.lab.launch.resuming.steering import STEERABLE, is_among
 from dd_lightning.lab.launch.settings import Experiment, data_share
-from dd_lightning.lab.launch.site_settings import OVERRIDABLE, Site, parse_entry
-from dd_lightning.lab.launch.steering import STEERABLE, is_among
-from dd_lightning.lab.launch.syncers import syncer_arguments
 from dd_lightning.lab.launch.task import build_data
 from dd_lightning.lab.sites.home import HomeHost
 from dd_lightning.lab.sites.runner import SiteRunner
@@ -36,14 +36,14 @@ from dd_lightning.learner import Learner
 from dd_lightning.protocol import SyncerConfig, read_struct
 from dd_lightning.syncer.settings import load_config
 from dd_lightning.transport import locate
-from tests import streamed_data
+from tests.lab.launch.clusters.test_engine_options import scripts_of
 from tests.lab.sites.test_changes import at_site, resume
-from tests.loops import ADDRESS, Net
 from tests.memory_syncer import memory_syncers
 from tests.sites import write_run
-from tests.streamed_data import FIRST_NUMBER, attached, pair, put, tar_of, write_texts
+from tests.support import streamed_data
+from tests.support.loops import ADDRESS, Net
+from tests.support.streamed_data import FIRST_NUMBER, attached, pair, put, tar_of, write_texts
 from tests.trainers import WAIT_S
-from tests.unit.test_engine_options import scripts_of
 from tests.unit.test_launch_settings import resolved
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.filterwarnings("ignore")]

@@ -14,14 +14,14 @@ import msgspec
 import psutil
 import pytest
 
-from dd_lightning.lab.launch.site_settings import Site
+from dd_lightning.lab.launch.configuration.site_settings import Site
 from dd_lightning.lab.sites import remote_shell, ssh
 from dd_lightning.lab.sites.site_file import site_path
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
 from dd_lightning.transport import Ports, free_pair
 from tests.netns.test_sites import debian  # noqa: F401 (a fixture)
 from tests.sites import commands, settings_of, write_run
-from tests.streamed_data import put
+from tests.support.streamed_data import put
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 FAILS = "dd-lightning() { echo 'site lima: no GPU' >&2; return 2; }"

@@ -18,7 +18,7 @@ from dd_lightning.transport import free_pair
 from tests.pages import DOCS, arguments_of
 from tests.sites import commands, status_of
 from tests.startup.quick_imports import python_path
-from tests.streamed_data import put
+from tests.support.streamed_data import put
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(2400)]
 SITES = {"tokyo": (8, 0.2), "paris": (1, 0.15), "lima": (4, 0.4)}  # batch size, seconds a step

@@ -14,8 +14,8 @@ from dd_lightning.tasks.data import fetch, hub_datasets
 from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.streaming import TextStreamDataModule
 from dd_lightning.transport import Address, proxies
-from tests.proxies import forwarder
-from tests.streamed_data import write_texts
+from tests.support.proxies import forwarder
+from tests.support.streamed_data import write_texts
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 BUSY = urllib.error.URLError("too many requests")

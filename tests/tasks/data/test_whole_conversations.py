@@ -9,7 +9,7 @@ from dd_lightning.tasks.data.conversations import read_messages
 from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.models.chat import PLAIN_TEMPLATE, ConversationEncoder
 from dd_lightning.tasks.streaming import CaptionStreamDataModule, TextStreamDataModule
-from tests.streamed_data import attached, put, swatch, train, write_rows
+from tests.support.streamed_data import attached, put, swatch, train, write_rows
 
 pytestmark = pytest.mark.unit
 ASK, SAY = {"role": "user", "content": "why"}, {"role": "assistant", "content": "so"}

@@ -6,7 +6,15 @@ import transformers
 from PIL import Image, ImageColor
 
 from dd_lightning.errors import SettingError
-from tests.small_models import COLOURS, batch_for, conversation_batch, fit, small, talk, validate
+from tests.support.small_models import (
+    COLOURS,
+    batch_for,
+    conversation_batch,
+    fit,
+    small,
+    talk,
+    validate,
+)
 
 pytestmark = [
     pytest.mark.unit,

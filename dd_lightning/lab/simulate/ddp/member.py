@@ -14,8 +14,8 @@ from torch import Tensor
 
 from dd_lightning.lab.launch import Settings, build_data, build_module
 from dd_lightning.lab.launch.task import has_ddp_samples, takes_slots
-from dd_lightning.lab.launch.task_cautions import TaskCautions, length_cautions
-from dd_lightning.lab.launch.task_trainer import is_plain, task_trainer
+from dd_lightning.lab.launch.training.task_cautions import TaskCautions, length_cautions
+from dd_lightning.lab.launch.training.task_trainer import is_plain, task_trainer
 from dd_lightning.lab.simulate.ddp.collectives import ThreadGroup
 from dd_lightning.lab.simulate.ddp.own_data import run_hooks_alone
 from dd_lightning.lab.simulate.ddp.strategy import AverageGradients, MemberStrategy

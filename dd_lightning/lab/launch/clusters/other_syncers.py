@@ -1,0 +1,86 @@
+"""The head job's view of the syncers that are jobs of their own on a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+from dd_lightning.errors import ExitCode
+from dd_lightning.lab.launch.engine import syncer_job
+from dd_lightning.lab.launch.jobs.syncers import KEYS, saving_s
+from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.lab.launch.supervision import syncer_role
+from dd_lightning.transport import (
+    OPERATOR,
+    OperatorChannel,
+    key_file,
+    load_dial_keys,
+    locate,
+    lookup,
+    part_folder,
+)
+
+ASK_S, LOOK_S = 5.0, 0.5
+
+
+class OtherSyncers:
+    """Follows these jobs by their files in the run's folder, and ends them with the run."""
+
+    def __init__(self, settings: Settings, folder: Path) -> None:
+        self._folder, self._count = folder, settings.experiment.syncers
+        self._numbers = range(settings.syncers_here, self._count)
+        self._flush_s = settings.syncer.timeouts.flush
+        self._is_given_up = False
+
+    def _codes(self) -> dict[int, int]:
+        """Return the exit codes of the jobs that have ended for good."""
+        files = {index: syncer_job(self._folder, index) for index in self._numbers}
+        said = {index: file.read_text().strip() for index, file in files.items() if file.exists()}
+        return {index: int(code) for index, code in said.items() if code}
+
+    def running(self) -> list[int]:
+        """Return the numbers of the syncers whose jobs are queued or running."""
+        return sorted({*self._numbers} - self._codes().keys())
+
+    def watch(self, seconds: float) -> None:
+        """Sleep for so long. Raises as `check`."""
+        self.check()
+        time.sleep(seconds)
+
+    def check(self, must_finish: bool = False) -> None:
+        """Raise OSError if a job has failed for good or, with `must_finish`, was interrupted."""
+        for index, code in self._codes().items():
+            if code and (must_finish or code != ExitCode.INTERRUPTED):
+                raise OSError(
+                    f"{syncer_role(index)} has ended with exit code {code} before its part of the "
+                    "model was finished; see its log"
+                )
+
+    def tell_to_stop(self) -> None:
+        """Tell those that can be reached to write their last checkpoint and to end."""
+        key = key_file(self._folder / KEYS, OPERATOR, OPERATOR)
+        for index in self.running():
+            keys = load_dial_keys(key) if key.exists() else None
+            with contextlib.suppress(OSError):  # it is queued, or has just ended
+                address = locate(str(part_folder(self._folder, index, self._count)))
+                found = lookup(str(address), ASK_S)
+                channel = OperatorChannel(found, connect_timeout_s=ASK_S, keys=keys)
+                with contextlib.closing(channel):
+                    channel.ask("stop", ASK_S)
+
+    def end(self) -> list[str]:
+        """Stop them and wait for their jobs. Return a sentence for each that does not end."""
+        if self._is_given_up or not self.running():
+            return []
+        within_s = self._flush_s + saving_s(self._folder)
+        until_s = time.monotonic() + within_s
+        while self.running() and time.monotonic() < until_s:
+            self.tell_to_stop()
+            time.sleep(LOOK_S)
+        self._is_given_up = True
+        return [
+            f"{syncer_role(index)} did not end within {within_s:.0f} s, so its job is cancelled. A "
+            "larger timeouts.flush gives it longer"
+            for index in self.running()
+        ]

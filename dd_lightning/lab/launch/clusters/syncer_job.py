@@ -1,0 +1,47 @@
+"""What the syncer's job asks Slurm or Ray for."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dd_lightning.lab.launch.clusters.job_memory import with_memory
+from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.protocol import AUTO
+from dd_lightning.syncer.machine import request_for
+
+EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations
+EVALUATOR_BYTES_IF_FROZEN = 8  # the checkpoint lacks a frozen parameter
+UNKNOWN_SIZE = (
+    "The model's size is not known yet. For a large model give it, as launcher.parameters=1e9, and "
+    "the jobs ask for the cores and the memory that they need."
+)
+
+
+def evaluator_memory(settings: Settings, parameters: float, frozen: float = 0) -> int:
+    """Return the bytes of the evaluator, which runs beside the first syncer. A script has none."""
+    needed = EVALUATOR_BYTES_A_PARAMETER * parameters + EVALUATOR_BYTES_IF_FROZEN * frozen
+    return 0 if settings.experiment.is_script else round(needed)
+
+
+def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
+    """Return `launcher.syncer`, with the model's cores and memory where the user names none."""
+    launcher, parameters = settings.launcher, settings.launcher.parameters or 0
+    given = {str(name).replace("-", "_"): one for name, one in (launcher.syncer or {}).items()}
+    request = request_for(settings.syncer_for(parameters), parameters, settings.experiment.syncers)
+    evaluator = evaluator_memory(settings, parameters, launcher.frozen_parameters or 0)
+    memory = request.memory_bytes + (evaluator if index == 0 else 0)
+    cores = "num_cpus" if launcher.name == "ray" else "cpus_per_task"
+    if given.get(cores) == AUTO:
+        given[cores] = request.cores
+    return with_memory(settings, given, memory)
+
+
+def about_syncer_job(settings: Settings) -> str:
+    """Return a line that shows the CPUs and memory requested for the syncer's job, as settings."""
+    options, launcher = syncer_options(settings), settings.launcher
+    names = [name for name in ("cpus_per_task", "num_cpus", "mem", "memory") if options.get(name)]
+    asked = " ".join(f"launcher.syncer.{name}={options[name]}" for name in names) or "the defaults"
+    is_guess = not launcher.parameters and AUTO in (launcher.syncer or {}).values()
+    count = settings.experiment.syncers
+    whose = "the syncer's job" if count == 1 else f"the first of the {count} syncers' jobs"
+    return f"{whose} asks for {asked}" + (f". {UNKNOWN_SIZE}" if is_guess else "")

@@ -1,0 +1,61 @@
+"""A timeout for work that grows with the model: it runs only while no bytes are moved."""
+
+from __future__ import annotations
+
+import mmap
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
+
+AT_START_BYTES = 1 << 18  # more than a process that hangs before it serves writes to its log
+AT_END_BYTES = 1 << 25  # more than one that only serves writes to its status and its tape
+MOST_CACHED_BYTES = 1 << 38  # that the kernel may still have to write when a file is complete
+
+
+def bytes_moved(pid: int) -> tuple[int, int]:
+    """Return the bytes that a process has read or loaded, and those that it has written.
+
+    Both are 0 where the kernel does not tell, so that a `Patience` is a plain timeout there.
+    """
+    try:
+        counts = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+        resident = int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * mmap.PAGESIZE
+        return int(counts["rchar"]) + int(counts["read_bytes"]) + resident, int(counts["wchar"])
+    except (OSError, LookupError, ValueError):
+        return 0, 0
+
+
+class Patience:
+    """Runs out when some processes have moved less than `least_bytes` for `timeout_s`.
+
+    An fsync shows no progress, so what they have written adds the time that a slow disk needs.
+
+    Args:
+        moved: returns `bytes_moved` of each of the processes.
+    """
+
+    def __init__(
+        self,
+        timeout_s: float,
+        moved: Callable[[], list[tuple[int, int]]],
+        least_bytes: int = AT_END_BYTES,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._timeout_s, self._moved, self._least_bytes = timeout_s, moved, least_bytes
+        self._clock, self._until_s = clock, clock() + timeout_s
+        self._seen, self._written_before = self._count()
+
+    def _count(self) -> tuple[int, int]:
+        each = self._moved()
+        return sum(map(sum, each)), sum(written for _, written in each)
+
+    def is_over(self) -> bool:
+        """Look at the processes, and return whether to give them up."""
+        now, (moved, written) = self._clock(), self._count()
+        if abs(moved - self._seen) >= self._least_bytes:  # it falls when one of them ends
+            cached = min(max(0, written - self._written_before), MOST_CACHED_BYTES)
+            self._seen = moved
+            self._until_s = max(self._until_s, now + self._timeout_s + cached / DISK_RATE)
+        return now > self._until_s

@@ -1,0 +1,1 @@
+"""Decides what may change when a run goes on, and brings a run to another machine."""

@@ -1,0 +1,207 @@
+"""Decides which command-line settings apply to a resumed run.
+
+A resume can extend the run, steer its task, change how processes are placed and restarted, and
+change syncer settings on which no learner or checkpoint depends. All other settings come from the
+run's own `config.yaml`, whatever today's defaults are.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import yaml
+from hydra.core.override_parser.overrides_parser import OverridesParser
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.errors import SettingError
+from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.configuration.syncer_settings import (
+    set_value,
+    stored_key,
+    syncer_key,
+    value_at,
+)
+from dd_lightning.lab.launch.resuming.steering import FILES, is_among, is_steerable
+from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
+from dd_lightning.masking import mask
+from dd_lightning.protocol.config import AUTO, FIXED, IF_NOT_STORED
+from dd_lightning.protocol.defaults import automatic
+from dd_lightning.records import SUMMARY
+
+ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
+JOB_OPTIONS = (  # of a learner's job on Slurm or Ray, which leave the number of its ranks as it is
+    *("mem", "mem_per_cpu", "mem_per_gpu", "memory", "cpus_per_task", "num_cpus"),
+    *("time", "partition", "account", "qos", "reservation", "constraint", "exclude"),
+)
+CHANGEABLE = (  # beside the syncer's settings; each with the keys below it
+    "task.arguments",  # a script decides itself how long it trains
+    "evaluate",
+    *(f"launcher.{key}" for key in ("mirror", "metrics", "max_restarts", "restart_after_s")),
+    *(f"launcher.{key}" for key in ("syncer", "parameters", "wait", "recovery_key", "queue_s")),
+    "launcher.frozen_parameters",
+    *(f"launcher.{key}" for key in ("listen", "address", "ssh_command")),  # on another machine
+    *(f"launcher.learner.{key}" for key in JOB_OPTIONS),
+)
+OF_A_SITE = (  # beside those that steer its task
+    *("address", "proxy", "ssh", "tunnel", "workdir", "setup", "slurm", "ray", "dataset"),
+    *("learner.name", "learner.devices", "task.arguments"),
+)
+KEPT = (  # the syncer's settings on which the learners, their data or the checkpoints depend
+    *("learners", "seed", "syncer.run_id", "algorithm.outer._target_"),
+    *(f"algorithm.{key}" for key in (*FIXED, "preset", *IF_NOT_STORED, "max_learners")),
+)
+WHOLE_GROUPS = ("algorithm", "algorithm.outer", "timeouts", "syncer", "evaluate")
+
+
+def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the overridden settings that a resumed run accepts, keyed as in `config.yaml`.
+
+    Args:
+        given: the configuration that Hydra has composed of these overrides.
+    """
+    named = {key: value_at(given, key) for override in overrides for key in _keys_of(override)}
+    return {stored_key(key): value for key, value in named.items() if is_changeable(key)}
+
+
+def is_changeable(key: str) -> bool:
+    """Return whether a resumed run takes a new value of this setting."""
+    if key in WHOLE_GROUPS or is_among(key, KEPT):
+        return False
+    if key.startswith("launcher.sites."):
+        parts = key.split(".")  # a site's name may have dots too
+        own = [".".join(parts[begin:]) for begin in range(3, len(parts))]
+        return any(is_steerable(one) or is_among(one, OF_A_SITE) for one in own)
+    return is_steerable(key) or syncer_key(key) is not None or is_among(key, CHANGEABLE)
+
+
+def without_effect(
+    overrides: Iterable[str],
+    given: Mapping[str, Any] | None = None,
+    stored: Mapping[str, Any] | None = None,
+) -> list[str]:
+    """Return a sentence for each override that a resumed run does not take.
+
+    Args:
+        given, stored: the composed configuration and the run's. With them, an override that only
+            repeats what the run has is passed over.
+    """
+
+    def is_ignored(key: str) -> bool:
+        if is_changeable(key) or is_among(key, ("launcher.resume", "hydra")):
+            return False
+        new, old = value_at(given, key), value_at(stored, key)
+        if given is None or (key not in given and "." not in key):  # such as experiment=NAME
+            return True
+        return not (_is_decided(key, new) or _choice(new) == _choice(old))
+
+    def remedy(override: str) -> str:
+        if "launcher.sites" in _keys_of(override):
+            return "give launcher.sites.NAME.KEY=VALUE, or use `dd-lightning add-site`"
+        return "begin a new run"
+
+    return [
+        f"{mask([override])[0]} has no effect: a resumed run keeps that as its config.yaml has it. "
+        f"To change it, {remedy(override)}."
+        for override in overrides
+        if override != "task=script" and any(map(is_ignored, _keys_of(override)))
+    ]
+
+
+def refuse_fixed(
+    overrides: Iterable[str], given: Mapping[str, Any], stored: Mapping[str, Any]
+) -> None:
+    """Raise SettingError for a new value of a single setting that a resumed run cannot change.
+
+    Whole groups get only `without_effect`, since the command that began the run may name them.
+    """
+    for key in (key for override in overrides for key in _keys_of(override)):
+        new, old = value_at(given, key), value_at(stored, key)
+        if is_changeable(key) or is_among(key, ("launcher.resume", "study", "logger")):
+            continue
+        is_single = isinstance(new, str | int | float) and not _is_decided(key, new)
+        if is_single and new != old and key != "launcher.sites":
+            fix = "Leave it out, or begin a new run."
+            raise refuse(key, new, f"{old!r}, because a resume cannot change it", fix)
+
+
+def is_extended(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
+    """Return whether the changes give a finished run more training to do.
+
+    This is always True for a user's script, which decides itself how long it trains.
+    """
+    is_script = "script" in stored.get("task", ())
+    return is_script or any(changes[key] != value_at(stored, key) for key in changes.keys() & ENDS)
+
+
+def with_changes(
+    stored: Mapping[str, Any], changes: Mapping[str, Any], may_shorten: bool = False
+) -> dict[str, Any]:
+    """Return the changed configuration. An earlier end raises SettingError unless `may_shorten`."""
+    values = copy.deepcopy(dict(stored))
+    for name, value in changes.items():
+        before = value_at(values, name)
+        is_earlier = name in ENDS and isinstance(value, int | float) and value < (before or 0)
+        if is_earlier and not may_shorten:
+            raise SettingError(
+                f"{name} is {value}, but the run that is resumed has {before}; allowed: as much or "
+                "more. To end a run early, use `dd-lightning stop`."
+            )
+        if value != before:
+            noted = {*(value_at(values, "launcher.changed") or ()), name}
+            set_value(values, "launcher.changed", sorted(noted))
+        set_value(values, name, value)
+    return values
+
+
+def store_changes(settings: Settings, folder: Path, changes: Mapping[str, Any]) -> None:
+    """Write the checked changes into the run's files, and delete its outdated summary."""
+    if changes:
+        # Only what changes is written: an earlier release's run keeps that release's defaults.
+        syncer = yaml.safe_load((folder / SYNCER_CONFIG).read_text())
+        checked = settings.syncer.to_dict()
+        for key in ("timeouts.rejoin", *filter(None, map(syncer_key, changes))):
+            set_value(syncer, key, value_at(checked, key))  # `rejoin` follows the restarts
+        # what is `auto` again stays open if the syncer is to choose it
+        before, now = syncer.get("undecided", ()), settings.syncer.undecided
+        syncer["undecided"] = [
+            name
+            for name in automatic.NAMES
+            if name in (now if f"algorithm.{name}" in changes else before)
+        ]
+        config = with_changes(
+            yaml.safe_load((folder / CONFIG).read_text()), changes, may_shorten=True
+        )
+        for key in changes.keys() & {f"algorithm.{name}" for name in automatic.OUTER}:
+            set_value(config, key, value_at(settings.values, key))
+        for name, values in ((SYNCER_CONFIG, syncer), (CONFIG, config)):
+            text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
+            write_atomically(folder / name, text, private=name == CONFIG)
+    (folder / SUMMARY).unlink(missing_ok=True)  # it is made anew from the tape
+
+
+def _keys_of(override: str) -> Iterator[str]:
+    """Yield the dotted keys that an override sets; `a={b: 1, c: 2}` sets two."""
+
+    def below(key: str, value: Any) -> Iterator[str]:
+        if isinstance(value, dict) and "_target_" not in value and not key.endswith(FILES):
+            for name, inner in value.items():
+                yield from below(f"{key}.{name}", inner)
+        else:
+            yield key
+
+    parsed = OverridesParser.create().parse_override(override)
+    return below(parsed.key_or_group, parsed.value())
+
+
+def _is_decided(key: str, value: Any) -> bool:
+    """Return whether this is an `auto` for which the run chose a value when it began."""
+    return value == AUTO and key.removeprefix("algorithm.") in automatic.NAMES
+
+
+def _choice(value: Any) -> Any:
+    """Return the name of a group's choice, as in `network=lan`; any other value as it is."""
+    return value.get("name", value.get("preset", value)) if isinstance(value, Mapping) else value

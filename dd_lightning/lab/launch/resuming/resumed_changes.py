@@ -1,0 +1,134 @@
+"""Completes, checks and records the changes with which a run is resumed.
+
+`extension.py` says which settings may change at all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from dd_lightning.algorithm import refuse
+from dd_lightning.lab.launch.configuration.site_settings import sites_of
+from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, value_at
+from dd_lightning.lab.launch.resuming.extension import ENDS
+from dd_lightning.lab.launch.resuming.steering import (
+    OPTIMIZER,
+    has_one_rate,
+    is_among,
+    is_steerable,
+    of_site,
+)
+from dd_lightning.lab.launch.settings import Settings
+from dd_lightning.masking import mask
+from dd_lightning.protocol import AUTO
+from dd_lightning.protocol.defaults import automatic
+from dd_lightning.records import TAPE, TapeWriter, last_second
+from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.status import without_paths
+
+RECORDED = ("task", "trainer", "algorithm", "launcher.sites", *ENDS)
+
+
+def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the changes with those that follow from them. Raises SettingError."""
+    sites, following = sites_of(stored), {}
+    new = {key: value for key, value in changes.items() if value != value_at(stored, key)}
+    for key, value in new.items():
+        site, own = of_site(key, sites)
+        if key.startswith("launcher.sites.") and not site:
+            allowed = f"a setting of one of the run's sites ({', '.join(sites) or 'it has none'})"
+            raise refuse(key, value, allowed, "`dd-lightning add-site` adds one.")
+        if is_steerable(own) and "script" in stored["task"]:
+            raise refuse(key, value, "none for a script", "Change its arguments instead.")
+        if own == f"{OPTIMIZER}.lr" and has_one_rate(
+            sites[site].applied_to(stored) if site else stored
+        ):
+            following[f"{key.removesuffix('lr')}muon_lr"] = value
+    for key in ("algorithm.merge", "algorithm.weights"):
+        if new.get(key) == AUTO:
+            raise refuse(key, AUTO, "a rule's name, since only a new run chooses one")
+    follows_length = MAX_STEPS in new and stored["algorithm"].get("auto_version", 1) > 1
+    if follows_length or any(is_among(key, ("algorithm.merge", "algorithm.outer")) for key in new):
+        following |= {f"algorithm.{name}": AUTO for name in _derived(stored)}
+    if "launcher.queue_s" in new:
+        for key in (f"timeouts.{name}" for name in ("queue", "rejoin", "finish", "resume", "stay")):
+            if value_at(stored, key) == stored["launcher"].get("queue_s"):
+                following[key] = new["launcher.queue_s"]
+    return following | dict(changes)
+
+
+def _derived(stored: Mapping[str, Any]) -> list[str]:
+    """Return the settings of a task's outer step that have the values of `auto`.
+
+    `config.yaml` has only these values. For a script it keeps the word, and the syncer chooses.
+    """
+    algorithm = {"auto_version": 1, **stored["algorithm"]}
+    if "script" in stored["task"] or algorithm["preset"] != AUTO:
+        return []
+    names = [one for one in automatic.OUTER if automatic.value_of(algorithm, one) == AUTO]
+    if algorithm["sync_every"] == AUTO:  # of a large model, whose syncer chooses too
+        return names
+    for some in (automatic.OUTER, *zip(automatic.OUTER)):
+        found = automatic.decide(algorithm, some, value_at(stored, MAX_STEPS), stored["learners"])
+        if all(automatic.value_of(algorithm, one) in (AUTO, found[one]) for one in some):
+            return [*some]
+    return names
+
+
+def differences(
+    stored: Mapping[str, Any], settings: Settings, changes: Mapping[str, Any]
+) -> dict[str, list[Any]]:
+    """Return the old and the new value of each setting that changes the training or a site."""
+    pairs = {key: [value_at(stored, key), value_at(settings.values, key)] for key in changes}
+    return {key: two for key, two in pairs.items() if two[0] != two[1] and is_among(key, RECORDED)}
+
+
+def check_changed_task(settings: Settings, changed: Mapping[str, Any]) -> None:
+    """Raise SettingError if the task refuses a change, before the run's files have it."""
+    values, sites = settings.values, sites_of(settings.values)
+    keys = [pair for key in changed if is_steerable((pair := of_site(key, sites))[1])]
+    if not keys:
+        return
+    from dd_lightning.lab.launch.task import build_module, check_task  # imports Lightning
+
+    check_task(values, settings.experiment.num_data_slots).prepare_data()
+    for site in {site for site, key in keys if site and key.startswith("task.module")}:
+        build_module(sites[site].applied_to(values))
+
+
+def record(folder: Path, settings: Settings, changed: Mapping[str, list[Any]]) -> Iterator[str]:
+    """Write the changes to the event log, and yield the lines that tell the operator.
+
+    The syncer adds the step from which each learner has them.
+    """
+    if not changed:
+        return
+    step = next((one.step for one in read_history(folder / "syncer")), 0)
+    own = {f"site {name}": site.overrides for name, site in sites_of(settings.values).items()}
+    own |= {f"learner {n}": one for n, one in (settings.experiment.learner.overrides or {}).items()}
+    now = last_second(folder / TAPE)
+    with contextlib.closing(TapeWriter(folder / TAPE)) as tape:
+        for key, pair in changed.items():
+            name = key.rpartition(".")[2]
+            old, new = (mask({name: value})[name] for value in pair)
+            shown = without_paths({"old": old, "new": new})
+            tape.write("setting", now, key=key, resumed_from=step, **shown)
+            yield f"this resume changes {key} from {old} to {new}"
+            for who in (who for who, values in own.items() if value_at(values, key) is not None):
+                yield f"warning: {who} keeps its own {key}"
+    yield from _kept_muon_rates(settings.values, changed)
+
+
+def _kept_muon_rates(values: Mapping[str, Any], changed: Mapping[str, Any]) -> Iterator[str]:
+    """Warn of each new `lr` that does not reach the matrices, since Muon has a rate of its own."""
+    sites = sites_of(values)
+    for key in changed:
+        site, own = of_site(key, sites)
+        muon_key = f"{key.removesuffix('lr')}muon_lr"
+        if own == f"{OPTIMIZER}.lr" and muon_key not in changed:
+            applied = sites[site].applied_to(values) if site else values
+            if value_at(applied, f"{OPTIMIZER}.kind") == "muon":
+                yield f"warning: the matrices keep their rate; {muon_key} changes it"

@@ -1,0 +1,59 @@
+"""Warns where a task's run differs from what its author expects of a plain Trainer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import lightning.pytorch as pl
+from torch.nn.parameter import is_lazy
+
+from dd_lightning.learner.loops.trainer_schedules import EpochPlan
+
+DEFAULT_STEPS = 1000  # as in conf/trainer/default.yaml
+AVERAGING = {"WeightAveraging", "StochasticWeightAveraging"}  # older Lightnings lack the first
+
+
+class TaskCautions(pl.Callback):
+    """Gives `warn` each sentence of `cautions`, when the training begins."""
+
+    def __init__(
+        self, cautions: Callable[[pl.Trainer], Iterator[str]], warn: Callable[[str], None]
+    ) -> None:
+        self._cautions = cautions
+        self._warn = warn
+
+    def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        if trainer.is_global_zero:
+            for sentence in self._cautions(trainer):
+                self._warn(sentence)
+
+
+def length_cautions(trainer: Any) -> Iterator[str]:
+    """Yield a sentence if the epochs end before the steps, or the default steps cut them short."""
+    has_epochs = (trainer.max_epochs or 0) > 0 and math.isfinite(trainer.num_training_batches)
+    if not has_epochs or not trainer.lightning_module.automatic_optimization:
+        return
+    steps = EpochPlan(trainer, 0).steps_of(trainer.max_epochs)
+    if steps < trainer.max_steps or steps > trainer.max_steps == DEFAULT_STEPS:
+        yield (
+            f"trainer.max_epochs={trainer.max_epochs} takes {steps} steps, but the run is planned "
+            f"for {trainer.max_steps}, and ends at the lower number. Set trainer.max_steps={steps}."
+        )
+
+
+def learner_cautions(trainer: Any) -> Iterator[str]:
+    """Yield `length_cautions`, and what concerns only learners."""
+    yield from length_cautions(trainer)
+    for callback in trainer.callbacks:
+        if AVERAGING & {kind.__name__ for kind in type(callback).__mro__}:
+            yield (
+                f"the global model is scored without the average of {type(callback).__name__}, "
+                "and a data-parallel baseline with it. Remove the callback to compare the two."
+            )
+    if any(map(is_lazy, trainer.lightning_module.parameters())):
+        yield (
+            "lazy layers get other first weights at each learner, and no outer optimizer, so the "
+            "model learns less. Call the model once in its constructor."
+        )

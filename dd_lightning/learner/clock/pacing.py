@@ -1,0 +1,207 @@
+"""The half of `Learner` that counts steps, and keeps the learning rates at the run's position."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from numbers import Integral
+from typing import Any
+
+from torch.optim import Optimizer
+
+from dd_lightning.errors import SettingError
+from dd_lightning.learner.adapter import Adapter
+from dd_lightning.learner.checks.base import warn
+from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.clock.given_options import compare_options
+from dd_lightning.learner.clock.rates import StepRates
+from dd_lightning.learner.clock.schedulers import Schedule, WatchedSchedule
+from dd_lightning.learner.clock.schedules import Schedules
+from dd_lightning.learner.exchange.joining import Session
+from dd_lightning.learner.group import Group
+from dd_lightning.learner.optimizers import reset_state
+from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS, Message
+
+UNNAMED_START = (
+    "its {name} has made {at} steps already, but the learner counts from 0. To continue a "
+    "training, name its step: `Learner(start_step=N)`, or `fabric.strategy.start_step = N`."
+)
+
+
+class Pacing:
+    """Relates a learner's own steps to its position in the schedule (see docs/clock.md)."""
+
+    def __init__(
+        self, adapter: Adapter, optimizers: list[Any], schedulers: list[Any], max_steps: int | None
+    ) -> None:
+        self.adapter = adapter
+        self.optimizers: Sequence[Any] = optimizers
+        self.schedulers, self.max_steps = schedulers, max_steps
+        self.session: Session | None = None  # from `join` to `leave`
+        self.group: Group | None = None  # the ranks of this learner, where it has a process group
+        self.restored: dict[str, Any] = {}  # the state from which this learner goes on
+        self.has_checkpoint = False  # the optimizers and schedulers come with their state
+        self.was_interrupted = False  # `restored` is of an unfinished training in this process
+        self.has_finished = False
+        self.first_step = 0  # of the schedule; above 0 in a learner that joined late
+        self.start_step = 0  # the steps that its loop had made before it became a learner
+        self.own_steps = 0  # that it has made itself, over all restarts
+        self.bound = "" if max_steps is None else BY_STEPS  # what ends the loop
+        self._rates: StepRates | None = None  # from `start` on
+        self._given: dict[str, list[float]] = {}  # the record of `compare_options`
+        self._idle_steps = 0  # that the loop has made after the run's end
+
+    def count_own_steps(self) -> None:
+        """Declare that the loop ends by its own count, such as a number of epochs.
+
+        The learner then skips no steps, and the run's end does not cut it off. Call this before the
+        first step.
+        """
+        self.bound = BY_ITSELF
+        if self.session is not None:
+            self.session.bound = BY_ITSELF
+
+    def continue_at(self, step: int) -> None:
+        """Set `start_step`, before the learner joins."""
+        if not isinstance(step, Integral) or step < 0:
+            raise SettingError(f"start_step is {step!r}; allowed: an integer of 0 or more.")
+        if self.session is not None and not self.restored and step != self.start_step:
+            raise SettingError(
+                "start_step is set after the learner has joined its run; allowed: before a loader "
+                "is iterated, and before the learner's `done`, `steps` or slot is read."
+            )
+        if self.session is None:
+            self.start_step = int(step)
+
+    def read_position(self) -> int:
+        """Return the position in the schedule."""
+        return self._joined.steps
+
+    def is_done_at(self, steps: int) -> bool:
+        """Return whether the learner was told to finish, or `steps` has reached `max_steps`."""
+        return bool(self._joined.finish_reason) or 0 < (self.max_steps or 0) <= steps
+
+    @property
+    def spare_steps(self) -> int:
+        """The steps that remain after the run's end for a loop that counts to `max_steps` itself.
+
+        These steps are allowed, and change nothing.
+        """
+        session = self._joined
+        if self.bound != BY_STEPS or not session.config.algorithm.shares_clock:
+            return 0
+        length = self.max_steps or 0
+        made = self.start_step + self.own_steps + self._idle_steps
+        return max(0, length - made) * (session.steps >= length)
+
+    @property
+    def extra_steps(self) -> int:
+        """How many steps beyond `max_steps` the loop has to make, since its position has stood
+        still or gone back."""
+        return max(0, -self.skipped_steps)
+
+    @property
+    def skipped_steps(self) -> int:
+        """How far the position is ahead of the loop's own count; negative if it is behind."""
+        return self._joined.steps - self.start_step - self.own_steps
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the run was further than this learner's loop when the learner first joined."""
+        return self.first_step > self.start_step
+
+    @property
+    def rates(self) -> StepRates:
+        """The learning rates and their schedules, from `start` on."""
+        assert self._rates is not None
+        return self._rates
+
+    def follow_schedules(self) -> None:
+        """Move the schedulers to the position now, and not only when the next step begins."""
+        self.rates.schedules.follow(*self._counts())
+
+    def _begin_schedules(self, optimizers: Sequence[Optimizer]) -> None:
+        session, config = self._joined, self._joined.config
+        follows = self.bound == BY_STEPS and config.algorithm.shares_clock
+        has_peers = follows and config.learners != 1
+        sets_rates = self.adapter.options.sets_rates
+        schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers, sets_rates)
+        schedules.start_step = self.start_step
+        saved_at = self.own_steps + int(self.restored.get("start_step", self.start_step))
+        for one in () if saved_at or self.bound == BY_ITSELF else schedules.all:
+            if one.is_stepped_by_script and one.at > 1:
+                self._warn(UNNAMED_START.format(name=one.name, at=one.at))
+        are_new = self.was_interrupted and not self.has_checkpoint  # `fit` has made them anew
+        if are_new and not any(one.is_stepped_by_script for one in schedules.all):
+            schedules.begin(self.own_steps, 0 if self.max_steps else saved_at)
+        else:
+            schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))
+        schedules.has_strayed |= self.was_interrupted and self.max_steps is not None
+        self._rates = StepRates(optimizers, schedules, self._counts)
+        self._rates.peak = float(self.restored.get("peak_rate", 0.0))
+        self._given = json.loads(self.restored.get("schedules") or "{}").get("given", {})
+        if self.adapter.options.settings is None:  # a task's changed settings always win
+            self._rates.before_first_step = self._compare_options
+        self.follow_schedules()
+        self._reset_after_reload()
+        if session.steps and not self.has_checkpoint and not any(one.state for one in optimizers):
+            self._warm_up()
+
+    def _compare_options(self) -> None:
+        """Warn if the checkpoint has undone a change. The script's own hooks have run by now."""
+        schedulers = [schedule.scheduler for schedule in self.rates.schedules.all]
+        arguments = (self._given, self.rates.optimizers, schedulers)
+        result = guarded("the optimizer", None, compare_options, *arguments)
+        if result is None:
+            return
+        self._given, warnings = result
+        for text in warnings:
+            self._warn(text)
+
+    def _as_schedules(self, known: Sequence[Schedule] = ()) -> list[Schedule]:
+        ranks = 1 if self.group is None else self.group.size
+        made = {id(one.given): one for one in known}
+        made |= {id(one): one for one in self.schedulers if isinstance(one, Schedule)}
+        return [made.get(id(one)) or WatchedSchedule(one, ranks) for one in self.schedulers]
+
+    def _counts(self) -> tuple[int, int]:
+        """Return the steps that the loop has made, and the position of its schedulers."""
+        # after the end a scheduler stays at its last step: some refuse to go beyond it
+        return self.own_steps + self._idle_steps, self._joined.steps - self.has_finished
+
+    def _reset_after_reload(self) -> None:
+        """Reset the optimizers and warm up again if a reload has replaced the weights."""
+        if self._joined.reset_inner:
+            self._joined.copies.settle()
+            for optimizer in self.optimizers:
+                reset_state(optimizer)
+            self._joined.reset_inner = False
+            self._warm_up()
+
+    def _warm_up(self) -> None:
+        algorithm = self._joined.config.algorithm
+        if self._rates is not None and algorithm.shares_clock:
+            self._rates.warm_up(algorithm.sync_every)
+
+    def schedule_state(self) -> dict[str, Any]:
+        """Return the entries of a checkpoint that let the schedulers follow the run after it."""
+        saved = self._rates.schedules.state() if self._rates else self.restored.get("schedules", "")
+        if self._rates:  # not under a key of its own, which torch's DCP would miss in older files
+            saved = json.dumps(json.loads(saved) | {"given": self._given})
+        peak = self._rates.peak if self._rates else self.restored.get("peak_rate", 0.0)
+        state = {"first_step": self.first_step, "schedules": saved, "peak_rate": peak}
+        return state | {"continued_at": self.start_step} if self.start_step else state
+
+    @property
+    def _joined(self) -> Session:
+        assert self.session is not None  # between `join` and `leave`
+        return self.session
+
+    def _say(self, message: Message) -> None:
+        """Send a message to the first syncer. In a group, only rank 0 sends it."""
+        for syncer in self._joined.syncers[:1]:
+            syncer.say(message)
+
+    def _warn(self, text: str) -> None:
+        """Log a warning, and add it to the run's warnings."""
+        warn(text, self._say)

@@ -1,0 +1,321 @@
+"""Keeps a loop's learning rates at the learner's position in the run.
+
+A learner that keeps pace with the run never has its schedulers touched. Once its position has
+differed from its own steps, the schedulers' steps are replayed up to the position, in the order in
+which the loop would have made them. To go back, the replay begins at an earlier snapshot. Whatever
+else the script does to its rates cannot be replayed: it is left alone, and named in a warning.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from dd_lightning.learner.clock.schedulers import CANNOT_FOLLOW, Attributes, Schedule
+from dd_lightning.learner.optimizers import as_number, copy_of, set_option
+
+SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # options of an optimizer's groups
+BY_OWN_COUNT = (
+    "the script {does} at its own step {made}. A learner that is slow, late or rolled back may do "
+    "that at another point of the run, so the learning rates may differ. Let it depend on "
+    "`learner.steps` (`trainer.strategy.schedule_step` in Lightning), and say so with "
+    "`sets_rates=True`."
+)
+SETS_RATE = "sets a learning rate by hand, or by a scheduler that the loop was not given,"
+Place = tuple[Optimizer, int]  # a parameter group; its dict is replaced by `load_state_dict`
+Options = dict[str, Any]
+
+
+@dataclass(slots=True)
+class _Snapshot:
+    position: int
+    schedules: dict[Schedule, tuple[int, Attributes]] = field(default_factory=dict)
+    groups: dict[Place, Options] = field(default_factory=dict)
+
+
+class Schedules:
+    """All schedulers of a learner. They move together, since they may share an optimizer.
+
+    Args:
+        has_peers: whether the run has other learners. If so, changes that cannot follow the run
+            cause a warning even while this learner keeps pace, because slower learners may never
+            reach that point of the script.
+        sets_rates: the user says that the script times its changes of rates by the position.
+
+    Attributes:
+        has_strayed: the position has differed from the learner's own steps.
+        start_step: the position before the loop's first step as a learner.
+        said: the warnings that were already given.
+    """
+
+    def __init__(
+        self,
+        schedules: Sequence[Schedule],
+        optimizers: Sequence[Optimizer],
+        warn: Callable[[str], None],
+        has_peers: bool = False,
+        sets_rates: bool = False,
+    ) -> None:
+        self.all, self._optimizers = list(schedules), list(optimizers)
+        self.has_strayed, self._sets_rates = False, sets_rates
+        self._warn, self._has_peers = warn, has_peers
+        self._made = self._position = self.start_step = 0
+        self._first, self._newest = _Snapshot(0), _Snapshot(0)
+        self._rates: dict[Place, float | None] = {}  # as they were last seen
+        self._added: dict[Place, tuple[int, Options]] = {}  # later groups: position, first values
+        self._set_by_hand: set[Place] = set()
+        self._causes: dict[str, str] = {}  # warnings by their kind, which wait until it strays
+        self.said: list[str] = []
+
+    def begin(self, made: int, position: int, saved: str = "") -> None:
+        """Start after `made` own steps, with schedulers whose state belongs to `position`.
+
+        Args:
+            saved: `state()` from the learner's checkpoint.
+        """
+        state = json.loads(saved or "{}")
+        if state.get("names") != [one.name for one in self.all]:
+            state = {}
+        if not (made or state) and self.all and all(one.is_unused for one in self.all):
+            position = 0  # the script has not restored them, so they are replayed
+        for index, one in enumerate(self.all):
+            if made or state:
+                one.resume(made, position, state["schedules"][index] if state else None)
+            else:
+                one.begin(0, position)
+        places = dict(enumerate(place for place, _ in self._groups()))
+        for index, added_at, rate in state.get("added", ()):
+            if index in places and rate is not None:
+                self._added[places[index]] = (added_at, {"lr": rate})
+        self._made, self._position = made, state.get("position", position)
+        self.has_strayed = self.start_step + made != position or state.get("has_strayed", False)
+        self._first = self._newest = self._snapshot()
+        self.accept_rates()
+
+    def state(self) -> str:
+        """Return the state that `begin` needs after a restart, as JSON to suit any checkpoint."""
+        added = [
+            [index, self._added[place][0], as_number(self._added[place][1].get("lr"))]
+            for index, (place, _) in enumerate(self._groups())
+            if place in self._added
+        ]
+        state = {"position": self._position, "has_strayed": self.has_strayed, "added": added}
+        names, each = [one.name for one in self.all], [one.state() for one in self.all]
+        return json.dumps(state | {"names": names, "schedules": each})
+
+    def replace(
+        self,
+        schedules: Sequence[Schedule],
+        optimizers: Sequence[Optimizer],
+        made: int,
+        position: int,
+        begins_at: int | None = None,
+    ) -> None:
+        """Switch to these schedulers and optimizers after `made` optimizer steps.
+
+        A new scheduler's schedule starts at `begins_at`, or else at `position`.
+        """
+        new = [one for one in schedules if one not in self.all]
+        names = [type(one).__name__ for one in optimizers if one not in self._optimizers]
+        if (names := names + [one.name for one in new]) and begins_at is None:
+            self._name(f"makes a new optimizer or scheduler ({', '.join(names)})", made)
+        self.all, self._optimizers = list(schedules), list(optimizers)
+        origin = position if begins_at is None else begins_at
+        self.has_strayed |= origin != position
+        for one in new:
+            one.begin(made, origin)
+        self._position = min(self._position, origin)
+        now, kept = self._snapshot(), [one for one in self.all if one not in new]
+        self._added = {at: one for at, one in self._added.items() if _drives(kept, at)}
+        self._set_by_hand = {one for one in self._set_by_hand if one[0] in optimizers}
+        for old in (self._first, self._newest):
+            old.schedules = now.schedules | {k: v for k, v in old.schedules.items() if k in kept}
+            old.groups = now.groups | {k: v for k, v in old.groups.items() if _drives(kept, k)}
+        self.accept_rates()
+
+    # ------------------------------------------------------------------ what the script has done
+
+    def observe(self, made: int) -> dict[Place, float]:
+        """Record the script's scheduler steps and changes to parameter groups since the last call.
+
+        Return the learning rates that were set by hand, or by schedulers that cannot follow the
+        run.
+        """
+        stepped = [one for one in self.all if one.look(made)]
+        by_script = {}
+        for place, group in self._groups():
+            rate = as_number(group.get("lr"))
+            if place not in self._rates:
+                self._added[place] = (self._position + made - self._made, _options(group))
+                self._name("adds a parameter group", made)
+            elif rate is not None and rate != self._rates[place]:
+                setters = [one for one in stepped if one.has_set(place[1], group)]
+                if all(one.obstacle for one in setters):
+                    by_script[place] = rate
+                if not setters:
+                    self._set_by_hand.add(place)
+                    self._name(SETS_RATE, made, is_for_peers=made > 1)  # all make two steps
+            self._rates[place] = rate
+        return by_script
+
+    def accept_rates(self) -> None:
+        """Record the present rates as set by the schedulers, not by hand."""
+        self._rates = {place: as_number(group.get("lr")) for place, group in self._groups()}
+
+    def is_set_by_hand(self, place: Place) -> bool:
+        """Return whether the script has ever set the rate of this group without a scheduler."""
+        return place in self._set_by_hand
+
+    # ------------------------------------------------------------------ moving
+
+    def follow(self, made: int, position: int) -> None:
+        """Set the learning rates for `position`, after the learner's `made` optimizer steps."""
+        by_script = self.observe(made)
+        self.has_strayed |= self.start_step + made != position
+        if self.has_strayed:
+            self._move(position)
+            for place, rate in by_script.items():
+                _set_options(place, {"lr": rate})
+            self.accept_rates()
+        self._made, self._position = made, position
+        if any(one.is_stepped_by_script for one in self._followed):
+            self._newest = self._snapshot()
+        self._say_causes()
+
+    def _move(self, position: int, may_jump: bool = True) -> None:
+        followed, start = self._followed, self._position
+        targets = {one: int(min(one.target(position), one.last)) for one in followed}
+        if any(one.at > target for one, target in targets.items()):
+            start = self._go_back(targets)
+        may_jump = may_jump and len(followed) == 1 and followed[0].can_jump
+        if may_jump and followed[0].at < targets[followed[0]]:
+            followed[0].jump(targets[followed[0]] - 1)
+            start = position
+        for passed in range(min(start + 1, position), position + 1) if followed else ():
+            for one in followed:
+                while one.at < min(one.target(passed), targets[one]):
+                    if not self._step(one, passed, position):
+                        self._position = self._go_back(targets | {one: int(one.last)})
+                        return self._move(position, may_jump=False)
+            self._hold_added(passed)
+        for one, target in targets.items():
+            if one.at > target:
+                self._cannot_follow(one, "it cannot be taken back")
+            elif one.target(position) > one.most:
+                self._cannot_follow(one, f"it ends after {one.most} steps")
+        return None
+
+    def _step(self, schedule: Schedule, passed: int, position: int) -> bool:
+        """Step a scheduler, and return whether that succeeded.
+
+        An error beyond the learner's own steps becomes a warning, because the script may have meant
+        to replace the scheduler before that step.
+        """
+        for part in schedule.parts:  # else torch warns that no optimizer step came first
+            if hasattr(part, "optimizer"):
+                part.optimizer._opt_called = True
+        try:
+            schedule.step(passed)
+        except (ValueError, LookupError, ArithmeticError, AssertionError) as error:
+            if position <= self.start_step + self._made + 1:  # the script would have met it too
+                raise
+            schedule.most = schedule.at
+            self._cannot_follow(schedule, f"its step raises {error!r}")
+            return False
+        schedule.at += 1
+        return True
+
+    def _go_back(self, targets: dict[Schedule, int]) -> int:
+        """Restore a state in which no scheduler is beyond its target, and return its position."""
+        for snapshot in (self._newest, self._first):
+            if all(snapshot.schedules[one][0] <= target for one, target in targets.items()):
+                for one in targets:
+                    one.restore(*snapshot.schedules[one])
+                for place, options in snapshot.groups.items():
+                    if _drives(self._followed, place):
+                        _set_options(place, options)
+                self._hold_added(snapshot.position)
+                return snapshot.position
+        # The target lies before the checkpoint from which this process was started.
+        if not all(isinstance(o.scheduler, LRScheduler) or o.is_told_its_count for o in targets):
+            return self._position
+        for place, group in self._groups():
+            if _drives(self._followed, place):
+                set_option(group, "lr", group.get("initial_lr", group["lr"]))
+        for one in targets:
+            if one.is_told_its_count:
+                one.jump(-1)
+            else:
+                one.restart()
+        self._hold_added(0)
+        return 0
+
+    def _hold_added(self, position: int) -> None:
+        """Keep each added group at its first rate, up to the position at which it was added."""
+        for place, (added_at, options) in self._added.items():
+            if position <= added_at and _drives(self._followed, place):
+                _set_options(place, options)
+
+    def _snapshot(self) -> _Snapshot:
+        return _Snapshot(
+            self._position,
+            {one: (one.at, one.attributes()) for one in self._followed},
+            {place: _options(group) for place, group in self._groups()},
+        )
+
+    @property
+    def _followed(self) -> list[Schedule]:
+        return [one for one in self.all if not one.obstacle]
+
+    def _groups(self) -> Iterator[tuple[Place, Options]]:
+        for optimizer in self._optimizers:
+            for index, group in enumerate(optimizer.param_groups):
+                yield (optimizer, index), group
+
+    # ------------------------------------------------------------------ warnings
+
+    def _name(self, does: str, made: int, is_for_peers: bool = True) -> None:
+        if does in self._causes or self._sets_rates:
+            return
+        self._causes[does] = BY_OWN_COUNT.format(does=does, made=made)
+        if self._has_peers and is_for_peers:
+            self._say(self._causes[does])
+
+    def _cannot_follow(self, schedule: Schedule, why: str) -> None:
+        self._causes.setdefault(schedule.name, CANNOT_FOLLOW.format(name=schedule.name, why=why))
+
+    def _say_causes(self) -> None:
+        for one in self.all:
+            if one.obstacle:
+                self._cannot_follow(one, one.obstacle)
+            elif one.doubt and (self.has_strayed or (self._has_peers and one.has_surprised)):
+                self._say(one.doubt)
+        for text in self._causes.values() if self.has_strayed else ():
+            self._say(text)
+
+    def _say(self, text: str) -> None:
+        if text not in self.said:
+            self.said.append(text)
+            self._warn(text)
+
+
+def _options(group: Options) -> Options:
+    return {name: copy_of(group[name]) for name in SCHEDULED if name in group}
+
+
+def _set_options(place: Place, options: Options) -> None:
+    optimizer, index = place
+    for name, value in options.items():
+        set_option(optimizer.param_groups[index], name, value)
+
+
+def _drives(schedules: Sequence[Schedule], place: Place) -> bool:
+    """Return whether one of the schedulers sets the options of this parameter group."""
+    optimizer, index = place
+    groups = optimizer.param_groups[index : index + 1]  # the script may have removed it
+    return any(one.drives(index, group) for one in schedules for group in groups)

@@ -1,0 +1,296 @@
+"""Calls a `Learner` from the events of Hugging Face's Trainer."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
+
+from dd_lightning.errors import SettingError
+from dd_lightning.learner.adapter import Adapter
+from dd_lightning.learner.announcement import START_HOOK
+from dd_lightning.learner.checkpoints import CHECKPOINT_KEY
+from dd_lightning.learner.checks.foreign_weights import DEEPSPEED
+from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.counting import batch_of
+from dd_lightning.learner.data.sharding import is_shard, shard_dataset
+from dd_lightning.learner.data.slots import as_on_rank_zero, ask_slot
+from dd_lightning.learner.folders import Places
+from dd_lightning.learner.group import of_rank_zero
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.options import Options
+from dd_lightning.learner.process.stopping import at_end_of_script
+from dd_lightning.learner.wrappers import UncopiedHook, locals_of_caller
+
+RESUME = "resume_from_checkpoint"
+
+
+class DecoupledDiLoCoCallback(TrainerCallback):
+    """Makes a `transformers.Trainer` one learner of a Decoupled DiLoCo run::
+
+        Trainer(model, args, ..., callbacks=[DecoupledDiLoCoCallback()])
+
+    The learner's state is in the Trainer's checkpoints, so `resume_from_checkpoint` works. Nobody
+    waits for a learner that evaluates or saves. Tokens are counted in the inputs of the model.
+
+    Args:
+        **options: the options of `Learner`.
+
+    Raises:
+        ValueError: an argument that is not allowed.
+    """
+
+    def __init__(
+        self, syncer: str | None = None, learner: str | int | None = None, **options: Any
+    ) -> None:
+        self.options = Options.of(syncer, learner, **options)
+        self._learner: Learner | None = None
+        self._folder = ""  # the `output_dir` that it has chosen
+        self._is_divided = False  # the training data
+        self._hook: RemovableHandle | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, such as a loader's spawned worker gets with the Trainer."""
+        if self._learner is None:
+            return dict(vars(self))
+        return vars(self) | {"options": self.options.for_copies(), "_hook": None}
+
+    @property
+    def learner(self) -> Learner:
+        """The `Learner`, which has `data_slot` and `steps`. It exists once `train` has begun."""
+        if self._learner is None:
+            raise RuntimeError(
+                "the learner is asked for before `trainer.train()` has begun; its part of the data "
+                "is known sooner, by `dd_lightning.data_slot()`."
+            )
+        return self._learner
+
+    def load_global(self, module: nn.Module | None = None) -> None:
+        """Put the global weights into the model. Call this on all ranks, after `train`."""
+        self.learner.load_global(module)
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Choose the output folder, and arrange to shard the data under `data="shard"`.
+
+        This must happen before the Trainer looks for a checkpoint and counts its steps.
+        """
+        given = args.output_dir
+        self._choose_folder(args)
+        if args.output_dir != given and (trainer := locals_of_caller(Trainer).get("self")):
+            trainer.train = functools.partial(_train, trainer, Path(given))
+        if self.options.data == "shard":
+            trainer = _calling_trainer()
+            make = trainer.get_train_dataloader
+            trainer.get_train_dataloader = functools.partial(self._divided_loader, trainer, make)
+
+    def _choose_folder(self, args: Any) -> None:
+        self.options = as_on_rank_zero(self.options)
+        places = Places.begin(self.options)
+        self._folder = args.output_dir = of_rank_zero(
+            lambda: str(places.folder(args.output_dir)), str
+        )
+
+    def _divided_loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
+        """Build the training loader from this learner's part of the data set.
+
+        The data set is divided rather than the loader, so that any sampler works unchanged.
+        """
+        whole, learner = trainer.train_dataset, self._learner
+        has_joined = learner is not None and learner.session is not None
+        slot = self.learner._slot if has_joined else ask_slot(self.options)
+        trainer.train_dataset = shard_dataset(whole, slot, trainer.args.dataloader_num_workers)
+        try:
+            loader = make()
+        finally:
+            trainer.train_dataset = whole
+        self._is_divided = (
+            slot.count == 1 or is_shard(whole) or getattr(loader, "dataset", None) is not whole
+        )
+        return loader
+
+    def _adapter(self, args: Any, parts: dict[str, Any]) -> Adapter:
+        options, model = self.options, parts["model"]
+        if options.data == "shard" and not self._is_divided:
+            raise SettingError(
+                'data="shard" needs the callback in `Trainer(callbacks=[...])`, and a loader that '
+                'is made of `trainer.train_dataset`. Else use data="seed" with '
+                "`dd_lightning.data_slot().shard(dataset)`."
+            )
+        if options.tokenizer is None:
+            options = dataclasses.replace(options, tokenizer=parts.get("processing_class"))
+        adapter = Adapter.of(model, options, "Hugging Face Trainer")
+        adapter.restores_data = not args.ignore_data_skip
+        # neighbouring ranks share a batch, as accelerate deals them
+        adapter.counts_tokens &= args.process_index % (getattr(model, "_tp_size", None) or 1) == 0
+        return adapter
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Join the run, resuming from the Trainer's checkpoint if one was loaded."""
+        if args.deepspeed:
+            raise SettingError(DEEPSPEED)
+        if args.output_dir != self._folder:  # the callback was added later
+            self._choose_folder(args)
+        model = parts["model"]
+        learner = self._learner = Learner(
+            model,
+            parts["optimizer"],
+            scheduler=parts["lr_scheduler"],
+            max_steps=state.max_steps,
+            scaler=getattr(parts["optimizer"], "scaler", None),
+            adapter=self._adapter(args, parts),
+            start_step=state.global_step,
+        )
+        if args.max_steps <= 0:
+            learner.count_own_steps()
+            learner.data_report.steps = state.max_steps
+        if state.global_step:
+            own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})
+            learner.load_state_dict(own)
+        learner.join()
+        if state.global_step and learner.restored.get("learner") == self.options.identity.learner:
+            # the Trainer restores the random states that go with this seed
+            learner.streams.keep(own.get("seed"))
+        at_end_of_script(learner.leave)  # the Trainer tells its callbacks of no exception
+        learner.has_own_part = self._is_divided
+        learner.reseed(parts["train_dataloader"])
+        trainer = locals_of_caller(Trainer).get("self")
+        learner.data_report.hold_out(getattr(trainer, "eval_dataset", None))
+        if learner.show_global_weights() and self.options.start_weights == "auto" and trainer:
+            self._warn_of_start_hooks(trainer.callback_handler.callbacks)
+        self._stop_watching()
+
+    def _warn_of_start_hooks(self, callbacks: list[Any]) -> None:
+        """Name the script's callbacks that see the global weights before the first step."""
+        later = callbacks[callbacks.index(self) + 1 :] if self in callbacks else callbacks
+        for hook, affected in (("on_train_begin", later), ("on_epoch_begin", callbacks)):
+            names = [type(other).__name__ for other in affected if _overrides(other, hook)]
+            if names:
+                self.learner._warn(START_HOOK.format(hook=hook, names=", ".join(names)))
+                return
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Count the micro-batches of this step as the model gets them."""
+        learner, model = self.learner, parts["model"]
+        if learner.done:  # it came back after the last step
+            learner.finish()
+            return
+        learner.resume()
+        self._stop_watching()
+        self._hook = model.register_forward_pre_hook(UncopiedHook(self._count), with_kwargs=True)
+
+    @torch.compiler.disable
+    def _count(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if torch.is_grad_enabled():
+            self.learner.saw(batch_of(args, kwargs))
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Run the step boundary, and raise `max_steps` if the learner has extra steps to make."""
+        self._stop_watching()
+        if not self.learner.has_finished:
+            self.learner.boundary()
+            if state.global_step + 1 >= state.max_steps:  # else the Trainer would end too soon
+                state.max_steps += self.learner.extra_steps  # until `on_step_end`
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Stop when the run ends, and keep the learner's state ready for a checkpoint."""
+        learner = self.learner
+        state.max_steps = learner.max_steps
+        own = learner.position() | {"seed": torch.initial_seed()}
+        state.stateful_callbacks[CHECKPOINT_KEY] = own
+        if learner.done:
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy == "steps"  # as after its own last step
+            if args.eval_strategy == "steps" and args.eval_delay <= learner.steps:
+                control.should_evaluate = True
+            if args.logging_strategy == "steps" and not state.max_steps % state.logging_steps:
+                control.should_log = True
+        self.on_epoch_end(args, state, control)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Upload the last steps if training stops, or else pause for an evaluation or a save.
+
+        The upload must precede the last evaluation and the loading of the best checkpoint.
+        """
+        if control.should_training_stop:
+            # the Trainer also counts the steps that its gradient scaler has skipped
+            last_step = state.max_steps + self.learner.extra_steps
+            self.learner.finish(has_stopped=state.global_step < last_step)
+        elif control.should_evaluate or control.should_save:
+            self.learner.pause()
+
+    def on_log(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Record the Trainer's mean loss for the syncer, and finish at the training's last log."""
+        learner, logs = self._learner, parts.get("logs") or {}
+        if learner is None or learner.counter is None:
+            return
+        if (loss := logs.get("loss")) is not None:
+            learner.counter.saw_loss(torch.tensor(float(loss), device="cpu"))
+        # Early stopping may decide after `on_epoch_end`. The summary of the training is the last
+        # event before the best checkpoint is loaded.
+        if control.should_training_stop and "train_runtime" in logs:
+            learner.finish()
+
+    def on_save(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Tell the syncer of the checkpoint."""
+        if (session := self.learner.session) is not None:
+            session.checkpointed()
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Leave the run."""
+        self.learner.end()
+
+    def _stop_watching(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+        self._hook = None
+
+
+def _overrides(callback: Any, hook: str) -> bool:
+    home = getattr(getattr(callback, hook), "__module__", "")
+    return not home.startswith("transformers.")
+
+
+def _train(trainer: Any, shared: Path, *args: Any, **kwargs: Any) -> Any:
+    """Call `train`, with this learner's own checkpoint for one that was found in another's folder.
+
+    A script looks for it before the Trainer exists, and so before `output_dir` has changed.
+    """
+    own = functools.partial(_own_checkpoint, shared, Path(trainer.args.output_dir))
+    if RESUME in kwargs:
+        kwargs[RESUME] = own(kwargs[RESUME])
+    return type(trainer).train(trainer, *map(own, args[:1]), *args[1:], **kwargs)
+
+
+def _own_checkpoint(shared: Path, own: Path, given: Any) -> Any:
+    newest = get_last_checkpoint(shared) or ""
+    path = newest if given is True else given
+    if (
+        not (path and isinstance(path, str | Path))
+        or Path(path).resolve().parent != shared.resolve()
+    ):
+        return given
+    if (same := own / Path(path).name).is_dir() and same.name != Path(newest).name:
+        return str(same)  # the script has chosen a step
+    last = get_last_checkpoint(own)
+    return last if last or guarded(str(path), True, _is_a_learners, path) else path
+
+
+def _is_a_learners(checkpoint: str | Path) -> bool:
+    state = json.loads(Path(checkpoint, "trainer_state.json").read_text())
+    return CHECKPOINT_KEY in state["stateful_callbacks"]
+
+
+def _calling_trainer() -> Any:
+    """Find the Trainer in the call stack, since callbacks are given only its parts."""
+    if (trainer := locals_of_caller(Trainer).get("self")) is not None:
+        return trainer
+    raise SettingError('data="shard" needs a transformers.Trainer to call this callback.')

@@ -1,0 +1,49 @@
+"""Gives a slow, late or fast learner the end of a plain fit.
+
+Lightning validates, saves and logs at intervals of the learner's own steps and epochs. Scripts
+choose intervals that fall on `max_steps`, but such a learner ends at another step of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from dd_lightning.learner.loops.trainer_schedules import EpochPlan
+
+
+class LastStep:
+    """Does what is due at `position`, where the plain Trainer ends."""
+
+    def __init__(self, trainer: Any, plan: EpochPlan, position: int) -> None:
+        self._trainer, self._plan, self._position = trainer, plan, position
+        self._validates = False
+
+    def validates(self, is_due: Callable[[], bool], has_validated: bool) -> bool:
+        """Return whether to validate now. A learner that has skipped all validations makes one."""
+        with self._plan.counters_at(self._position):
+            self._validates = is_due() or (self._trainer.enable_validation and not has_validated)
+        return self._validates
+
+    def log(self) -> None:
+        """Hand the last step's metrics to the loggers."""
+        connector, step = self._trainer._logger_connector, self._plan.first_step + self._position
+        if _falls_on(step, self._trainer.log_every_n_steps) and not connector.should_update_logs:
+            connector.log_metrics(connector.metrics["log"])
+
+    def save(self, by_epochs: bool) -> None:
+        """Have each `ModelCheckpoint` save whose interval in steps, or also in epochs, is over."""
+        trainer, epochs = self._trainer, self._plan.locate(self._position - 1)[0] + 1
+        for saver in trainer.checkpoint_callbacks:
+            is_due = _falls_on(trainer.max_steps, getattr(saver, "_every_n_train_steps", 0))
+            if by_epochs and _falls_on(epochs, getattr(saver, "_every_n_epochs", 0)):
+                is_due = self._validates or saver._should_save_on_train_epoch_end(trainer)
+            if is_due and not saver._should_skip_saving_checkpoint(trainer):
+                metrics = saver._monitor_candidates(trainer)
+                if saver.monitor is None or saver.monitor in metrics:
+                    saver._save_topk_checkpoint(trainer, metrics)
+                    saver._save_last_checkpoint(trainer, metrics)
+
+
+def _falls_on(count: int, interval: int) -> bool:
+    return interval > 0 and count % interval == 0

@@ -1,0 +1,1 @@
+"""What a learner's process needs of its machine, and how it ends on SIGTERM or Ctrl-C."""

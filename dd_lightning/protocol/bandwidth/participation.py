@@ -1,0 +1,99 @@
+"""Decides how each learner takes part in the rounds, and writes that into one record.
+
+Before a round opens, every learner gets a `Participation` from the measurements of `links.py`. The
+rest of the protocol reads that record, and does not ask why it is so. Under `algorithm.codec=auto`,
+a learner with a thin link, a long link or a slow machine is asked before the others, uploads only
+its own work, and keeps its unmerged work when new global weights arrive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dd_lightning.protocol import holding
+from dd_lightning.protocol.bandwidth.link_plan import FULL, LEAST_S, MOST_LEAD, Participation
+from dd_lightning.protocol.members import PAUSED, TRAINING, Member
+from dd_lightning.protocol.run_state import RunState
+
+SLOW = 1.5  # a machine is slow if its step takes so many times as long as the others'
+
+
+def plan(run: RunState, now: float) -> None:
+    """Bring every live learner's `Participation` up to date with the measurements."""
+    links, algorithm = run.links, run.config.algorithm
+    if not links.fit_allowances(now):
+        return
+    nearest_s = min(map(links.travel_s, run.in_state(TRAINING, PAUSED)), default=0.0)
+    grace_s = max(2 * LEAST_S, (algorithm.grace_cap_steps - 1) * links.step_s)
+    for member in run.live:
+        link, travel_s = links.of(member), links.travel_s(member)
+        thin = (link.up.allowance, link.down.allowance) != (FULL, FULL)
+        far = travel_s > nearest_s + grace_s
+        slow = member.pace.step_s > SLOW * run.step_s > 0 and algorithm.shares_clock
+        if not (thin or far or slow):
+            link.part = Participation(lead_s=travel_s, kept=link.part.kept)
+            continue
+        # The margin covers jitter and TCP's slow start. Without it a late link would rest, begin
+        # slowly after the rest, and be late again.
+        room_s = MOST_LEAD * links.cycle_s - travel_s - 2 * (member.steps.value or 0.0)
+        link.part = Participation(
+            bits=link.up.allowance.bits,
+            lead_s=travel_s + max(0.0, min(link.margin_s, room_s)),
+            takes_turns=thin,
+            kept=link.part.kept,
+        )
+
+
+def roster(run: RunState, members: Sequence[Member], number: int, now: float) -> list[Member]:
+    """Return those of these learners whose turn it is in the round with this number."""
+    links, fragment = run.links, run.book.fragment_of(number)
+    for part in map(links.part, members):
+        if part.bits:
+            part.kept.add(fragment)
+    if fragment in run.reanchor:  # uploads are whole then, and the round waits for them
+        return [
+            one
+            for one in members
+            if not (links.part(one).takes_turns and links.holds_up(one, members))
+            or run.survivors.is_needed(one, fragment, members)
+        ]
+    # Learners' turns are offset from each other, so that every round gets some of them.
+    skipped = [one for one in members if _skips(run, one, fragment, number + one.data_slot, now)]
+    asked = {one.learner for one in members} - {one.learner for one in skipped}
+    for one in sorted(skipped, key=lambda m: (links.is_stale(m, fragment), links.of(m).full_s)):
+        # A quorum is asked in any case. Stale work is taken only if no better is to come.
+        if len(asked) >= run.config.quorum:
+            break
+        if not (links.is_stale(one, fragment) and run.in_state(PAUSED)):
+            asked.add(one.learner)
+    return [one for one in members if one.learner in asked]
+
+
+def has_late_work(run: RunState, member: Member, fragment: int) -> bool:
+    """Whether the learner has returned with work that is to be added to a version it lacks."""
+    held, links = member.versions[fragment], run.links
+    is_as_returned = member.join.versions[fragment : fragment + 1] == (held,)
+    is_kept = fragment in links.part(member).kept and not links.is_stale(member, fragment)
+    return is_as_returned and is_kept and held < run.versions[fragment]
+
+
+def upload_bits(run: RunState, member: Member, fragment: int) -> int:
+    """Return `Pull.bits` for the learner's next upload of a fragment."""
+    is_whole = fragment in run.reanchor and not has_late_work(run, member, fragment)
+    if is_whole or holding.is_pulled_as_held(member, fragment):
+        return 0
+    part = run.links.part(member)
+    bits = part.bits or FULL.bits * (fragment in part.kept)
+    return bits if member.versions[fragment][0] == run.epoch else 0
+
+
+def _skips(run: RunState, member: Member, fragment: int, number: int, now: float) -> bool:
+    link = run.links.of(member)
+    if not link.part.takes_turns:
+        return False
+    if run.links.is_stale(member, fragment):
+        return True
+    applied, newest = member.versions[fragment], run.versions[fragment]
+    if any(applied < one < newest for one in member.outbox.versions(fragment)):
+        return True  # it would hear of two merges in the wrong order
+    return now < link.rests_until_s or not link.up.allowance.has_turn(number, len(run.versions))

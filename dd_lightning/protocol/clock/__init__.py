@@ -1,0 +1,5 @@
+"""Decides how far the run is, so that learners of any speed follow one schedule.
+
+`progress.py` has the position, and `sizes.py` each learner's share of the training.
+`learner/clock/` moves the learning rates to that position.
+"""

@@ -1,0 +1,184 @@
+"""Decides whether a learner gets a fragment's new version now, or first uploads what it holds.
+
+A new version may overwrite a learner's unmerged work. So it is withheld for as long as a merge can
+still take that work. `holding.py` has the states, and `downloads.py` the form of what is sent.
+"""
+
+from __future__ import annotations
+
+from dd_lightning.protocol import holding
+from dd_lightning.protocol.bandwidth.participation import has_late_work
+from dd_lightning.protocol.delivery.downloads import Downloads
+from dd_lightning.protocol.holding import Event
+from dd_lightning.protocol.members import PAUSED, TRAINING, Member
+from dd_lightning.protocol.recovery.lineage import NEAR
+from dd_lightning.protocol.run_state import Round, RunState
+
+
+class Offers:
+    """Causes every change of a fragment's `holding.State`."""
+
+    def __init__(self, run: RunState, downloads: Downloads) -> None:
+        self.run, self.downloads = run, downloads
+
+    def returned(self, member: Member) -> None:
+        """Take the versions with which a learner has joined again."""
+        run = self.run
+        for fragment, (held, newest) in enumerate(zip(member.versions, run.versions, strict=True)):
+            if held < newest:
+                holding.change(member, fragment, Event.MISSED)
+            elif held > newest or fragment in run.reanchor:
+                holding.change(member, fragment, Event.RETURNED)
+        run.survivors.weigh(member)
+        for fragment in holding.withheld_from(member) if run.initialized else ():
+            self._release_late(member, fragment)
+
+    def review(self, member: Member, fragment: int) -> None:
+        """Stop waiting for weights that no merge should take.
+
+        Besides outdated ones, these are rounded weights, whose error would enter the model, and
+        those behind a thin link. Their upload would take too long, and that learner keeps its work.
+        """
+        run = self.run
+        self._release_late(member, fragment)
+        if run.survivors.carries(member, fragment) or fragment in run.reanchor:
+            return
+        if run.links.part(member).takes_turns or self.downloads.holds_rounded(member, fragment):
+            if holding.is_withheld(member, fragment) and run.links.is_stale(member, fragment):
+                self.downloads.offer(member, fragment)
+            holding.change(member, fragment, Event.RELEASED)
+
+    def _release_late(self, member: Member, fragment: int) -> None:
+        """Do not ask for weights that are off the run's line (`lineage.py`).
+
+        The learner uploads only its own work where the codec allows that. Else it first gets the
+        newest version.
+        """
+        run = self.run
+        if not holding.is_withheld(member, fragment) or run.survivors.carries(member, fragment):
+            return
+        if run.survivors.fits(member, fragment, len(run.book.of(fragment)) * bool(member.finals)):
+            return
+        holding.change(member, fragment, Event.RELEASED)
+        is_of_use = run.links.adapts and not run.links.is_stale(member, fragment)
+        if is_of_use and member.account.pending(fragment):
+            run.links.part(member).kept.add(fragment)
+        else:
+            member.outbox.offer(fragment)
+
+    def keep_returned_work(self, round_: Round, replaces: bool) -> list[str]:
+        """Return the learners that add the work of an outage to this closing round's result.
+
+        Their uploads were too late for it, or it `replaces` the version on which they have trained.
+        They upload that work in the next round.
+        """
+        run = self.run
+        fragment = round_.fragment
+        keeping = []
+        for member in run.live if run.links.adapts else ():
+            is_passed_over = replaces or member.learner in round_.roster
+            is_in = round_.holds(member.learner, member.generation)
+            if is_passed_over and not is_in and self._holds_an_outage(member, fragment):
+                run.links.part(member).kept.add(fragment)
+                keeping.append(member.learner)
+        return keeping
+
+    def _holds_an_outage(self, member: Member, fragment: int) -> bool:
+        """Whether the learner has come back with rounds of work that may be added to a version."""
+        run = self.run
+        return (
+            member.join.versions[fragment : fragment + 1] == (member.versions[fragment],)
+            and member.unmerged_steps(fragment) >= NEAR * run.config.algorithm.sync_every
+            and not (member.finals or run.links.is_stale(member, fragment))
+            and not run.survivors.carries(member, fragment)
+        )
+
+    def merged(self, round_: Round) -> None:
+        """Offer the round's result to every learner that is not to upload its own weights first."""
+        run, fragment = self.run, round_.fragment
+        never_waits = run.config.algorithm.wait == "never"
+        for member in run.live:
+            is_in = round_.holds(member.learner, member.generation)
+            # Of a round that was opened before the learner re-attached, the roster names an
+            # earlier generation, and it closed before this one could contribute.
+            asked = member.learner in round_.roster
+            asked = asked and (round_.number >= member.first_round or not never_waits)
+            if never_waits and not (asked or is_in) and self._has_just_returned(member, round_):
+                holding.change(member, fragment, Event.MISSED)
+            if not is_in and holding.is_withheld(member, fragment):
+                run.survivors.weigh(member)
+            if not is_in and run.survivors.carries(member, fragment):
+                continue
+            self.review(member, fragment)
+            if (
+                self._was_left_out(member, round_)
+                and not self.downloads.keeps(member, fragment)
+                and run.survivors.fits(member, fragment)
+            ):
+                holding.change(member, fragment, Event.MISSED)
+                continue
+            if holding.is_withheld(member, fragment):
+                if not (asked or is_in):
+                    continue
+                holding.change(member, fragment, Event.RELEASED)
+            if is_in or not self._overwrites_late_work(member, fragment):
+                self.downloads.offer(member, fragment)
+
+    def _has_just_returned(self, member: Member, round_: Round) -> bool:
+        """Whether the learner came back with work on the version that has just been replaced.
+
+        It is then treated as if it had come back after that merge.
+        """
+        fragment = round_.fragment
+        epoch, newest = self.run.versions[fragment]
+        held = member.versions[fragment]
+        skips_versions = round_.source is not None
+        return (
+            member.join.versions[fragment : fragment + 1] == (held,)
+            and held[0] == epoch
+            and (held[1] == newest - 1 or skips_versions)
+            and member.account.pending(fragment) > 0
+            and not (member.finals or fragment in member.outbox.needed)
+            and not self.downloads.keeps(member, fragment)
+        )
+
+    def _overwrites_late_work(self, member: Member, fragment: int) -> bool:
+        """Whether the newest version was planned without the work that the learner has brought
+        back, as when it joins during the merge. It then waits for the next version."""
+        is_late = has_late_work(self.run, member, fragment) and not member.finals
+        return is_late and not self.downloads.keeps(member, fragment)
+
+    @staticmethod
+    def _was_left_out(member: Member, round_: Round) -> bool:
+        """Whether the new version would overwrite work that this round did not wait for: the last
+        of a finished learner, or that of one who trains, in a round for finished learners alone."""
+        if not member.account.pending(round_.fragment):
+            return False
+        if final := member.finals.get(round_.fragment):
+            return not final.done and not round_.holds(member.learner, member.generation)
+        trains = member.state in (TRAINING, PAUSED)
+        return round_.last and trains and not round_.was_asked(member.learner)
+
+    def exchanged(self, member: Member, fragment: int) -> None:
+        """Note that the learner's upload was accepted, or that it has applied a newer version."""
+        holding.change(member, fragment, Event.EXCHANGED)
+
+    def finished(self, member: Member) -> None:
+        """Send a finished learner the fragments of which it has nothing left to upload."""
+        for fragment in holding.withheld_from(member):
+            if not member.account.pending(fragment):
+                holding.change(member, fragment, Event.EMPTIED)
+                member.outbox.offer(fragment)
+
+    def left_out(self, member: Member) -> None:
+        """Withhold nothing from a finished learner whose last work is not waited for."""
+        for fragment in holding.withheld_from(member):
+            holding.change(member, fragment, Event.EMPTIED)
+
+    def serve_reload(self, member: Member) -> None:
+        """Send all fragments once the learner waits for them, so that none overtakes the order."""
+        if member.reload_served < member.reload_ordered:
+            member.reload_served = member.reload_ordered
+            for fragment in range(len(self.run.versions)):
+                holding.change(member, fragment, Event.RELEASED)
+                member.outbox.offer(fragment)

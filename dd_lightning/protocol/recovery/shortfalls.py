@@ -1,0 +1,251 @@
+"""Compares what joining learners know with what the model holds, and names what stays missing.
+
+Nothing here decides a merge, or asks how one is decided. It looks only at the tokens before and
+after, so a mistake in those rules is reported like any other loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from dd_lightning.protocol import holding
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import BY_STEPS, Join
+from dd_lightning.protocol.recovery.lineage import NEAR, Weights
+from dd_lightning.protocol.recovery.survivors import RestartedRun, round_tokens
+
+LACKS = (
+    "the model lacks the steps from {step} to {reached} in some or all fragments, up to {tokens:,} "
+    "tokens: no learner has brought them back to this syncer. Unless one that holds them returns "
+    "soon, train them again with `dd-lightning rollback RUN --to-step {step}`"
+)
+NOT_TAKEN = (
+    "learner {learner} came with about {tokens:,} tokens more than the global weights, and these "
+    "are not in the model. The run goes on from its own step, and trains other data instead"
+)
+GIVEN_UP = (
+    "learner {learner} had given up its checkpoint's weights for a download when the syncer was "
+    "lost. They held about {tokens:,} tokens more than the model. Unless another learner brings "
+    "that training back, the run goes on without it"
+)
+UNDONE = "rollback missing"  # key of the problem
+ROLLBACK_TAKEN = "a learner has brought the weights from after the rollback, so do not repeat it"
+ROLLBACK_MISSING = (
+    "learner {learner} knows of a rollback to step {step}, which this syncer's checkpoint lacks. "
+    "So the model may again hold about {tokens:,} tokens that were undone. Repeat it with "
+    "`dd-lightning rollback RUN --to-step {step}`"
+)
+DATA_REPEATS = (
+    "learner {learner} continues its data from a checkpoint. The model has kept later training, so "
+    "some of its batches since about step {saved} may be trained twice"
+)
+
+
+@dataclass(slots=True)
+class Claim:
+    """A fragment of `step` should contain more, since `learner` has held so many `tokens`.
+
+    The run has `reached` a later step if it counts on them. They cover the steps up to `covered`.
+    """
+
+    step: int
+    reached: int
+    covered: int
+    tokens: int
+    learner: str = ""
+
+
+class Shortfalls:
+    """Keeps a claim on each fragment until a merge meets it, or until no learner can."""
+
+    def __init__(self, run: RestartedRun) -> None:
+        self.run = run
+        self._claims: dict[int, Claim] = {}
+        self._lost: dict[int, tuple[int, int, int]] = {}  # first step, last step and tokens
+        self._recovered: set[int] = set()  # fragments whose last merge was a recovery merge
+        # fragments that lack a rollback, each with a start of the syncer whose weights have it
+        self._sound_from: dict[int, int] = {}
+        self._given_up: dict[str, dict[int, int]] = run.by_learner({})  # tokens, by fragment
+        self._saved_step = 0  # of the checkpoint
+        self._repeating: dict[str, None] = run.by_learner({})  # whose data may repeat
+        self._has_later_merges = False  # than the checkpoint
+
+    def _claim(self, fragment: int) -> Claim:
+        tokens, step = self.run.lineage.contents(fragment)
+        return self._claims.setdefault(fragment, Claim(step, step, step, tokens))
+
+    def _compare(self, member: Member, fragments: Iterable[int]) -> list[int]:
+        """Claim and return the fragments of which the learner holds clearly more than the model."""
+        lineage, slack, found = self.run.lineage, NEAR * round_tokens(self.run, member), []
+        for fragment in fragments:
+            tokens = lineage.held_by(member, fragment).tokens
+            if tokens > lineage.contents(fragment).tokens + slack:
+                found.append(fragment)
+                if tokens > (claim := self._claim(fragment)).tokens:
+                    claim.tokens, claim.learner = tokens, member.learner
+        return found
+
+    def joined(self, member: Member) -> None:
+        """Compare the weights with which a learner has come.
+
+        Of a checkpoint that does not state its tokens, the step tells them roughly.
+        """
+        run, join = self.run, member.join
+        if join.continues:
+            self._compare(member, range(len(member.versions)))
+        elif join.run_id and run.initialized and not (join.generation or join.saved):
+            ahead = join.step + join.start_step - run.progress
+            tokens = round(ahead * (run.sizes.batch_of(member) or 1))
+            is_comparable = run.config.algorithm.shares_clock and join.bound == BY_STEPS
+            if is_comparable and ahead > self._usual_steps and tokens > NEAR * round_tokens(run):
+                text = NOT_TAKEN.format(learner=member.learner, tokens=tokens)
+                run.warn_once(text, text)
+
+    def gave_up(self, member: Member) -> None:
+        """Compare the saved weights that a learner gave up for a download that then broke off."""
+        run = self.run
+        stated = enumerate(member.join.contents[: len(run.versions)])
+        held = {fragment: saved.tokens for fragment, saved in stated if saved}
+        if surplus := self._surplus(held):
+            self._given_up[member.learner] = held
+            text = GIVEN_UP.format(learner=member.learner, tokens=surplus)
+            run.warn_once(f"given up {member.learner}", text)
+
+    def _surplus(self, held: Mapping[int, int]) -> int:
+        """Return by how many tokens these fragments exceed the model's; 0 if that is usual."""
+        contents = self.run.lineage.contents
+        most = max((tokens - contents(index).tokens for index, tokens in held.items()), default=0)
+        return most if most > (NEAR + 1) * round_tokens(self.run) else 0
+
+    def knows_rollback(self, join: Join) -> None:
+        """Report a learner's later rollback, unless the model is from before its step."""
+        run, (tokens, step) = self.run, join.rolled_back_to or (0, 0)
+        undone = max(run.lineage.contents(one).tokens for one in range(len(run.versions))) - tokens
+        if undone > 0 and run.progress > step:
+            text = ROLLBACK_MISSING.format(learner=join.learner, step=step, tokens=undone)
+            run.report_problem(UNDONE, text)
+            self._sound_from = {p: epoch for p, (epoch, _) in enumerate(join.versions)}
+
+    def left(self, member: Member) -> None:
+        """Note what a learner takes with it that the run's step counts already."""
+        fragments = self._recovered.union(holding.withheld_from(member))
+        self._count_on(self._compare(member, sorted(fragments)), self.run.progress, True)
+
+    def jumped(self, reached: int, holder: Member | None) -> None:
+        """Note that the run moves on to this step. `holder` has those steps, if a learner has."""
+        run, fragments = self.run, range(len(self.run.versions))
+        if holder is not None:
+            self._count_on(self._compare(holder, fragments), reached, True)
+        elif (run.merges or run.resumed) and reached - run.progress >= self._usual_steps:
+            self._count_on(fragments, reached, False)
+
+    def _count_on(self, fragments: Iterable[int], reached: int, is_held: bool) -> None:
+        for fragment in fragments:
+            if reached - self.run.lineage.contents(fragment).step >= self._usual_steps:
+                claim = self._claim(fragment)
+                claim.reached = max(claim.reached, reached)
+                claim.covered = max(claim.covered, reached * is_held)
+
+    @property
+    def _usual_steps(self) -> float:
+        """By how many steps a fragment may be behind the run."""
+        return NEAR * self.run.config.algorithm.sync_every * self.run.links.stretch
+
+    def resumes_data(self, member: Member) -> None:
+        """Note that a new process takes its position in the data from the checkpoint."""
+        self._repeating[member.learner] = None
+
+    def merged(self, fragment: int, before: int, source: Weights | None) -> None:
+        """Take a merge of a fragment that had `before` tokens.
+
+        For a recovery merge, `source` are the weights that it builds on.
+        """
+        run = self.run
+        (self._recovered.discard if source is None else self._recovered.add)(fragment)
+        if source is not None and source.version[0] == self._sound_from.get(fragment):
+            del self._sound_from[fragment]
+            if not self._sound_from:
+                run.end_problem(UNDONE, ROLLBACK_TAKEN)
+        if fragment in self._lost and source is not None:
+            step, reached, tokens = self._lost.pop(fragment)
+            tokens -= run.lineage.contents(fragment).tokens - before
+            if tokens > (NEAR + 1) * round_tokens(run):
+                self._lost[fragment] = (step, reached, tokens)
+            elif not self._lost:
+                for key in [key for key in run.warned if key.startswith("lacks ")]:
+                    run.end_problem(key)
+                run.note("the steps that the model lacked are recovered")
+        for learner, held in list(self._given_up.items()):
+            if source is not None and not self._surplus(held):
+                del self._given_up[learner]
+                run.end_problem(f"given up {learner}", f"what {learner} had given up is recovered")
+        self._has_later_merges |= source is not None and source.inherited > before
+        if self._has_later_merges:
+            for learner in self._repeating:
+                run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))
+            self._repeating.clear()
+
+    def _missing(self, fragment: int) -> int:
+        run, claim = self.run, self._claims[fragment]
+        uncovered = round((claim.reached - claim.covered) * run.sizes.batch)
+        return claim.tokens + uncovered - run.lineage.contents(fragment).tokens
+
+    def settle(self, fragment: int, is_final: bool = False) -> None:
+        """Drop the fragment's claim if it is met, and warn if no learner can meet it any more."""
+        for member in self.run.live if is_final and fragment in self._claims else ():
+            self._count_on(self._compare(member, list(self._claims)), self.run.progress, True)
+        if (claim := self._claims.get(fragment)) is None:
+            return
+        run, missing = self.run, self._missing(fragment)
+        if missing > (NEAR + 1) * round_tokens(run, run.members.get(claim.learner)):
+            if not is_final and any(self._compare(one, [fragment]) for one in run.live):
+                return
+            self._name(fragment, claim, missing)
+        del self._claims[fragment]
+
+    def _name(self, fragment: int, claim: Claim, missing: int) -> None:
+        run = self.run
+        if claim.reached == claim.step:
+            key = f"not taken {claim.learner} {run.joins.get(claim.learner)}"
+            run.warn_once(key, NOT_TAKEN.format(learner=claim.learner, tokens=missing))
+            return
+        first, _, earlier = self._lost.get(fragment, (claim.step, 0, 0))
+        self._lost[fragment] = (first, claim.reached, max(earlier, missing))
+        alike = {p: one.step for p, one in self._claims.items() if one.reached == claim.reached}
+        step, tokens = min(first, *alike.values()), max(map(self._missing, alike))
+        text = LACKS.format(step=step, reached=claim.reached, tokens=tokens)
+        run.warn_once(f"lacks {claim.reached}", text)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether some fragment still waits for steps: of the outage, or of a slow recovery."""
+        run = self.run
+        oldest = run.progress - (NEAR + 1) * run.config.algorithm.sync_every
+        is_slow = any(run.lineage.contents(one).step < oldest for one in self._recovered)
+        return is_slow or any(one.reached > one.step for one in self._claims.values())
+
+    def label(self) -> dict[str, Any]:
+        """Return what a checkpoint says of its weights if they are not all of the run's step."""
+        if not self.is_recovering:
+            return {}
+        steps = [self.run.lineage.contents(one).step for one in range(len(self.run.versions))]
+        for fragment, claim in self._claims.items():
+            steps[fragment] = claim.step if claim.reached > claim.step else steps[fragment]
+        is_mixed = max(steps) - min(steps) >= self._usual_steps
+        return {"progress": min(steps), "is_mixed": is_mixed, "fragment_steps": steps}
+
+    def state(self) -> list[list[int]]:
+        """Return the lost steps and their tokens as plain values for a checkpoint."""
+        return [[fragment, *lost] for fragment, lost in sorted(self._lost.items())]
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Begin with the core's state in a checkpoint, once the run has taken it over."""
+        run = self.run
+        for fragment, step, reached, amount in state.get("gaps", ()):
+            if "line_tokens" not in state:  # 0.6.0 counted merges
+                amount *= run.lineage.contents(fragment).tokens // max(1, run.versions[fragment][1])
+            self._lost[fragment] = (step, reached, amount)
+        self._recovered = set(range(len(state.get("fragment_steps", ()))))
+        self._saved_step = run.progress

@@ -1,0 +1,346 @@
+"""When the syncer writes a checkpoint, tries again, frees room, and copies one to its mirror.
+
+The driver does the work that `WriteCheckpoint` and `CopyToMirror` ask for, and reports back. One
+write and one copy are in flight at a time; whatever is asked for meanwhile is one more after it.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
+from dd_lightning.protocol.config import AUTO, LEAST_CHECKPOINT_S, SyncerConfig
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.rounds import Rounds
+from dd_lightning.protocol.run_state import RunState
+from dd_lightning.protocol.saving.checkpoint_interval import checkpoint_interval_s
+from dd_lightning.protocol.saving.common_steps import CommonSteps
+
+DISK, MIRROR = "checkpoint", "mirror"  # keys of their problems
+RETRY_S = (1.0, 60.0)  # first and longest pause after a failure
+RESTS = 4  # between two checkpoints the disk rests so many times as long as the longest write
+CHECKPOINTS_A_COPY = 20
+MOST_SHARE = 0.05  # of the time that a slow disk spends on writing, under `auto`
+HUNG = 10  # a write that takes so many times as long as expected tells nothing of the disk's speed
+OVERDUE = 3  # intervals after which one of several syncers no longer waits for a common step
+CRASH_COST = (
+    "the syncer writes a checkpoint about every {every} (checkpoint_every_s); evaluations and "
+    "rollbacks can use only these. If the syncer crashes, the learners hand in their work again. "
+    "If they crash with it, up to {every} of training are lost"
+)
+
+
+def mirror_interval_s(config: SyncerConfig) -> float:
+    """Return the least time between two periodic copies to the mirror."""
+    if config.mirror_every_s is None:
+        return CHECKPOINTS_A_COPY * config.least_checkpoint_s
+    return config.mirror_every_s
+
+
+@dataclass(slots=True)
+class Job:
+    """Work that is wanted now and then, and retried with exponential back-off."""
+
+    wanted: bool = False
+    in_flight: bool = False
+    began_s: float = 0.0
+    longest_s: float = 0.0  # of those that succeeded
+    failures: int = 0  # in a row
+    retry_s: float = 0.0  # it does not begin before
+    moved_s: float = 0.0  # when it was last seen to make progress
+
+    def is_due(self, now: float) -> bool:
+        """Return whether the job is wanted, is not in flight, and has waited out its back-off."""
+        return self.wanted and not self.in_flight and now >= self.retry_s
+
+    def begin(self, now: float) -> None:
+        """Record that the job was handed to the driver."""
+        self.wanted, self.in_flight, self.began_s = False, True, now
+
+    def succeeded(self, now: float) -> None:
+        """Record that the driver has done the job, and reset the back-off."""
+        self.in_flight, self.failures, self.retry_s = False, 0, 0.0
+        self.longest_s = max(self.longest_s, now - self.began_s)
+
+    def failed(self, now: float) -> None:
+        """Record a failure, and schedule another try after a pause."""
+        self.in_flight, self.wanted = False, True
+        self.retry_s = now + min(RETRY_S[0] * 2.0 ** min(self.failures, 16), RETRY_S[1])
+        self.failures += 1
+
+
+class Checkpoints:
+    """Decides on the checkpoints of one start of the syncer. Those of consistent cuts are asked
+    for by `cuts.py`.
+
+    Args:
+        common: the steps at which to save, if the run has several syncers.
+    """
+
+    def __init__(self, run: RunState, rounds: Rounds, common: CommonSteps | None = None) -> None:
+        self.run, self.rounds, self._common = run, rounds, common
+        self._common_step: int | None = None  # of the checkpoint that is wanted
+        self._is_snapshot_wanted = False
+        self._last_step: int | None = None  # at which this start stopped merging
+        self._awaited: dict[str, tuple[int, int]] = {}  # by finished learner: generation, merges
+        self.write = Job()
+        self.copy = Job(wanted=True)  # the mirror learns of this start at once
+        is_restored = run.restored_training is not None
+        self.saved_merges = run.merges if is_restored else -1  # in the newest checkpoint
+        self.saved_finished = set(run.finished_learners)  # learners that it knows to be done
+        self._asked_merges = -1  # in the one that is being written
+        self.every_s = self._interval_s()  # as it was last planned
+        self._due_s = 0.0
+        # Where checkpoints are rare, a resumed run's first should hold all that learners hand in.
+        is_rare = is_restored and self.every_s > LEAST_CHECKPOINT_S
+        self._due_merges = run.merges + len(run.versions) * is_rare
+        self._told_s = 0.0  # the interval that the operator was told
+        self._is_disk_full = False
+        self._saved_tokens = run.tokens_merged
+        self._snapshot_merges = self._replaced_merges = -1
+        self._keeps_replaced = False
+        self.replaced: dict[str, int] | None = None  # names what `keep_replaced` has asked for
+        self._copy_due_s = 0.0
+        self._is_mirror_behind = False
+        self._tensors_left = 0
+
+    def request(self) -> None:
+        """Request a checkpoint, which is written as soon as no merge is under way."""
+        self.write.wanted = True
+
+    def keep_replaced(self, is_wanted: bool) -> None:
+        """Request a checkpoint that is kept because its weights are replaced, or end that wish."""
+        self._keeps_replaced, self.replaced = is_wanted, None
+        self.write.wanted |= is_wanted
+
+    def request_copy(self) -> None:
+        """Have the mirror brought up to date, if there is one."""
+        self.copy.wanted = True
+
+    def request_if_due(self, now: float) -> None:
+        """Request a checkpoint if there are new merges, and the interval or a snapshot is due."""
+        run, common = self.run, self._common
+        is_due = now >= self._due_s and run.merges >= self._due_merges and self._has_news
+        common_step = None
+        if common is not None:
+            self._due_s = self._due_s or now + self.every_s
+            common_step = common.passed(self.every_s, now)
+            overdue_s = self._due_s + (OVERDUE - 1) * common.interval_s(self.every_s)
+            is_due = common_step is not None or now >= overdue_s
+            is_due = is_due and self._has_news and common.snapshot_at is None
+        # During a recovery a checkpoint would mix two ages, and the learners hold what it lacks.
+        if run.shortfalls.is_recovering or self.write.in_flight or self._is_snapshot_wanted:
+            return
+        if self._is_snapshot_due():
+            self._want_snapshot()
+        elif is_due:
+            self._common_step = common_step
+        else:
+            return
+        self._due_s = now + self._interval_s()
+        self.request()
+
+    @property
+    def _has_news(self) -> bool:
+        return self.run.merges > max(0, self.saved_merges)
+
+    def _interval_s(self) -> float:
+        """Return the interval for the model's size. All syncers of a run get the same."""
+        config, layout = self.run.config, self.run.layout
+        trained = [one for one in (layout.tensors if layout else ()) if one.is_trained]
+        parameters = config.stands_for or sum(math.prod(one.shape) for one in trained)
+        return checkpoint_interval_s(config, parameters / config.part[1])
+
+    def _plan_next(self, now: float) -> None:
+        """Set the time of the checkpoint after the one just written; a slow disk delays it."""
+        run, write, every_s = self.run, self.write, self._interval_s()
+        if run.config.checkpoint_every_s == AUTO:
+            took_s = min(now - write.began_s, HUNG * run.whole_state_s)
+            every_s = max(every_s, took_s / MOST_SHARE)
+            self._due_s = write.began_s + every_s
+        else:
+            every_s = max(every_s, RESTS * min(write.longest_s, run.whole_state_s))
+            self._due_s = now + every_s
+        self.every_s = every_s
+        if every_s > max(LEAST_CHECKPOINT_S, 2 * self._told_s):
+            self._told_s = every_s
+            every = f"{every_s / 60:.0f} minutes" if every_s >= 120 else f"{every_s:.0f} s"
+            run.note(CRASH_COST.format(every=every))
+
+    def _is_snapshot_due(self, is_last: bool = False) -> bool:
+        """Return whether to save a snapshot now. Several syncers first agree on its step."""
+        run, common, every = self.run, self._common, self.run.config.keep_every_tokens
+        has_tokens = every is not None and run.tokens_merged // every > self._saved_tokens // every
+        if common is None:
+            return has_tokens
+        if has_tokens and run.config.part[0] == 0:
+            common.plan_snapshot(self.write.longest_s)
+        if common.snapshot_at is None:
+            return False
+        return is_last or run.progress >= common.snapshot_at or run.is_at_its_end
+
+    def _want_snapshot(self) -> None:
+        self._is_snapshot_wanted, self._saved_tokens = True, self.run.tokens_merged
+        if self._common is not None:
+            self._common_step = self._common.begin_snapshot()
+
+    def repeat_snapshot(self, member: Member) -> None:
+        """Repeat the word of the latest snapshot, which a syncer may have missed."""
+        if self._common is not None:
+            self._common.tell_snapshot(member)
+
+    def _state(self) -> dict[str, Any]:
+        """Return the run's state, with the mean loss and the snapshot mark for the history."""
+        run, state = self.run, self.run.state()
+        means = [sum(one.losses) / len(one.losses) for one in run.live if one.losses]
+        if means and math.isfinite(sum(means)):
+            state["loss"] = sum(means) / len(means)
+        if not self._is_snapshot_wanted and self._is_snapshot_due(self._last_step is not None):
+            self._want_snapshot()
+        if self._is_snapshot_wanted or self._snapshot_merges == run.merges:  # the same file again
+            self._snapshot_merges, state["snapshot"] = run.merges, True
+        if self._keeps_replaced or self._replaced_merges == run.merges:
+            self._replaced_merges, state["replaced"] = run.merges, True
+        if self._common is not None:
+            common_step, self._common_step = self._common_step, None
+            step = self._last_step or common_step or run.progress
+            state |= self._common.label(step, step == common_step and "snapshot" not in state)
+        return state | run.shortfalls.label()
+
+    def request_last(self) -> bool:
+        """Request a checkpoint of all merges, and return whether one is still to be written."""
+        run, write = self.run, self.write
+        self._last_step = self._last_step or run.progress
+        unsaved = run.initialized and self.saved_merges < run.merges
+        if unsaved and not (write.in_flight and self._asked_merges >= run.merges):
+            self.request()
+        return unsaved or write.in_flight
+
+    def request_for(self, learner: str) -> bool:
+        """Request a checkpoint that records a learner as finished, with all its work.
+
+        Returns whether that checkpoint is still to be written. A syncer that is resumed from an
+        older one would wait for the learner.
+        """
+        is_saved = self.saved_merges >= self._merges_for(learner) and learner in self.saved_finished
+        if not is_saved and not self.write.in_flight:
+            self.request()
+        return not is_saved
+
+    def _merges_for(self, learner: str) -> int:
+        """Return how many merges the checkpoint must hold for which a finished learner waits.
+
+        While others train on, those are the merges up to its own last one.
+        """
+        run = self.run
+        generation = run.members[learner].generation
+        if run.is_at_its_end or self._awaited.get(learner, (0, 0))[0] != generation:
+            self._awaited[learner] = (generation, run.merges)
+        return self._awaited[learner][1]
+
+    def hand_out(self, now: float, *, merges_follow: bool = True) -> None:
+        """Hand the jobs that are due to the driver.
+
+        `merges_follow` is False if the syncer is moving.
+        """
+        run = self.run
+        if run.initialized and self.write.is_due(now) and self.rounds.pause_merges():
+            self.write.begin(now)
+            self._asked_merges = run.merges
+            run.actions.append(WriteCheckpoint(self._state(), free_room=self._is_disk_full))
+            if merges_follow:
+                self.rounds.resume_merges()
+        if self._is_mirror_behind and now >= self._copy_due_s:
+            self.request_copy()
+        if run.start.has_mirror and self.copy.is_due(now) and merges_follow:
+            self.copy.begin(now)
+            if self._is_mirror_behind:
+                self._is_mirror_behind = False
+                intervals = 1 if self._common is None else OVERDUE
+                self._copy_due_s = now + intervals * mirror_interval_s(run.config)
+            run.actions.append(CopyToMirror())
+        if self.write.in_flight or self.copy.in_flight:
+            self._report_hanging(now)
+
+    def _report_hanging(self, now: float) -> None:
+        flush_s = self.run.config.timeouts.flush
+        for key, job, within_s in (
+            (DISK, self.write, self.last_write_s(flush_s)),
+            (MIRROR, self.copy, self.last_copy_s(flush_s)),
+        ):
+            if job.in_flight and now > max(job.began_s, job.moved_s) + within_s:
+                text = f"writing the {key} takes more than {within_s:.0f} s: its storage may hang"
+                self.run.report_problem(key, text)
+
+    def saw_write(self, tensors_left: int, now: float) -> None:
+        """Record how far the disk is, so that a slow write is not taken for one that hangs.
+
+        The progress of a retry does not count, since a full disk may fail halfway for ever.
+        """
+        if tensors_left < self._tensors_left and not self.write.failures:
+            self.write.moved_s = now
+        self._tensors_left = tensors_left
+
+    def written(self, state: dict[str, Any], now: float) -> None:
+        """Record that the checkpoint with this state is on disk, and plan the next one."""
+        run = self.run
+        self.write.succeeded(now)
+        self.saved_merges = max(self.saved_merges, state["merges"])
+        self.saved_finished = set(state["finished"])
+        self._is_disk_full = False
+        if "replaced" in state:
+            self.replaced = {key: state[key] for key in ("progress", "epoch", "merges")}
+        self._is_snapshot_wanted &= "snapshot" not in state
+        self._is_mirror_behind = True
+        live = {one.learner for one in run.live}
+        self._awaited = {name: one for name, one in self._awaited.items() if name in live}
+        if "snapshot" in state or self._is_mirrored_by_all(state):
+            self.request_copy()
+        self._plan_next(now)
+        run.end_problem(DISK, "checkpoints are written again")
+
+    def _is_mirrored_by_all(self, state: dict[str, Any]) -> bool:
+        """Return whether this checkpoint is of a step at which all syncers update their mirrors."""
+        if self._common is None:
+            return False
+        return not state["progress"] % self._common.stride(mirror_interval_s(self.run.config))
+
+    def not_written(self, reason: str, now: float, is_disk_full: bool = False) -> None:
+        """Report that a checkpoint could not be written, and schedule another try.
+
+        Nothing is lost yet: finished learners stay until one is written, at most for
+        `timeouts.flush`.
+        """
+        self.write.failed(now)
+        self._is_disk_full = is_disk_full
+        self.run.report_problem(
+            DISK, f"no checkpoint: {reason} It is tried again; until then the run goes on without."
+        )
+
+    def copied(self, now: float, error: str = "") -> None:
+        """Record the end of a copy to the mirror.
+
+        With an `error`, report it and try again later.
+        """
+        if not error:
+            self.copy.succeeded(now)
+            self.run.end_problem(MIRROR, "the mirror is up to date again")
+            return
+        self.copy.failed(now)
+        self.run.report_problem(
+            MIRROR, f"the mirror is behind: {error}. It is tried again, and the run goes on."
+        )
+
+    def last_write_s(self, least_s: float) -> float:
+        """Return how long the final checkpoint may show no progress, as during its fsync."""
+        return max(least_s, 3 * self.write.longest_s, self.run.whole_state_s)
+
+    def last_copy_s(self, least_s: float) -> float:
+        """Return how long the final copy to the mirror may go without progress."""
+        return max(least_s, 3 * self.copy.longest_s, 2 * self.run.whole_state_s)
+
+    def deadlines(self) -> list[float]:
+        """Return the times at which failed jobs are tried again."""
+        return [job.retry_s for job in (self.write, self.copy) if job.wanted and job.failures]

@@ -1,0 +1,89 @@
+"""Planned learners that are not there: how long an unfinished run waits, and what it says."""
+
+from __future__ import annotations
+
+import math
+
+from dd_lightning.protocol.model.fates import some_names
+from dd_lightning.protocol.run_state import RunState
+from dd_lightning.protocol.sites.attendance import NOTABLE_SHARE
+
+WAITING = "queue"  # key of the warning
+FAR_SHORT = 0.5  # of the expected tokens
+
+
+class PlannedLearners:
+    """Keeps an unfinished run open for planned learners, whose jobs may be queued for hours."""
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        self.until_s = math.inf  # the end of the wait that is under way
+
+    @property
+    def never_came(self) -> str:
+        """A clause for the run's last line; empty if all planned learners have joined."""
+        run = self.run
+        count = len(run.attendance.names()) if run.config.planned else self._count
+        if not (unseen := self._unseen()):
+            return ""
+        came = f"{min(len(run.generations), count)} of {count} planned learners came"
+        return f"{came} (never came: {some_names(unseen, 8)})"
+
+    def say_shortfall(self) -> str:
+        """Say how far a finished run has fallen short of its tokens because learners were absent.
+
+        Returns a clause for the run's last line if that is far, and else "".
+        """
+        run = self.run
+        if not run.forgone_tokens or run.config.budget_tokens:
+            return ""
+        expected = run.tokens_merged + run.forgone_tokens
+        share = run.tokens_merged / expected
+        absent = run.attendance.absent().keys() & run.generations.keys()
+        text = (
+            f"the run fell short while {some_names(absent) or 'a learner'} was absent: the model "
+            f"has {run.tokens_merged:,.0f} tokens, {share:.0%} of the expected {expected:,.0f}"
+        )
+        if share < FAR_SHORT:
+            run.warn_once("fell short", f"{text}. To train the rest, resume it with more steps")
+            return text
+        if absent or share < 1 - NOTABLE_SHARE:
+            run.note(text)
+        return ""
+
+    def are_awaited(self, now: float, since_s: float | None = None) -> bool:
+        """Decide whether a run without learners keeps waiting, and say for whom and how long."""
+        run = self.run
+        missing = [*sorted(run.slots.keys() - run.finished_learners - run.revoked), *self._unseen()]
+        queue_s = run.config.timeouts.queue_s
+        if (
+            run.is_done
+            or not (self._count and missing and queue_s)
+            or (run.config.algorithm.clock == "own" and not run.config.planned)
+        ):
+            return False
+        self.until_s = min(self.until_s, (now if since_s is None else since_s) + queue_s)
+        if now < self.until_s:
+            run.report_problem(
+                WAITING,
+                f"nobody is training, and the run is not done (step {run.progress}). It waits "
+                f"timeouts.queue = {queue_s:g} s for {some_names(missing, 8)}; `dd-lightning stop` "
+                "or Ctrl-C ends it",
+            )
+        return now < self.until_s
+
+    def one_came(self) -> None:
+        """End the wait, because a learner has joined."""
+        self.until_s = math.inf
+        self.run.end_problem(WAITING)
+
+    @property
+    def _count(self) -> int:
+        return self.run.config.learners or len(self.run.config.planned)
+
+    def _unseen(self) -> list[str]:
+        """List the planned learners that never joined, by name or else by data slot."""
+        run = self.run
+        if run.config.planned:
+            return sorted(run.attendance.names() - run.generations.keys() - run.revoked)
+        return [f"the learner of data slot {slot}" for slot in run.attendance.unnamed_slots()]

@@ -1,0 +1,216 @@
+"""What a script does to its model at the end, and parameters that model or optimizer lacks."""
+
+from __future__ import annotations
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+
+from dd_lightning.learner import DecoupledDiLoCoStrategy, Learner
+from dd_lightning.protocol import SyncerConfig
+from tests.socket_run import run_over_sockets
+from tests.support import stateful as s
+from tests.trainers import QUIET, Regression, loader, values
+
+pytestmark = [pytest.mark.integration, pytest.mark.patient]
+REPLACED, NOT_UPLOADED = "were replaced after its last step", "changed after this learner's last"
+
+
+def alone(folder, learner, **algorithm):
+    """A run of one learner, whose weights become the global ones at steps 4, 8 and so on."""
+    usual = {"preset": "diloco", "fragments": 1, "sync_every": 4}
+    usual["outer"] = {"lr": 1.0, "momentum": 0.0}
+    config = SyncerConfig.load({"algorithm": usual | algorithm, "learners": 1})
+    return s.Result(folder, [], run_over_sockets(folder, config, learner))
+
+
+def fill(module):
+    for parameter in module.parameters():
+        parameter.data.fill_(100.0)
+
+
+class Manual(Regression):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        self.optimizers().zero_grad()
+        self.manual_backward(super().training_step(batch, batch_idx))
+        self.optimizers().step()
+
+    def validation_step(self, batch, batch_idx):
+        pass
+
+
+def fit(folder, module, *callbacks):
+    """One epoch of 10 steps, or more; the export, and the weights after each step."""
+    seen = []
+    note = pl.callbacks.LambdaCallback(on_train_batch_end=lambda *_: seen.append(values(module)))
+
+    def learner(address):
+        strategy = DecoupledDiLoCoStrategy(address, learner="0")
+        trainer = pl.Trainer(**QUIET, strategy=strategy, max_steps=20, callbacks=[note, *callbacks])
+        trainer.fit(module, loader(rows=40), loader(rows=4))
+
+    result = alone(folder, learner)
+    return result, seen
+
+
+@pytest.mark.parametrize("kind", [Regression, Manual])
+@pytest.mark.parametrize("hook", ["on_validation_end", "on_train_epoch_end"])
+def test_weights_that_an_early_stop_restores_are_not_uploaded(tmp_path, caplog, hook, kind):
+    def restore_best(trainer, module):
+        trainer.should_stop = True
+        fill(module)
+
+    result, seen = fit(tmp_path, kind(), pl.callbacks.LambdaCallback(**{hook: restore_best}))
+    torch.testing.assert_close(result.export()[0], seen[7])
+    assert len(seen) == 10 and REPLACED in caplog.text and REPLACED in result.said
+    (ledger,) = [row for row in result.tape if row["event"] == "ledger"]
+    (account,) = ledger["fragments"]
+    assert account["merged"] == 8 * 4 and account["lost"] == account["processed"] - 8 * 4
+
+
+@pytest.mark.parametrize("kind", [Regression, Manual])
+def test_weights_that_are_swapped_back_before_an_early_stop_are_uploaded(tmp_path, caplog, kind):
+    class Average(pl.Callback):
+        def on_validation_start(self, trainer, module):
+            self.trained = values(module)
+            fill(module)
+
+        def on_validation_end(self, trainer, module):
+            module.load_state_dict(self.trained)
+            trainer.should_stop = True
+
+    result, seen = fit(tmp_path, kind(), Average())
+    torch.testing.assert_close(result.export()[0], seen[9])
+    assert REPLACED not in caplog.text and NOT_UPLOADED not in caplog.text
+
+
+def test_what_changes_after_the_last_upload_is_named(tmp_path, caplog):
+    module = Regression()
+    module.register_buffer("threshold", torch.tensor(0.0))
+    calibrate = pl.callbacks.LambdaCallback(on_train_end=lambda *_: module.threshold.fill_(7.0))
+    result, seen = fit(tmp_path, module, calibrate)
+    torch.testing.assert_close(result.export()[0], seen[-1])
+    assert f" threshold {NOT_UPLOADED}" in caplog.text and REPLACED not in caplog.text
+
+
+def loop(folder, before_end, after_step=lambda model: None, **algorithm):
+    model, seen, learners = s.model_of([s.Part]), [], []
+
+    def learner(address):
+        optimizer = s.sgd(model)
+        with Learner(model, optimizer, syncer=address, learner="0") as one:
+
+            def step():
+                one.step()
+                after_step(model)
+                seen.append(values(model))
+
+            s.train(model, optimizer, 10, 0, step)
+            before_end(model)
+        learners.append(one)
+
+    return alone(folder, learner, **algorithm).export()[0], seen, learners[0]
+
+
+def test_weights_that_a_loop_loads_within_the_block_are_not_uploaded(tmp_path, caplog):
+    got, seen, learner = loop(tmp_path, fill)
+    torch.testing.assert_close(got, seen[7])
+    assert REPLACED in caplog.text
+    with pytest.raises(ValueError, match="no copy of the global ones"):
+        learner.load_global()
+
+
+def test_the_global_weights_can_be_loaded_then_if_a_codec_has_kept_them(tmp_path):
+    got, _, learner = loop(tmp_path, fill, codec="int8")
+    learner.load_global()
+    torch.testing.assert_close(values(learner.model), got, atol=0.01, rtol=0)
+
+
+def test_a_constraint_after_every_step_and_a_cast_are_no_replacement(tmp_path, caplog):
+    def halve(model):
+        model[0].net.weight.data.mul_(0.5)
+
+    got, seen, _ = loop(tmp_path, lambda model: model.double(), halve)
+    torch.testing.assert_close(got, seen[9])
+    assert REPLACED not in caplog.text
+
+
+class Averaged(s.Part):
+    """Torch's own EMA leaves `requires_grad` on."""
+
+    def build(self, seed):
+        self.ema = AveragedModel(self.net, multi_avg_fn=get_ema_multi_avg_fn(0.5))
+
+    def after_step(self, step):
+        self.ema.update_parameters(self.net)
+
+
+@pytest.mark.parametrize("is_in_optimizer", [False, True])
+def test_an_averaged_model_gets_no_outer_step(tmp_path, is_in_optimizer):
+    model = s.model_of([Averaged])
+
+    def learner(address):
+        optimizer = s.sgd(model if is_in_optimizer else model[0].net)
+        with Learner(model, optimizer, syncer=address, learner="0") as one:
+            s.train(model, optimizer, 3, 0, one.step)
+
+    result = alone(tmp_path, learner, outer={"lr": 3.0, "momentum": 0.0})
+    (got, warned), own, name = result.export(), values(model), "0.ema.module.bias"
+    assert result.fates[name] == "averaged" and name in result.said and not warned
+    torch.testing.assert_close(got[name], own[name])  # biases begin at zero
+    torch.testing.assert_close(got["0.net.bias"], 3 * own["0.net.bias"])
+
+
+@pytest.mark.parametrize("is_in_model", [False, True])
+def test_a_trained_parameter_outside_the_model_is_warned_of(tmp_path, caplog, is_in_model):
+    model, centres = s.model_of([s.Part]), torch.nn.Parameter(torch.ones(7, 3))
+    optimizer = torch.optim.SGD([*model.parameters(), centres], lr=0.02)
+    if is_in_model:
+        model.centres = centres
+
+    def learner(address):
+        with Learner(model, optimizer, syncer=address, learner="0") as one:
+            s.train(model, optimizer, 2, 0, one.step)
+
+    assert ("centres" in alone(tmp_path, learner).export()[0]) == is_in_model
+    assert ("not in the model (shapes: [7, 3])" in caplog.text) != is_in_model
+
+
+@pytest.mark.parametrize("is_stepped", [False, True])
+def test_a_loop_that_never_steps_the_learners_optimizer_fails(tmp_path, caplog, is_stepped):
+    model = s.model_of([s.Part])
+    given, other = s.sgd(model), s.sgd(model)
+
+    def learner(address):
+        with Learner(model, given, syncer=address, learner="0") as one:
+            s.train(model, given if is_stepped else other, 3, 0, one.step)
+            one.step()  # a last micro-batch
+
+    if is_stepped:
+        alone(tmp_path, learner)
+        assert "none of its training is merged" not in caplog.text
+    else:
+        with pytest.raises(RuntimeError, match="a wrapper such as SAM"):
+            alone(tmp_path, learner)
+
+
+class RandomFeatures(s.Part):
+    def build(self, seed):
+        self.register_buffer("features", s.random(seed, 3, 2), persistent=False)
+        self.register_buffer("positions", torch.arange(4), persistent=False)
+        self.register_buffer("cache", torch.ones(seed + 1), persistent=False)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "local", "is_warned"),
+    [((0, 1), "", True), ((0, 0), "", False), ((0, 1), "feat", False)],
+)
+def test_unsaved_buffers_that_differ_are_named(tmp_path, seeds, local, is_warned):
+    models = [s.model_of([RandomFeatures], seed) for seed in seeds]
+    said = s.run(tmp_path, models, local_tensors=local).said
+    assert ("persistent=False (0.features)" in said) == ("persistent" in said) == is_warned

@@ -1,0 +1,242 @@
+"""The model keeps its training while machines, links and syncers come and go."""
+
+import pytest
+
+from dd_lightning.protocol import pacing
+from dd_lightning.protocol.saving.saved_steps import flaws
+from dd_lightning.protocol.sites import forgetting
+from tests.draws import each_seed
+from tests.support.fleet_churn import SAYS_LOSS, SAYS_REPEAT, Churn, drawn_churn
+
+pytestmark = pytest.mark.property
+GOOD, THIN = 0.05, 1.5
+
+
+@pytest.fixture(autouse=True)
+def short_memory(monkeypatch):
+    monkeypatch.setattr(forgetting, "MOST_REPLACED", 1)
+
+
+def crashed(links, steps=220):
+    """The syncer and the first site die together, long after the last checkpoint."""
+    churn = Churn(links, steps=steps).run(150)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(0, 5)
+    return churn
+
+
+@pytest.mark.parametrize(("link", "steps"), [(GOOD, 220), (THIN, 220), (THIN, 400)])
+def test_a_restart_keeps_what_the_survivors_hold(link, steps):
+    churn = crashed([GOOD, link], steps).run().check()
+    assert not churn.said(SAYS_LOSS) and churn.said(SAYS_REPEAT)
+    assert min(churn.syncers[0].worth) > 0.75 * steps
+
+
+def test_a_survivor_that_returns_late_still_brings_its_training():
+    churn = crashed([GOOD, GOOD], 300)
+    churn.cut_link(1, 80)
+    assert not churn.run().check().said(SAYS_LOSS)
+
+
+def test_a_newcomer_does_not_dilute_the_steps_of_a_long_outage():
+    churn = Churn([GOOD, GOOD], steps=300).run(40)
+    churn.syncers[0].core.request_checkpoint(churn.now)
+    churn.run(40.5).restart_syncer(0, 160)
+    churn.replace_machine(0, 160)
+    churn.cut_link(1, 200)
+    assert min(churn.run().check().syncers[0].worth) > 0.85 * 300
+
+
+def test_a_second_crash_during_the_recovery_loses_nothing():
+    churn = crashed([GOOD, THIN], 400).run(240)
+    assert 0 < len(churn.syncers[0].core.run.reanchor) < 12
+    churn.restart_syncer(0, 5)
+    assert not churn.run().check().said(SAYS_LOSS)
+
+
+def test_a_survivor_that_dies_during_the_recovery_is_named():
+    churn = crashed([GOOD, THIN], 300).run(240)
+    churn.replace_machine(1, 5)
+    (warning,) = churn.run(280).said(SAYS_LOSS)
+    assert "lacks the steps from 0 to" in warning and "--to-step 0" in warning
+    churn.roll_back(300)
+    assert min(churn.run().check().syncers[0].worth) > 0.75 * 300
+
+
+def test_the_warning_is_taken_back_when_the_survivor_returns():
+    churn = crashed([GOOD, THIN], 450).run(280)
+    churn.cut_link(1, 20)
+    assert churn.run().check().said(SAYS_LOSS) and churn.said(["are recovered"])
+    assert min(churn.syncers[0].worth) > 0.75 * 450
+
+
+def test_replaced_machines_are_forgotten_also_across_a_restart():
+    churn = Churn([GOOD, GOOD], steps=200, checkpoint_every_s=10)
+    for at_s in range(10, 180, 25):
+        churn.at(at_s, lambda _: churn.replace_machine(0, 1))
+    churn.run(80).restart_syncer(0, 2)
+    assert "1000" not in churn.run().check().syncers[0].core.state()["generations"]
+
+
+def test_a_sleeper_that_was_forgotten_is_refused_and_trains_again_as_a_new_machine():
+    churn = Churn([GOOD, GOOD], steps=120).run(10)
+    churn.sleep(0, 80)
+    for at_s in (40, 55, 70):
+        churn.run(at_s).replace_machine(1, 1)
+    assert churn.run().check().sites[0].name != "1000" and churn.sites[0].is_training
+
+
+def test_a_crash_does_not_repeat_the_last_rollback():
+    churn = Churn([GOOD], steps=150).run(30)
+    churn.roll_back(30)
+    churn.run(150).restart_syncer(0, 5)
+    assert churn.run().check().machines["1000"].batch < 200
+
+
+def test_syncers_go_back_to_one_step_although_one_was_restarted():
+    churn = Churn([GOOD], syncers=2, steps=330, checkpoint_every_s=128).run(70)
+    churn.restart_syncer(1, 20)
+    churn.run(300).roll_back(100)
+    assert [one.saved["state"]["progress"] for one in churn.syncers] == [128, 128]
+    assert not churn.run().check().said(SAYS_LOSS)
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_part_that_nobody_holds_any_more_is_named(index):
+    churn = Churn([GOOD], syncers=2, steps=150).run(100)
+    churn.restart_syncer(index, 5)
+    churn.replace_machine(0, 5)
+    assert 80 < churn.run().named_loss < 110
+    assert index == 0 or "lack the steps from 0" in str(flaws(churn.syncers[1].saved["state"]))
+
+
+def reanchors(churn):
+    return [row for one in churn.syncers for row in one.events("merge") if row["reanchor"]]
+
+
+@pytest.mark.parametrize("blow", ["stop_and_resume", "replace_machine"])
+def test_a_machine_that_has_slept_and_wakes_alone_does_not_pull_the_model_back(blow):
+    churn = Churn([GOOD, GOOD], steps=150).run(20)
+    churn.sleep(1, 95)
+    getattr(churn.run(100), blow)(*((5, 60) if blow == "stop_and_resume" else (0, 60)))
+    assert min(churn.run().check().syncers[0].worth) > 0.7 * 150
+    assert not churn.said(SAYS_LOSS) and not reanchors(churn)
+
+
+@pytest.mark.parametrize(("stop_s", "is_replaced"), [(120, False), (60, True)])
+def test_steps_on_older_weights_count_only_if_they_hold_many_more_tokens(stop_s, is_replaced):
+    churn = Churn([GOOD, GOOD], steps=300).run(20)
+    churn.cut_link(1, 150)
+    churn.run(stop_s).stop_and_resume(160 - stop_s, 1000)
+    syncer = churn.run(210).syncers[0]
+    assert (syncer.core.run.progress > 170) == bool(reanchors(churn)) == is_replaced
+    kept = [one["theta"] for one in syncer.saves if "replaced" in one["state"]]
+    assert len(kept) == len(churn.said(["kept as the checkpoint"])) == is_replaced
+    first = churn.machines["1000"].own
+    assert min((one @ first).item() for one in [*kept, syncer.theta][0]) > stop_s / 2
+
+
+def test_a_later_syncer_names_the_steps_that_a_sleeper_does_not_bring_back():
+    churn = Churn([GOOD, GOOD], syncers=2, steps=170).run(40)
+    churn.sleep(1, 90)
+    churn.run(120).restart_syncer(1, 5)
+    churn.replace_machine(0, 1000)
+    assert 60 < churn.run().check().named_loss < 130
+
+
+def test_a_checkpoint_during_a_recovery_is_not_due_or_says_that_it_is_mixed():
+    churn = Churn([THIN], steps=300, checkpoint_every_s=30).run(40)
+    churn.restart_syncer(0, 100)
+    syncer, saved = churn.syncers[0], len(churn.syncers[0].saves)
+    assert 0 < len(reanchors(churn.run(220))) < 12 and len(syncer.saves) == saved
+    syncer.core.request_checkpoint(churn.now)
+    state = churn.run(240).syncers[0].saved["state"]
+    assert state["progress"] < 40 and "saved during a recovery" in str(flaws(state))
+
+
+def test_living_learners_rebuild_a_part_whose_folder_is_lost():
+    churn = Churn([GOOD], syncers=2, steps=140).run(100)
+    churn.lose_folder(1, 5)
+    assert min(churn.run().check().syncers[1].worth) > 0.75 * 140 and not churn.said(SAYS_LOSS)
+
+
+def test_a_run_of_a_large_model_waits_for_machines_that_all_sleep():
+    churn = Churn([GOOD], steps=60, parameters=8 * 10**9).run(20)
+    assert churn.said(["timeouts.resume"])
+    churn.sleep(0, 3600)
+    churn.run().check()
+
+
+def test_uploads_that_the_last_step_has_made_late_do_not_use_up_the_wait(monkeypatch):
+    """Whole fragments of 47 s each are under way at the end, and have to be sent again."""
+    monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
+    churn = drawn_churn(55).run().check()
+    assert min(churn.syncers[0].worth) > 0.9 * 400 and not churn.machines["1000"].lost_steps
+
+
+@pytest.mark.parametrize("merged", [5, 10])
+def test_a_crash_between_the_last_merges_and_their_checkpoint_loses_nothing(merged):
+    churn = Churn([0.3, 0.3], steps=120).run(100)
+    syncer = churn.syncers[0]
+    churn.slow_down_disk(0, 5)
+    while sum(row["last"] for row in syncer.events("merge")) < merged:
+        assert not churn.run(churn.heap[0][0]).is_over
+    churn.run(churn.now + 0.5).restart_syncer(0, 5)
+    assert min(churn.run().check().syncers[0].worth) > 100 and not syncer.warnings
+
+
+@pytest.mark.parametrize("dies_s", [180, 218, None])
+def test_the_steps_during_a_slow_recovery_are_saved_or_named(dies_s):
+    churn = Churn([THIN], steps=260).run(40)
+    churn.restart_syncer(0, 30)
+    if dies_s:
+        churn.run(dies_s).change_link(0, GOOD)
+        churn.replace_machine(0, 1)
+    assert bool(churn.run().check().named_loss) == bool(dies_s)
+
+
+@pytest.mark.parametrize(("cut_s", "is_told"), [(30, True), (110, False)])
+def test_a_learner_that_misses_the_last_merge_is_told_if_it_has_lost_much(cut_s, is_told):
+    churn = Churn([GOOD, GOOD], steps=120).run(cut_s)
+    churn.slow_down_disk(0, 40)
+    churn.cut_link(1, 140 - cut_s)
+    first, second = churn.run().check().machines.values()
+    assert churn.said(["learner 1001 was paused or disconnected"]) and not first.lost_steps
+    assert 90 <= second.lost_steps <= 105 if is_told else not second.lost_steps
+    assert bool(churn.said(["steps of learner 1001 are missing"])) == is_told
+
+
+def test_a_thin_link_that_the_last_merge_goes_without_has_not_failed():
+    churn = Churn([GOOD, GOOD], steps=200).run(20)
+    churn.change_link(1, 10.0)
+    assert churn.run().check().said(["does not wait for the thin link"])
+    assert not churn.machines["1001"].lost_steps
+
+
+@pytest.mark.parametrize("syncers", [2, 3])
+def test_syncers_that_may_save_more_often_than_they_merge_save_at_common_steps(syncers):
+    churn = Churn([GOOD], syncers, steps=120, checkpoint_every_s=0.5).run(90)
+    saved = [{one["state"]["progress"] for one in each.saves[-3:]} for each in churn.syncers]
+    assert len(set.intersection(*saved)) >= 2
+
+
+def play(seed, monkeypatch, **size):
+    if seed % 2:  # as in a large run
+        monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
+    churn = drawn_churn(seed, **size)
+    print(churn.plan)
+    churn.run().check()
+    if churn.more_steps:
+        churn.extend(churn.more_steps).run().check()
+
+
+@pytest.mark.timeout(600)
+@each_seed(quick=2, slow=3)
+def test_drawn_fleets(seed, monkeypatch):
+    play(seed, monkeypatch)
+
+
+@pytest.mark.timeout(600)
+@each_seed(slow=1, first=60)
+def test_long_drawn_fleets(seed, monkeypatch):
+    play(seed, monkeypatch, steps=2500, blows=12)

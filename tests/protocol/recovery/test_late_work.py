@@ -1,0 +1,81 @@
+"""What a learner has trained while it was cut off is merged, at whichever moment it returns."""
+
+import math
+
+import pytest
+
+from tests.fleet_learner import Spec
+from tests.support.fleet_links import LinkFleet
+
+pytestmark = pytest.mark.virtual
+SYNC_EVERY = 6
+
+
+def cut_off(*tokens):
+    """Return a fleet with these batches, in which all but learner 0 have just lost their links."""
+    specs = [Spec(steps=1000, latency=0.01, tokens=batch) for batch in tokens]
+    fleet = LinkFleet(specs, algorithm={"fragments": 2, "sync_every": SYNC_EVERY})
+    fleet.merge_s = 0.5
+    fleet.advance(2 * SYNC_EVERY + 2.5)
+    for name in list(fleet.specs)[1:]:
+        fleet.cut(name, math.inf)
+    return fleet
+
+
+def bring_back(fleet, name, when):
+    deadline = fleet.now + 2 * SYNC_EVERY
+    while not when(fleet.core.run):
+        assert fleet.now < deadline
+        fleet.advance(0.01)
+    fleet.current[name].cut_until = fleet.now
+    fleet.current[name].connect(fleet.now)
+
+
+def merged_soon(fleet, name, steps):
+    """Return the fragments of which three more rounds merge at least so many steps at once."""
+    fleet.advance(3 * SYNC_EVERY)
+    uploads = [one for one in fleet.events("contribution") if one["learner"] == name]
+    return {e["fragment"] for e in uploads if e["verdict"] == "accepted" and e["steps"] >= steps}
+
+
+MOMENTS = {
+    "between rounds": lambda run: not run.book.in_flight,
+    "in a round": lambda run: run.book.open,
+    "in a merge": lambda run: run.book.merging,
+}
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("missed", [1, 3])
+def test_no_merge_that_is_under_way_overwrites_it(missed, moment):
+    fleet = cut_off(10, 10)
+    fleet.advance(missed * SYNC_EVERY)
+    bring_back(fleet, "1", MOMENTS[moment])
+    assert merged_soon(fleet, "1", missed * SYNC_EVERY) == {0, 1}
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_it_is_neither_lost_nor_waited_for_when_a_larger_learner_replaces_the_model(moment):
+    fleet = cut_off(10, 5, 100)
+    fleet.advance(7 * SYNC_EVERY)
+    bring_back(fleet, "2", MOMENTS["in a merge"])
+    fleet.advance(fleet.merge_s)  # the next merge is the first that replaces a fragment
+    bring_back(fleet, "1", MOMENTS[moment])
+    assert merged_soon(fleet, "1", 7 * SYNC_EVERY) == {0, 1}
+    assert {merge.fragment for _, merge in fleet.merge_log if merge.reanchor} == {0, 1}
+
+
+def test_a_round_that_has_asked_its_old_connection_takes_it():
+    specs = [Spec(steps=1000, step_s=0.1, latency=0.001)] * 2
+    algorithm = {"fragments": 2, "sync_every": SYNC_EVERY, "grace_cap": 4}
+    fleet = LinkFleet(specs, algorithm=algorithm)
+    fleet.advance(1.5)
+    fleet.cut("1", math.inf, silent=True)
+    fleet.advance(2.0)
+    number = fleet.core.run.book.next_round
+    fleet.current["1"].session = ""  # only the learner gives the connection up
+    fleet.current["1"].link.disconnected()
+    bring_back(fleet, "1", lambda run: run.book.next_round > number)
+    fleet.advance(0.5)
+    (upload,) = (e for e in fleet.events("contribution") if e["round"] == number and e["bits"])
+    assert (upload["learner"], upload["verdict"]) == ("1", "accepted") and upload["steps"] >= 20

@@ -1,0 +1,1 @@
+"""What several tests share: simulated fleets, their judges, small models and real servers."""

@@ -1,0 +1,443 @@
+"""Fleets of machines that come and go, with one or more syncers under the commands' defaults.
+
+Each syncer is a `LinkFleet`, and all share one clock. A toy fragment has an entry for each machine,
+and a step adds 1 to the machine's own. So weights record whose steps they hold, and their sum is
+their *worth* in steps. The toy's merge is a plain average, so that worth keeps that meaning.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import random
+import re
+from collections import defaultdict
+from dataclasses import replace
+
+import torch
+from msgspec import structs
+
+from dd_lightning.protocol import actions as act
+from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.recovery.rollback import rolled_back
+from dd_lightning.protocol.run_state import Start
+from dd_lightning.protocol.saving.saved_steps import SavedStep, common_checkpoint
+from dd_lightning.protocol.sites import forgetting
+from tests.fleet_learner import BOUNDARY, Spec, Toy
+from tests.support.fleet_links import DecodingLife, LinkFleet
+
+MOST_MACHINES = 64
+SAYS_LOSS = ("lacks the steps",)
+SAYS_REPEAT = ("trained twice", "repeats that of slot")
+
+
+class Steps(Toy):
+    def __init__(self, life, fragments):
+        self.life = life
+        self.theta = [torch.zeros(MOST_MACHINES, dtype=torch.float64) for _ in range(fragments)]
+
+    def write(self, fragment, tensors):
+        before, life = self.theta[fragment].sum().item(), self.life
+        before = min(before, life.machine.parts[0].position)  # a rebase stacks parallel work
+        super().write(fragment, tensors)
+        if life.training and not life.machine.is_reloading:
+            fall = before - self.theta[fragment].sum().item()
+            life.machine.fall = max(life.machine.fall, fall)
+
+
+class Attachment(DecodingLife):
+    """What one machine has for one syncer. The machine makes the steps."""
+
+    def make_link(self, join, now):
+        self.machine = self.fleet.churn.machines[self.name]
+        self.machine.parts.append(self)
+        self.may_fail = True  # for one reason only: see `kill`
+        index, count = self.fleet.config.part
+        self.toy = Steps(self, self.fleet.config.algorithm.fragments // count)
+        slot = self.machine.slot if index else None
+        join = structs.replace(join, first_run="r" * bool(index), data_slot=slot, skips=True)
+        super().make_link(join, now)
+
+    def deliver(self, message, payload, now):
+        super().deliver(message, payload, now)
+        if isinstance(message, msg.Released):
+            self.machine.lost_steps = max(self.machine.lost_steps, message.lost_steps)
+        if isinstance(message, msg.Welcome):
+            self.rollbacks = message.rollbacks
+            if self.machine.slot is None:
+                self.machine.admitted(message, now)
+
+    def boundary(self, now, stepped):
+        self.machine.boundary(now, stepped)
+
+    def kill(self, now):
+        """A machine that the run has forgotten is started anew, as its refusal asks."""
+        churn, reason, self.failed = self.fleet.churn, self.failed, ""
+        if reason:
+            assert "other machines have taken its place" in reason, reason
+            (site,) = (site for site, one in churn.sites.items() if one is self.machine)
+            churn.replace_machine(site, 1)
+        super().kill(now)
+
+
+class Machine:
+    """A learner with a new id. It serves its attachments in the order of `learner/session.py`."""
+
+    def __init__(self, churn, name, spec):
+        self.churn, self.name, self.spec, self.parts = churn, name, spec, []
+        self.slot, self.batch, self.rollbacks = None, 0, None
+        self.is_training = self.is_reloading = False
+        self.wakes_s, self.lost_steps = 0.0, 0
+        self.fall = 0.0  # the most steps that an apply has taken from its weights
+
+    @property
+    def is_alive(self):
+        return all(one.alive for one in self.parts) and not all(one.ended for one in self.parts)
+
+    def admitted(self, welcome, now):
+        self.slot, self.batch = welcome.data_slot, welcome.data_position
+        for syncer in self.churn.syncers[1:]:
+            syncer.at(now, lambda t, one=syncer: self.is_alive and one.start(self.name, t))
+
+    def step(self, now):
+        if not self.is_alive:
+            return
+        first = self.parts[0]
+        if now < self.wakes_s:
+            return first.fleet.at(self.wakes_s, self.step, BOUNDARY)
+        self.churn.drawn[self.slot, self.batch].append(self.name)
+        self.batch += 1
+        for part in self.parts:
+            torch._foreach_add_(part.toy.theta, [self.own] * len(part.toy.theta))
+            part.core.stepped(self.spec.tokens)
+        first.move(first.follower.position(first.core.step, first.position, self.spec.steps))
+        self.boundary(now, True)
+
+    def boundary(self, now, stepped):
+        if not self.is_alive:
+            return
+        first, parts = self.parts[0], [one for one in self.parts if one.core and not one.ended]
+        if not self.awaits_rollback(parts):
+            self.is_reloading = any(one.core.reload_is_due for one in parts)
+            for part in parts:
+                if self.is_reloading and not part.core.reload_is_due:
+                    part.core.fall_back()
+                part.apply_and_answer(now)
+        is_loaded = sum(one.core.loaded for one in parts) == len(self.churn.syncers)
+        goes_on = stepped or (is_loaded and not self.is_training)
+        self.is_training |= is_loaded
+        is_done = first.position >= self.spec.steps or any(one.told for one in parts)
+        for part in parts:
+            if self.is_training:
+                part.training, held = True, part.core.join_state(self.batch)
+                seconds, schedule = self.spec.step_s * stepped, first.link.progress.schedule
+                part.link.report(held, now, step_seconds=seconds or None, schedule=schedule)
+                if goes_on and is_done:
+                    part.core.finish()
+                    part.link.finish(held, "done", now)
+            part.pump(now)
+        if goes_on and is_done:
+            self.boundary(now, False)
+        elif goes_on:
+            seconds = self.spec.step_s * self.churn.random.uniform(0.97, 1.03)
+            first.fleet.at(now + seconds, self.step, BOUNDARY)
+
+    def awaits_rollback(self, parts):
+        counts = {one.rollbacks for one in parts} - {None}
+        if counts == self.rollbacks or not all(one.core.loaded for one in parts):
+            return False
+        if len(counts) > 1 or any(p.core.reloading and not p.core.reload_is_due for p in parts):
+            return True
+        self.rollbacks = counts
+        return False
+
+
+class Syncer(LinkFleet):
+    life = Attachment
+    first_size, has_news, resumes_after_s, is_rebuilt = 1.0, True, None, False
+
+    def __init__(self, churn, index, count, **config):
+        shard = {"shard": f"{index}/{count}"} if count > 1 else {}
+        super().__init__([], algorithm={"preset": "auto"}, **shard, **config)
+        self.churn, self.heap, self.serial = churn, churn.heap, churn.serial
+        self.codec = "bf16"  # the toy's differences are not rounded
+        self.gains = {}  # of each fragment's last merge, in steps
+
+    def at_syncer(self, *arguments):
+        self.has_news = True
+        super().at_syncer(*arguments)
+
+    def tick(self, now):
+        self.has_news = True
+        super().tick(now)
+
+    def carry_out(self):
+        """Most events concern other processes, and are skipped for speed."""
+        if self.has_news or self.core.run.actions:
+            self.has_news = False
+            if self.syncer_up:
+                self.core.checkpoints.request_if_due(self.now)
+            super().carry_out()
+
+    def one(self, action):
+        super().one(action)
+        if isinstance(action, act.Done):
+            self.kill_syncer(self.resumes_after_s or 1e9)
+            if self.resumes_after_s:
+                self.done = self.resumes_after_s = None
+
+    def restart_syncer(self, older=0):
+        if self.syncer_up or self.done:
+            return
+        start = Start(rebuilt_ms=1, weights_from=("self",)) if self.is_rebuilt else None
+        super().restart_syncer(older, start=start)
+
+    def write(self, saved):
+        history = self.saves
+        super().write(saved)
+        self.saves = [*history, saved]
+        self.churn.check_checkpoint(saved)
+
+    def outer_step(self, action, average):
+        """Weights that lack one merge may take back what that merge has brought."""
+        before, after = self.theta[action.fragment].sum().item(), average.sum().item()
+        last = self.gains.get(action.fragment, 0.0)
+        most = max(last, self.config.algorithm.sync_every * action.stretch)
+        assert after >= before - most - 1, (
+            f"fragment {action.fragment}: {before:.0f} to {after:.0f}"
+        )
+        self.gains[action.fragment] = 0.0 if action.reanchor else after - before
+        self.theta[action.fragment] = average
+
+    def decoded(self, held):
+        """As `syncer/own_work.py`, count the work of many rounds as that of one."""
+        values, header = super().decoded(held), held.header
+        if not header.bits:
+            return values
+        most = self.config.algorithm.sync_every * self.merge_log[-1][1].stretch
+        return self.theta[header.fragment].lerp(values, min(1.0, most / header.steps))
+
+    @property
+    def worth(self):
+        return [one.sum().item() for one in self.theta]
+
+
+class Churn:
+    """A run with a site for each of `links`: the seconds that a fragment in 4 bits takes there."""
+
+    syncer_type = Syncer
+
+    def __init__(self, links, syncers=1, steps=400, seed=0, parameters=10**9, **config):
+        self.random, self.steps, self.now = random.Random(seed), steps, 0.0
+        self.heap, self.serial = [], itertools.count()
+        config |= {"learners": len(links), "max_steps": steps, "stands_for": parameters}
+        self.syncers = [
+            self.syncer_type(self, index, syncers, **config) for index in range(syncers)
+        ]
+        self.at, self.sync_every = self.syncers[0].at, self.syncers[0].config.algorithm.sync_every
+        self.machines, self.sites, self.drawn = {}, {}, defaultdict(list)
+        self.rollbacks, self.plan = 0, [links, syncers]
+        for site, seconds in enumerate(links):
+            self.start(site, Spec(steps=steps, latency=0.03, transfer=seconds * syncers))
+
+    def start(self, site, spec):
+        name = str(1000 + len(self.machines))
+        machine = self.sites[site] = Machine(self, name, replace(spec))
+        machine.own = torch.eye(MOST_MACHINES, dtype=torch.float64)[len(self.machines)]
+        self.machines[name] = machine
+        for syncer in self.syncers:
+            syncer.specs[name] = machine.spec
+        self.syncers[0].start(name, self.now)
+
+    def run(self, until=20_000):
+        while self.heap and self.heap[0][0] <= until and not self.is_over:
+            time, _, _, what = heapq.heappop(self.heap)
+            self.now = max(self.now, time)
+            for syncer in self.syncers:
+                syncer.now = self.now
+            what(self.now)
+            for syncer in self.syncers:
+                syncer.carry_out()
+        return self
+
+    @property
+    def is_over(self):
+        return all(one.done for one in self.syncers)
+
+    @property
+    def is_running(self):
+        return all(
+            one.syncer_up and not (one.core.progress.end or one.core.ending.decided)
+            for one in self.syncers
+        )
+
+    # ------------------------------------------------------------------ what happens
+
+    def plan_event(self, at_s, name, *arguments):
+        self.plan.append((round(at_s), name, *arguments))
+        self.at(at_s, lambda _: getattr(self, name)(*arguments))
+
+    def replace_machine(self, site, after_s):
+        if (machine := self.sites[site]).is_alive:
+            for part in machine.parts:
+                part.kill(self.now)
+            self.at(self.now + after_s, lambda _: self.start(site, machine.spec))
+
+    def change_link(self, site, seconds):
+        self.sites[site].spec.transfer = seconds * len(self.syncers)
+
+    def cut_link(self, site, seconds):
+        for part in self.sites[site].parts:
+            part.fleet.cut_life(part, seconds)
+
+    def sleep(self, site, seconds):
+        self.sites[site].wakes_s = self.now + seconds
+        self.cut_link(site, seconds)
+
+    def stop_and_resume(self, after_s, sites_after_s=0):
+        """The operator stops the run. Sites that hear it end, and are started again."""
+        if not self.is_running:
+            return
+        for syncer in self.syncers:
+            syncer.resumes_after_s, syncer.has_news = after_s, True
+            syncer.core.stop("stopped", self.now)
+        for site, machine in self.sites.items():
+            if machine.is_alive and any(part.session for part in machine.parts):
+                self.at(self.now + 0.1, lambda _, m=machine: [p.kill(self.now) for p in m.parts])
+                back_s = self.now + after_s + sites_after_s
+                self.at(back_s, lambda _, s=site, m=machine: self.start(s, m.spec))
+
+    def extend(self, steps):
+        """The finished run is resumed with more steps."""
+        self.steps += steps
+        for syncer in self.syncers:
+            syncer.config, syncer.done = structs.replace(syncer.config, max_steps=self.steps), None
+            syncer.restart_syncer()
+        self.heap[:] = []
+        for life in (part for machine in self.machines.values() for part in machine.parts):
+            life.alive = False
+        for site, machine in self.sites.items():
+            self.start(site, replace(machine.spec, steps=self.steps))
+        return self
+
+    def lose_folder(self, index, after_s, mirror_lacks=None):
+        """The mirror lacks so many checkpoints; without one, the learners rebuild the part."""
+        if (syncer := self.syncers[index]).syncer_up and not self.rollbacks:
+            syncer.kill_syncer(after_s, mirror_lacks or 0)
+            if mirror_lacks is None:
+                syncer.saves, syncer.is_rebuilt = [], True
+
+    def slow_down_disk(self, index, seconds):
+        self.syncers[index].checkpoint_s = seconds
+
+    def restart_syncer(self, index, after_s):
+        if self.syncers[index].syncer_up:
+            self.syncers[index].kill_syncer(after_s)
+
+    def roll_back(self, steps):
+        """As `dd-lightning rollback`: all go to their newest common checkpoint, or none does."""
+        if not self.is_running:
+            return
+        histories = [
+            {n: SavedStep.of(one.saves[n]["state"]) for n in reversed(range(len(one.saves)))}
+            for one in self.syncers
+        ]
+        keys = common_checkpoint(histories, max(0, self.syncers[0].core.run.progress - steps))
+        if keys is None:
+            return
+        self.rollbacks += 1
+        step = min(history[key].step for history, key in zip(histories, keys, strict=True))
+        targets = [one.saves[key] for one, key in zip(self.syncers, keys, strict=True)]
+        self.check_one_step([t.sum().item() for one in targets for t in one["theta"]])
+        for syncer, key, target in zip(self.syncers, keys, targets, strict=True):
+            syncer.kill_syncer(5.0)
+            syncer.rolled_back_in = syncer.epoch = syncer.epoch + 1
+            newest = syncer.core.state()
+            state, _ = rolled_back(target["state"], newest, syncer.epoch, self.rollbacks, step)
+            syncer.saves[key:] = [target | {"state": state, "intervals": syncer.intervals}]
+
+    # ------------------------------------------------------------------ what must hold
+
+    def said(self, words):
+        rows = [row for one in self.syncers for row in one.events("warning") + one.events("note")]
+        return [row["text"] for row in rows if any(one in row["text"] for one in words)]
+
+    def named(self, pattern):
+        """Return the numbers in each warning that fits."""
+        found = (re.search(pattern, text) for text in self.said([""]))
+        return [tuple(map(int, one.groups())) for one in found if one]
+
+    @property
+    def named_loss(self):
+        """The steps that warnings say the model lacks. They excuse that much, and no more."""
+        spans = self.named(r"lacks the steps from (?:about )?(\d+) to (\d+)")
+        return len({step for first, last in spans for step in range(first, last)})
+
+    def check_one_step(self, worth):
+        most = 4 * self.sync_every + 0.2 * max(worth) + self.named_loss
+        assert max(worth) - min(worth) <= most, f"fragments of different steps: {worth}"
+
+    def check_checkpoint(self, saved):
+        """It holds the training of the step under which it is listed."""
+        worth, step = min(one.sum().item() for one in saved["theta"]), saved["state"]["progress"]
+        least = 0.6 * (step - self.named_loss) - 4 * self.sync_every
+        assert worth >= least, f"the checkpoint of step {step} has a fragment of {worth:.0f} steps"
+
+    def check(self):
+        """Check the model and the data of a run that has ended."""
+        assert [one.done and one.done.status for one in self.syncers] == ["finished"] * len(
+            self.syncers
+        )
+        for name, machine in self.machines.items():  # a few rounds' work may be overwritten
+            own = sum(map(sum, self.named(rf"(\d+) steps of learner {name} are not in the model")))
+            assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
+        worth = [one for syncer in self.syncers for one in syncer.worth]
+        self.check_one_step(worth)
+        assert min(worth) > 0.6 * (self.steps - self.named_loss), worth
+        assert len({one.core.run.progress for one in self.syncers}) == 1
+        for syncer in self.syncers:
+            syncer.finish()
+            run = syncer.core.run
+            assert (
+                len(run.generations) <= len(run.slots) + len(self.sites) + forgetting.MOST_REPLACED
+            )
+        self.check_data()
+        return self
+
+    def check_data(self):
+        """No batch is skipped, and the model holds none twice unless the run has said so."""
+        assert all(not batch or (slot, batch - 1) in self.drawn for slot, batch in self.drawn)
+        held = torch.stack([t for one in self.syncers for t in one.theta]).amax(0)
+        for name, machine in self.machines.items():
+            own = [names for names in self.drawn.values() if name in names]
+            once = sum(names[-1] == name for names in own)
+            # A merge divides a machine's steps by the number of machines, or by less.
+            twice = (held @ machine.own).item() - once
+            assert twice < self.sync_every or self.said(SAYS_REPEAT), (name, twice)
+
+
+def drawn_churn(seed, steps=400, blows=3):
+    """Return a run in which several things go wrong at each of `blows` moments."""
+    r = random.Random(seed)
+    links = [r.choice([0.05, 0.05, 0.3, 1.5, 3.0]) for _ in range(r.randint(2, 4))]
+    syncers = r.choice([1, 1, 2, 3])
+    churn = Churn(links, syncers, steps, seed, parameters=r.choice([10**7, 10**9]))
+    for at_s in sorted(r.uniform(0.2, 0.95) * steps for _ in range(blows)):
+        events = [(0.2, "roll_back", r.randint(10, 100))]
+        events.append((0.3, "stop_and_resume", r.choice([5, 60]), r.choice([0, 60])))
+        for site in range(len(links)):
+            events.append((0.35, "replace_machine", site, r.choice([1, 15, 60])))
+            events.append((0.15, "change_link", site, r.choice([0.05, 1.5, 3.0])))
+            events.append((0.1, "cut_link", site, r.choice([5, 50])))
+            if r.random() < 0.25:  # from long before the blow until about then
+                since_s = at_s * r.uniform(0.3, 0.8)
+                churn.plan_event(since_s, "sleep", site, at_s - since_s + r.choice([0, 10, 70]))
+        for index in range(syncers):
+            events.append((0.15, "lose_folder", index, r.choice([5, 60]), r.randint(1, 2)))
+            events.append((0.5, "restart_syncer", index, r.choice([2, 10, 60])))
+            events.append((0.2, "slow_down_disk", index, r.choice([5, 40])))
+        for chance, name, *arguments in events:
+            if r.random() < chance:
+                churn.plan_event(at_s + r.choice([0, 0, r.uniform(0, 20)]), name, *arguments)
+    churn.more_steps = r.choice([0, 0, steps // 4])
+    return churn

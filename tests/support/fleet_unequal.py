@@ -1,0 +1,172 @@
+"""Fleets whose sites differ in batch and speed, under the judge of
+`tests/support/token_judge.py`."""
+
+import random
+from dataclasses import replace
+
+import torch
+from msgspec import structs
+
+from dd_lightning.protocol import messages as msg
+from tests.support.fleet_churn import MOST_MACHINES, Attachment, Churn, Machine, Steps, Syncer
+from tests.support.fleet_links import LinkFleet
+from tests.support.token_judge import Judge, union
+
+
+class JudgedSteps(Steps):
+    def write(self, fragment, tensors):
+        before, machine = self.theta[fragment].clone(), self.life.machine
+        super().write(fragment, tensors)
+        if machine.rollbacks_at_start == machine.churn.rollbacks:
+            machine.churn.judge.overwritten(before, self.theta[fragment])
+
+
+class SavingAttachment(Attachment):
+    """Begins from its machine's checkpoint, if there is one."""
+
+    def make_link(self, join, now):
+        file = self.fleet.churn.machines[self.name].file
+        if file:
+            saved, theta, epoch = file[self.fleet.config.part[0]]
+            self.step0 = file["position"]
+            join = structs.replace(
+                join, saved=saved, step=self.step0, state_from="checkpoint", state_epoch=epoch
+            )
+        super().make_link(join, now)
+        self.toy, self.saved = JudgedSteps(self, len(self.toy.theta)), file and saved
+        if file:
+            self.toy.theta = [one.clone() for one in theta]
+
+    def deliver(self, message, payload, now):
+        is_first = self.core is None
+        super().deliver(message, payload, now)
+        if is_first and self.saved and isinstance(message, msg.Welcome) and message.resumes:
+            self.core.resume(self.saved)
+
+    def move(self, position):
+        churn = self.fleet.churn
+        if self.training and position < self.position and not churn.rollbacks:
+            poorest = min(self.toy.theta, key=torch.sum)
+            churn.judge.set_back(position, poorest, churn.most_step)
+        super().move(position)
+
+    def save(self):
+        held, link = self.core.join_state(), self.link
+        of_run = (self.rollbacks, link.first_join.rolled_back_to, link.sizes)
+        saved = msg.Saved(held.versions, held.pending, held.contents, *of_run)
+        return saved, [one.clone() for one in self.toy.theta], self.core.epoch
+
+
+class JudgedSyncer(Syncer):
+    life, full_until_s = SavingAttachment, 0.0
+    decoded = LinkFleet.decoded
+
+    def outer_step(self, action, _):
+        fragment, after = action.fragment, union(map(self.decoded, action.contributions))
+        saved = [one["theta"][fragment] for one in self.saves if "replaced" in one["state"]]
+        self.churn.judge.merged(self.theta[fragment], after, saved, self.warnings)
+        self.theta[fragment] = after
+
+    def write(self, saved):
+        if self.now < self.full_until_s:
+            return self.core.not_checkpointed("The disk is full.", self.now, True)
+        super().write(saved)
+
+
+class Unequal(Churn):
+    """A run with a site for each pair of `sizes`: its tokens in a step, and that step's seconds."""
+
+    syncer_type = JudgedSyncer
+
+    def __init__(self, sizes, syncers=1, steps=300, seed=0, parameters=10**7, **config):
+        self.sizes = sizes
+        super().__init__([0.02] * len(sizes), syncers, steps, seed, parameters, **config)
+        self.plan[0], rate = sizes, sum(tokens / step_s for tokens, step_s in sizes)
+        # those that bring a good part of the tokens, and of which any may set the run's pace
+        self.large = [(tokens, step_s) for tokens, step_s in sizes if tokens / step_s > rate / 5]
+        self.judge = Judge(6 * self.sync_every * rate * max(step_s for _, step_s in self.large))
+        self.budget = config.get("budget_tokens")
+        self.most_step = rate * max(step_s for _, step_s in self.large)  # tokens in a run's step
+        if self.budget:
+            self.most_step = self.budget / steps
+
+    def start(self, site, spec):
+        tokens, step_s = self.sizes[site]
+        name = str(1000 + site)
+        former, spec = self.machines.get(name), replace(spec, tokens=tokens, step_s=step_s)
+        if former and former.is_alive:  # two events have ended it at once
+            return
+        machine = self.sites[site] = self.machines[name] = Machine(self, name, spec)
+        machine.own = tokens * torch.eye(MOST_MACHINES, dtype=torch.float64)[site]
+        machine.file = former and former.file
+        machine.rollbacks_at_start = former.rollbacks_at_start if machine.file else self.rollbacks
+        for syncer in self.syncers:
+            syncer.specs[name] = spec
+        self.syncers[0].start(name, self.now)
+
+    def evict(self, site, after_s):
+        """The site gets SIGTERM, writes its checkpoint, and starts from that later."""
+        machine = self.sites[site]
+        if machine.is_alive and machine.is_training:
+            saved = {index: part.save() for index, part in enumerate(machine.parts)}
+            machine.file = saved | {"position": machine.parts[0].position}
+        self.replace_machine(site, after_s)
+
+    def pause(self, site, seconds):
+        self.sites[site].wakes_s = self.now + seconds
+
+    def fill_disk(self, index, seconds):
+        self.syncers[index].full_until_s = self.now + seconds
+
+    def take_over(self, after_s, *back_after_s):
+        """Only the first checkpoint is in the mirror, and each site gets its new file by hand."""
+        for index in range(len(self.syncers)):
+            self.lose_folder(index, after_s, 1000)
+        for site, seconds in enumerate(back_after_s):
+            self.cut_link(site, after_s + seconds)
+
+    def tokens_of(self, site):
+        return min(one[site].item() for syncer in self.syncers for one in syncer.theta)
+
+    def check_checkpoint(self, saved):
+        """The judge reads only the checkpoints that keep replaced work."""
+
+    check_one_step = check_checkpoint
+
+    def check(self):
+        for syncer in self.syncers:
+            syncer.finish()
+            assert syncer.done.status == "finished"
+            least = 0.6 * self.steps * min(tokens for tokens, _ in self.large)
+            for weights in syncer.theta:
+                self.judge.ended(weights, least, self.said([""]))
+            mean = torch.stack(syncer.theta).mean(0)
+            self.judge.counted(syncer.core.run.tokens_merged, mean)
+            if self.budget:
+                self.judge.counted(self.budget, mean)
+        return self
+
+
+def drawn_unequal(seed, steps=400, has_budget=False):
+    """Return a run whose batches differ up to a hundredfold, and whose speeds up to tenfold."""
+    r = random.Random(seed)
+    sizes = [(1000, 1.0)]
+    sizes += [(r.choice([10, 10, 100, 500, 1000]), r.choice([0.3, 1.0, 3.0])) for _ in "ab"]
+    sizes = r.sample(sizes[: (count := r.randint(2, 3))], count)
+    budget = int(steps * sum(tokens / step_s for tokens, step_s in sizes)) if has_budget else None
+    syncers = r.choice([1, 1, 2])
+    run = Unequal(sizes, syncers, steps, seed, r.choice([10**6, 10**9]), budget_tokens=budget)
+    for at_s in sorted(r.uniform(0.1, 0.6) * steps for _ in range(2)):
+        events = [(0.5, "take_over", r.choice([5, 100]), *r.choices([0, 50, 150], k=count))]
+        events.append((0.2, "stop_and_resume", r.choice([5, 150]), r.choice([0, 60])))
+        events.append((0.3, "restart_syncer", r.randrange(len(run.syncers)), r.choice([5, 100])))
+        events.append((0.3, "fill_disk", 0, r.choice([20, 60])))
+        for site in range(count):
+            events.append((0.3, "evict", site, r.choice([5, 100])))
+            events.append((0.1, "replace_machine", site, r.choice([5, 100])))
+            events.append((0.2, "pause", site, r.choice([20, 100])))
+            events.append((0.3, "cut_link", site, r.choice([20, 150])))
+        for chance, name, *arguments in events:
+            if r.random() < chance:
+                run.plan_event(at_s + r.choice([0, r.uniform(0, 100)]), name, *arguments)
+    return run
