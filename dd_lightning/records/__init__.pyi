@@ -1,6 +1,7 @@
 from .data_account import ACCOUNT as ACCOUNT
 from .data_account import Account as Account
 from .data_account import read_account as read_account
+from .faults import describe_fault as describe_fault
 from .live import plain_line as plain_line
 from .live import render as render
 from .lives import Lives as Lives
@@ -11,7 +12,6 @@ from .loggers import RunLog as RunLog
 from .loggers import check_loggers as check_loggers
 from .loggers import close_logs as close_logs
 from .loggers import open_logs as open_logs
-from .points import describe_fault as describe_fault
 from .running_summary import RunningSummary as RunningSummary
 from .summary import BYTES_PER_PARAMETER as BYTES_PER_PARAMETER
 from .summary import FORMULA as FORMULA

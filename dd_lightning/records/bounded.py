@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 Row = TypeVar("Row", bound=tuple[Any, ...])
 Value = TypeVar("Value")
+Rows = TypeVar("Rows", bound=list[Any])
+Clock = Callable[[float], float]  # converts a time of the event log
+
+MOST_ROWS = 2048  # of a curve of the whole run
+MOST_OWN_ROWS = 256  # of a learner's own curve, and of the spans in its lane
 
 # How two neighbouring rows become one. The earlier one weighs `weight` times as much as the later.
 RULES: dict[str, Callable[[Any, Any, int], Any]] = {
@@ -47,6 +53,24 @@ class Downsampled(list[Row]):
                 self.stride *= 2
             self.append(row)
         self.added += 1
+
+
+Curve = Downsampled[tuple[float, float]]  # time and value
+
+
+def retimed(rows: Rows, clock: Clock, columns: int = 1) -> Rows:
+    """Return a copy of a curve whose first `columns`, which are times, follow another clock."""
+    result = copy.copy(rows)
+    result[:] = [(*map(clock, row[:columns]), *row[columns:]) for row in rows]
+    return result
+
+
+def retimed_each(curves: dict[str, Rows], clock: Clock) -> dict[str, Rows]:
+    """Return `retimed` of each learner's curve. A defaultdict stays one."""
+    result = copy.copy(curves)
+    for learner, rows in curves.items():
+        result[learner] = retimed(rows, clock)
+    return result
 
 
 def drop_oldest(items: dict[Any, Value], keep: int) -> list[Value]:

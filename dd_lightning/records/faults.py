@@ -7,7 +7,6 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from dd_lightning.records.follower import savable
-from dd_lightning.records.points import describe_fault
 from dd_lightning.records.tape import Event, Observer
 
 SYNCER = "syncer"
@@ -27,11 +26,23 @@ class Fault(NamedTuple):
     text: str  # what happened, and what followed
 
 
+def describe_fault(event: Event) -> str:
+    """`kill, learner 1`; where the fault did not happen also what was planned, and why not."""
+    target = event["target"]
+    whom = target if target == "syncer" else f"learner {target}"
+    text = f"{event.get('action') or event['kind']}, {whom}"
+    if event["fired"] is not None:
+        return text
+    planned = ", ".join(f"{name} {value}" for name, value in event["planned"].items())
+    return f"{text}: planned ({planned}), did not fire: {event['why']}"
+
+
 @savable
 class Faults(Observer):
     """Finds what followed each fault: dead, joined again, first step, in seconds after it."""
 
     def __init__(self) -> None:
+        self.num_fired = 0
         self.restarts: list[float] = []  # of the syncer
         self._planned: list[Event] = []
         # by target: when, which of the three, in words
@@ -78,6 +89,8 @@ class Faults(Observer):
 
     def on_fault(self, event: Event) -> None:
         self._planned.append(event)
+        if event["fired"] is not None:
+            self.num_fired += 1
 
     def on_syncer_start(self, event: Event) -> None:
         self._starts += 1

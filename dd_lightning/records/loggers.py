@@ -327,9 +327,7 @@ class RunLog:
         if not self._tape.load():  # the run's own record has the counters too
             saved = saved_record(self._info.folder)
             if saved.position.offset <= self._written:
-                reader, series = saved.state.reader, saved.state.series
-                planned, num_faults = reader.config.get("learners"), len(series.faults.happened())
-                self._tape.state = Points(reader.lives, series.run_steps, planned, num_faults)
+                self._tape.state = Points(saved.state)
                 self._tape.position = saved.position
 
     def _write_new_rows(self, writer: Any) -> None:
@@ -392,8 +390,11 @@ class RunLog:
                 self._waiting[occasion_of(row)] = row
         drop_oldest(self._waiting, MOST_REMEMBERED)
         for occasion, waiting in list(self._waiting.items()):
-            if known := points.checkpoints.get(waiting["file"]):  # others come from the tape
+            if waiting["file"] in points.record.checkpoints:  # others come from the tape
+                known = points.record.position_of(waiting["file"])
                 self._write(writer, {**self._waiting.pop(occasion), **known, "t_s": points.now_s})
+        with contextlib.suppress(OSError):  # the folder is away
+            points.record.drop_old_checkpoints(self._info.folder)
 
     def _save_progress(self, writer: Any) -> None:
         self._saved_s = time.monotonic()

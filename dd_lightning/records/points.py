@@ -11,10 +11,10 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from dd_lightning.records.bounded import drop_oldest
+from dd_lightning.records.faults import describe_fault
 from dd_lightning.records.follower import savable
-from dd_lightning.records.lives import Lives, times
-from dd_lightning.records.run_steps import RunSteps
+from dd_lightning.records.lives import times
+from dd_lightning.records.record import RunRecord
 from dd_lightning.records.tape import Event, Observer, finite
 
 # What the steps of a curve count
@@ -22,7 +22,6 @@ INNER_STEP, ROUND, SECOND, TOKENS = "inner_step", "round", "second", "tokens_mer
 
 EXPERIMENT = "dd_lightning"  # name of the experiment where none is given
 LEAST_INTERVAL_S = 2.0
-MOST_CHECKPOINTS = 256  # whose evaluations can still be shown while the run lasts
 TOGETHER_S = 0.5  # the syncer writes the figures of all learners within this time
 
 Context = Mapping[str, str | int]  # tells curves of one name apart: {"learner": "0"}
@@ -50,38 +49,31 @@ class Points(Observer):
     A curve gets at most one point per `LEAST_INTERVAL_S` of the run's own time, so that a dashboard
     costs the same however fast rounds are. Evaluations and faults are always shown.
 
-    The arguments say what came before, if the first event is not the run's first.
+    Args:
+        record: what came before, if the first event is not the run's first.
+        thins: False gives every point.
     """
 
-    def __init__(
-        self,
-        lives: Lives | None = None,
-        steps: RunSteps | None = None,
-        planned: int | None = None,
-        num_faults: int = 0,
-    ) -> None:
-        self.checkpoints: dict[str, dict[str, Any]] = {}  # time and tokens merged, by file
+    def __init__(self, record: RunRecord | None = None, thins: bool = True) -> None:
+        self.record = record or RunRecord()
         self.now_s = 0.0  # time of the newest event
+        self._thins = thins
         self._found: list[Point] = []  # by the present event
         self._drawn_s: dict[tuple[Any, ...], float] = {}  # when a curve got its last point
         self._progress: dict[str, Event] = {}  # by learner: stats of its newest step
         self._training: set[str] = set()
-        self._num_faults = num_faults
         self._stats_s = -inf
-        self._lives, self._steps = lives or Lives(), steps or RunSteps()
         self._run_step = 0  # of the present event
-        self._planned = planned  # number of learners
 
     def of(self, event: Event) -> list[Point]:
         """The points that `event` adds."""
         self.now_s = max(self.now_s, event["t_s"])
         if event["event"] == "learner_stats":
             self._before_stats(event["t_s"])
-        self._lives.feed(event)
-        self._steps.feed(event)
-        self._run_step = self._steps.of(event)
+        self.record.feed(event)
+        self._run_step = self.record.series.run_steps.of(event)
         self.feed(event)
-        is_shown = event["event"] in ("evaluation", "fault", "run_end")
+        is_shown = not self._thins or event["event"] in ("evaluation", "fault", "run_end")
         found, self._found = self._found, []
         return [point for point in found if is_shown or self._is_due(point)]
 
@@ -99,9 +91,6 @@ class Points(Observer):
             if (number := finite(value)) is not None:
                 self._found.append(Point(name, number, int(step), axis, context, self._run_step))
 
-    def on_run(self, event: Event) -> None:
-        self._planned = event["config"].get("learners")
-
     def on_run_end(self, event: Event) -> None:
         self._add_goodput()
 
@@ -114,7 +103,8 @@ class Points(Observer):
 
     def _add_goodput(self) -> None:
         """Of the run so far, as the summary defines it."""
-        clock = times(self._lives, self._planned)
+        reader = self.record.reader
+        clock = times(reader.lives, reader.config.get("learners"))
         if clock.allocated > 0 and clock.stepping > 0:
             self._add(
                 SECOND, self.now_s, SYNCER, goodput=min(1.0, clock.stepping / clock.allocated)
@@ -138,15 +128,11 @@ class Points(Observer):
             )
             logged = event.get("logged") or {}
             self._add(INNER_STEP, event["step"], {"learner": learner, **TRAIN}, **logged)
-        for way, total in self._lives.wire_bytes.items():
-            own = self._lives.learners[learner].wire_bytes[way]
+        lives = self.record.reader.lives
+        for way, total in lives.wire_bytes.items():
+            own = lives.learners[learner].wire_bytes[way]
             self._add(SECOND, self.now_s, {"learner": learner}, **{f"bytes_{way}": own})
             self._add(SECOND, self.now_s, SYNCER, **{f"bytes_{way}": total})
-
-    def on_checkpoint(self, event: Event) -> None:
-        known = {"checkpoint_t_s": event["t_s"], "tokens_merged": event["tokens_merged"]}
-        self.checkpoints[event["file"]] = known
-        drop_oldest(self.checkpoints, MOST_CHECKPOINTS)
 
     def on_forgotten(self, event: Event) -> None:
         learner = event["learner"]
@@ -191,8 +177,7 @@ class Points(Observer):
 
     def on_fault(self, event: Event) -> None:
         if event["fired"] is not None:
-            self._num_faults += 1
-            self._add(SECOND, event["t_s"], SYNCER, faults=self._num_faults)
+            self._add(SECOND, event["t_s"], SYNCER, faults=self.record.series.faults.num_fired)
 
     def on_all_reduce(self, event: Event) -> None:
         """A step of a data-parallel run."""
@@ -227,17 +212,6 @@ def describe(event: Event) -> str:
     """What a reader of the curves should know of `event`, or ""."""
     make = _DESCRIPTIONS.get(event["event"])
     return make(event) if make else ""
-
-
-def describe_fault(event: Event) -> str:
-    """`kill, learner 1`; where the fault did not happen also what was planned, and why not."""
-    target = event["target"]
-    whom = target if target == "syncer" else f"learner {target}"
-    text = f"{event.get('action') or event['kind']}, {whom}"
-    if event["fired"] is not None:
-        return text
-    planned = ", ".join(f"{name} {value}" for name, value in event["planned"].items())
-    return f"{text}: planned ({planned}), did not fire: {event['why']}"
 
 
 _DESCRIPTIONS = {

@@ -13,13 +13,14 @@ MOST_MARKS = 8192
 
 @savable
 class RunSteps(Observer):
-    """Follows the run's step through its tape.
+    """Follows the run's step and its merged tokens through its tape.
 
     Steps that a rollback has undone stay counted, so that a curve never goes back over itself.
     """
 
     def __init__(self) -> None:
         self.step = 0
+        self._tokens_merged = 0.0
         self._undone = 0
         # when a step was first reported
         self._marks: Downsampled[tuple[float, int]] = Downsampled(MOST_MARKS, "last")
@@ -43,15 +44,21 @@ class RunSteps(Observer):
             return self.at(event.get("checkpoint_t_s") or event["t_s"])
         return self.step
 
+    def tokens_of(self, event: Event) -> float | None:
+        """Return the tokens that were merged at the moment that an event belongs to."""
+        return 0.0 if event.get("initial") else event.get("tokens_merged", self._tokens_merged)
+
     def on_learner_stats(self, event: Event) -> None:
         # Tapes of 0.3 and earlier have only each learner's own count.
         self._reach(event, event.get("progress", event.get("position") or event["step"]))
 
     def on_merge(self, event: Event) -> None:
         self._reach(event, event.get("progress", 0))
+        self._tokens_merged = event.get("tokens_merged", self._tokens_merged)
 
     def on_all_reduce(self, event: Event) -> None:
         self._reach(event, event["step"])
+        self._tokens_merged += sum(event["tokens"])
 
     def on_rollback(self, event: Event) -> None:
         self._undone = self.step - event["to_step"]

@@ -14,16 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.errors import SettingError
-from dd_lightning.records.follower import Follower, savable
-from dd_lightning.records.series import Series
+from dd_lightning.records.follower import Follower
+from dd_lightning.records.record import RunRecord
 from dd_lightning.records.summary import RunReader
 from dd_lightning.records.tape import (
     TAPE,
-    Event,
-    Observer,
     TapeWriter,
-    occasion_of,
-    read_evaluations,
     read_events,
 )
 from dd_lightning.records.tape_parts import TapeError
@@ -34,60 +30,6 @@ EVERY_S = 30.0  # between two looks at the tape
 BATCH_EVENTS, PAUSE_S = 200, 0.005  # after so many events the other threads get the interpreter
 MOST_UNSAVED_EVENTS = 1_000_000  # while a long tape is read for the first time
 STOP_S = 5.0  # for the thread to save its state; a disk that hangs must not hold up a stop
-RECENT_CHECKPOINTS = 256  # that may still be evaluated
-
-
-@savable
-class RunRecord(Observer):
-    """What is kept of a run's tape. It grows neither with rounds nor with forgotten learners."""
-
-    def __init__(self) -> None:
-        self.reader, self.series = RunReader(keeps_merges=False), Series()
-        self.last_s = 0.0
-        self.end: Event | None = None  # the `run_end` row, unless the run was resumed after it
-        self.evaluated: set[tuple[str, bool, bool]] = set()  # as `occasion_of` names them
-        self.checkpoints: dict[str, tuple[float, float]] = {}  # time and tokens merged, by file
-        self._checkpoints_kept = 0
-
-    def feed(self, event: Event) -> None:
-        self.last_s = max(self.last_s, event["t_s"])
-        super().feed(event)
-        self.reader.feed(event)
-        self.series.feed(event)
-
-    def on_syncer_start(self, event: Event) -> None:
-        self.end = None
-
-    def on_run_end(self, event: Event) -> None:
-        self.end = event
-
-    def on_checkpoint(self, event: Event) -> None:
-        self.checkpoints[event["file"]] = event["t_s"], event["tokens_merged"]
-
-    def on_rollback(self, event: Event) -> None:
-        if "file" in event:  # the checkpoint that it has written; tapes before format 7 lack it
-            self.on_checkpoint(event)
-
-    def on_evaluation(self, event: Event) -> None:
-        self.evaluated.add(occasion_of(event))
-
-    def new_evaluations(self, run_dir: Path) -> list[Event]:
-        """Return the evaluator's rows that the tape lacks, with their checkpoints' positions."""
-        found: list[Event] = []
-        for row in read_evaluations(run_dir):
-            if occasion_of(row) not in self.evaluated:
-                at_s, tokens = self.checkpoints.get(row["file"], (None, None))
-                known = {"checkpoint_t_s": at_s, "tokens_merged": tokens}
-                found.append({**known, **row, "t_s": self.last_s})
-        return found
-
-    def drop_old_checkpoints(self, run_dir: Path) -> None:
-        """Keep only the recent checkpoints, and those that `new_evaluations` needs."""
-        if len(self.checkpoints) > self._checkpoints_kept + RECENT_CHECKPOINTS:
-            needed = {row["file"] for row in self.new_evaluations(run_dir)}
-            for file in set(list(self.checkpoints)[:-RECENT_CHECKPOINTS]) - needed:
-                del self.checkpoints[file]
-            self._checkpoints_kept = len(self.checkpoints)
 
 
 def saved_record(run_dir: Path) -> Follower[RunRecord]:

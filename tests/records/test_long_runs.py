@@ -35,8 +35,9 @@ WAIT_S = 60.0
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     monkeypatch.setattr(follower, "LEAST_SAVED_BYTES", 0)
-    limits = "series.MOST_ROWS series.MOST_OWN_ROWS series.MOST_MARKED run_steps.MOST_MARKS "
-    limits += "points.MOST_CHECKPOINTS running_summary.RECENT_CHECKPOINTS tokens.MOST_MERGES"
+    limits = "series.MOST_ROWS series.MOST_OWN_ROWS lanes.MOST_OWN_ROWS traffic.MOST_ROWS "
+    limits += "merge_curves.MOST_ROWS merge_curves.MOST_MARKED run_steps.MOST_MARKS "
+    limits += "record.RECENT_CHECKPOINTS tokens.MOST_MERGES"
     for name in limits.split():
         monkeypatch.setattr(f"dd_lightning.records.{name}", 8)
 

@@ -17,7 +17,7 @@ from dd_lightning.lab.report.stored_settings import given_values
 from dd_lightning.lab.report.study import CONFIG, read_study, recorded_overrides
 from dd_lightning.masking import mask
 from dd_lightning.records import SUMMARY, TAPE, read_tape, runs_in
-from dd_lightning.records.points import Point, Points
+from dd_lightning.records.points import Points
 from dd_lightning.records.running_summary import read_record, read_results
 from dd_lightning.yaml_files import read_stored
 
@@ -122,28 +122,17 @@ def _measures_of_study(runs: Sequence[StudyRun]) -> dict[Path, dict[str, float]]
     }
 
 
-class _AllPoints(Points):
-    """Gives the points that loggers get, without thinning them out."""
-
-    def _is_due(self, point: Point) -> bool:
-        return True
-
-
 def _points(run: StudyRun, names: Collection[str] | None) -> Iterator[tuple[Any, ...]]:
     """Yield the columns of `POINT` for each point of the run, in the order of time."""
-    reader = _AllPoints()
+    points = Points(thins=False)
     rows = {}  # The last checkpoint may be evaluated twice, and the later value counts.
-    merged = 0.0
     pending = read_record(run.folder).new_evaluations(run.folder)
     for event in chain(read_tape(run.folder / TAPE), pending):
-        if event["event"] == "all_reduce":
-            merged += sum(event["tokens"])
-        elif event["event"] == "merge":
-            merged = event.get("tokens_merged", merged)
-        tokens = 0.0 if event.get("initial") else event.get("tokens_merged", merged)
+        added = points.of(event)
+        tokens = points.record.series.run_steps.tokens_of(event)
         at_s = event.get("checkpoint_t_s")
         seconds = run.series.running_s(event["t_s"] if at_s is None else at_s)
-        for point in reader.of(event):
+        for point in added:
             if names is None or point.name in names:
                 curve = (point.name, *map(point.context.get, ("subset", "learner", "fragment")))
                 row = (*curve, point.run_step, seconds, tokens, point.value)
