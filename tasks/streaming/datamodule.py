@@ -8,8 +8,6 @@ its batch has reached the model, so a checkpoint is never ahead of training.
 from __future__ import annotations
 
 import logging
-import time
-from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from functools import cached_property
@@ -17,12 +15,10 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
-import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from dd_lightning.cores import cores_of_rank
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.accounts import in_batches
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
 from dd_lightning.tasks.data.hub_datasets import share_listings
@@ -30,16 +26,17 @@ from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
 
 from .batches import Batches, Ingredient, Receipt, Recipe
 from .feeds import Feed, Mixture, check_records
+from .position import DataPosition, Reading
 from .prepare import AUTO, MIXED, SEQUENTIAL, check_settings, whole_number
 from .shares import Source
 from .sources import Sources, find_sources
 from .stream import LANES, SHUFFLE_BYTES, Mixing, RecordStream
+from .training_account import TrainingAccount
 from .validation import draw_validation
 
 log = logging.getLogger(__name__)
 # Of the state in checkpoints, by order; raise when the same position would name another sample.
 FORMATS = {SEQUENTIAL: 2, MIXED: 3}
-WRITE_EVERY_S = 10.0  # the account
 MAX_CHECKED = 2000  # documents or images for validation that the account looks at
 
 
@@ -124,15 +121,19 @@ class StreamDataModule(pl.LightningDataModule):
             self.validation_samples = whole_number("validation_samples", validation_samples)
         self.data_slot, self.num_data_slots = data_slot, num_data_slots
         self._plan()  # refuses a wrong slot before anything starts
-        self.batches_consumed = 0  # that reached the model on this rank, restored ones included
         self.listed = Account()  # what listing the files has found
-        self._read = Account()  # what training has read
-        self._states: dict[int, dict[str, Any]] = {}
-        self._stored: Mapping[str, Any] | None = None  # a checkpoint's, until the slot is known
-        self._stored_readers: int | None = None  # of this rank, in that checkpoint
-        self._floor = 0  # by `skip_to`
-        self._receipts: deque[Receipt] = deque()
-        self._written_s: float | None = None
+        self._read = TrainingAccount()
+        self._position = DataPosition()
+        self._stored_readers: int | None = None  # of this rank, in the loaded checkpoint
+
+    @property
+    def batches_consumed(self) -> int:
+        """The batches that have reached the model on this rank, restored ones included."""
+        return self._position.batches
+
+    @batches_consumed.setter
+    def batches_consumed(self, batches: int) -> None:
+        self._position.batches = batches
 
     @property
     def formats(self) -> Formats:
@@ -196,14 +197,8 @@ class StreamDataModule(pl.LightningDataModule):
                 raise SettingError(
                     f"validation on {self.listed.held_out}: {error}; see task.data.validation"
                 ) from error
-        total = self._training_account()
+        total = self._read.total(self.listed)
         total.add(Account(notes=found.notes))
-        return total
-
-    def _training_account(self) -> Account:
-        total = Account()
-        total.add(self.listed)
-        total.add(self._read)
         return total
 
     def from_module(self, name: str) -> Any:
@@ -289,12 +284,12 @@ class StreamDataModule(pl.LightningDataModule):
 
     def begin(self) -> tuple[int, dict[int, dict[str, Any]]]:
         """Start a loader: return the number of batches consumed so far, and the readers' states."""
-        self._adopt()
-        is_back = self.trainer is not None and self.batches_consumed and not self._read.read
-        if is_back and (file := self._account_file()).is_file():
-            self._read = Account.load(file)  # of this learner before it was restarted
-        self._receipts.clear()  # of batches that were fetched ahead and never trained on
-        return self.batches_consumed, dict(self._states)
+        if self._position.stored:
+            self._position.adopt(self._reading())
+        if self.batches_consumed:  # This learner may have been restarted.
+            self._read.restore(self._account_file())
+        self._position.receipts.clear()  # of batches that were fetched ahead and never trained on
+        return self.batches_consumed, dict(self._position.states)
 
     def receive(self, delivery: tuple[Any, Receipt]) -> Any:
         """Keep a delivery's receipt and return its batch.
@@ -302,23 +297,23 @@ class StreamDataModule(pl.LightningDataModule):
         Without a Trainer, the batch counts as trained on immediately.
         """
         batch, receipt = delivery
-        self._receipts.append(receipt)
+        self._position.receipts.append(receipt)
         if self.trainer is None:
-            self._consume()
+            self._read.add(self._position.consume())
         return batch
 
     def on_after_batch_transfer(self, batch: Any, dataloader_idx: int) -> Any:
-        if self.trainer is not None and self.trainer.training and self._receipts:
-            self._consume()
-            if self._written_s is None or time.monotonic() - self._written_s > WRITE_EVERY_S:
-                self._write_account()
+        if self.trainer is not None and self.trainer.training and self._position.receipts:
+            self._read.add(self._position.consume())
+            if self._read.is_due:
+                self._read.write(self._account_file(), self.listed)
         return batch
 
     def teardown(self, stage: str) -> None:
-        self._write_account()
+        self._read.write(self._account_file(), self.listed)
 
     def on_exception(self, exception: BaseException) -> None:
-        self._write_account()
+        self._read.write(self._account_file(), self.listed)
 
     def skip_to(self, batches: int) -> None:
         """Skip forward to the position after the first `batches` batches, but never backward.
@@ -326,33 +321,19 @@ class StreamDataModule(pl.LightningDataModule):
         Call this before the training dataloader is made. A short skip is exact, and a long skip is
         estimated: see `Feed.skip`.
         """
-        self._floor = max(self._floor, batches)
-        self.batches_consumed = max(self.batches_consumed, batches)
+        self._position.skip_to(batches)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data positions of all ranks. Every rank must call this, as Lightning does."""
-        self._adopt()
-        self._write_account()
-        plan = self._plan()
-        own = (self._states, max(1, self.num_workers))  # nodes may differ in their CPUs
-        ranks: list[Any] = [own] * plan.num_ranks
-        if plan.num_ranks > 1:
-            dist.all_gather_object(ranks, own)
-        return {
-            "batches": self.batches_consumed,
-            "batch_size": self.batch_size * plan.num_ranks,
-            "stream": self._stream(),
-            "readers": self._readers(),
-            "ranks": [dict(states) for states, _ in ranks],
-            "workers": [workers for _, workers in ranks],
-        }
+        if self._position.stored:
+            self._position.adopt(self._reading())
+        self._read.write(self._account_file(), self.listed)
+        return self._position.state_dict(self._reading())
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the data position, unless it was saved for other files or another data slot."""
-        readers = {"shuffle_bytes": SHUFFLE_BYTES, **state_dict.get("readers", {})}
-        if len(workers := state_dict.get("workers", ())) == self._plan().num_ranks:
-            readers["num_workers"] = workers[self._plan().rank]
-        self._stored = {**state_dict, "readers": readers}
+        self._position.load_state_dict(state_dict, self._plan())
+        readers = self._position.stored["readers"]
         files = state_dict.get("stream", {}).get("files", [])
         if readers.get("format") == FORMATS[SEQUENTIAL] and self.order == MIXED:
             self._keep_sequential(files)
@@ -363,7 +344,7 @@ class StreamDataModule(pl.LightningDataModule):
         """Switch to the order and held-out part of 0.2.0, if they match a checkpoint's `files`."""
         try:
             found = find_sources(self.train, self.validation, self.formats, Account(), SEQUENTIAL)
-        except SettingError:  # so it is of other files, which `_adopt` says
+        except SettingError:  # so it is of other files, which `DataPosition.adopt` says
             return
         if _are_of(files, found):
             log.info("data: the checkpoint's position is in the sequential order, which goes on")
@@ -372,76 +353,34 @@ class StreamDataModule(pl.LightningDataModule):
                 if isinstance(getattr(type(self), name, None), cached_property):
                     del self.__dict__[name]
 
-    def _adopt(self) -> None:
-        """Take over the checkpoint's state, now that the syncer has said which slot is ours."""
-        if (stored := self._stored) is None:
-            return
-        self._stored, self._states, self.batches_consumed = None, {}, self._floor
-        if different := _differences(stored.get("stream", {}), self._stream()):
-            log.warning(
-                "data: the checkpoint's position (%d batches) is not used: it belongs to another "
-                "stream (%s); this one starts at %d batches",
-                *(stored.get("batches", 0), different, self._floor),
-            )
-            return
-        size = self.batch_size * self._plan().num_ranks
-        batches = in_batches(stored["batches"] * stored.get("batch_size", size), size)
-        self.batches_consumed = max(self._floor, batches)
-        if different := _differences(stored["readers"], self._readers()):
-            log.warning(
-                "data: the checkpoint's position is of other readers (%s): this learner's share is "
-                "dealt anew, and what it has read in this epoch may come once more",
-                different,
-            )
-            return
-        states, readers = stored["ranks"][self._plan().rank], max(1, self.num_workers)
-        if batches != stored["batches"]:  # each reader goes on with its next sample
-            states = {
-                one: states.get(one, {"feeds": []}) | {"batches": len(range(one, batches, readers))}
-                for one in range(readers)
-            }
-        self._states = dict(states)
-
-    def _consume(self) -> None:
-        receipt = self._receipts.popleft()
-        self._states[receipt.reader] = receipt.state
-        self._read.add(receipt.account)
-        self.batches_consumed += 1
-
-    def _account_file(self) -> Path:
-        assert self.trainer is not None
+    def _account_file(self) -> Path | None:
+        if self.trainer is None:
+            return None
         name = f"{ACCOUNT}-slot{self.data_slot}-rank{self.trainer.global_rank}.json"
         return Path(self.trainer.default_root_dir) / name
-
-    def _write_account(self) -> None:
-        if self.trainer is None or not self._read.read:
-            return
-        self._written_s = time.monotonic()
-        try:
-            self._training_account().write(self._account_file())
-        except OSError as error:  # a full disk is for checkpoints to complain about
-            log.warning("data: its account cannot be written: %s", error)
 
     def _plan(self) -> StreamPlan:
         # The Trainer's ranks are the learner's; RANK in the environment may be anyone's.
         ranks = (self.trainer.global_rank, self.trainer.world_size) if self.trainer else (0, 1)
         return StreamPlan(self.seed, self.data_slot, self.num_data_slots, *ranks)
 
-    def _stream(self) -> dict[str, Any]:
-        """Return the files and the slot. If they change, a saved position no longer applies."""
-        files = [source.identity for one in self.recipe().ingredients for source in one.sources]
-        return {"files": files, "data_slot": self.data_slot, "num_data_slots": self.num_data_slots}
-
-    def _readers(self) -> dict[str, Any]:
-        """Return the settings that must stay equal for a reader's state to name the same sample."""
-        return {
+    def _reading(self) -> Reading:
+        plan = self._plan()
+        files = [source.identity for part in self.recipe().ingredients for source in part.sources]
+        stream = {
+            "files": files,
+            "data_slot": self.data_slot,
+            "num_data_slots": self.num_data_slots,
+        }
+        readers = {
             "format": FORMATS[self.order],
             "seed": self.seed,
-            "ranks": self._plan().num_ranks,
+            "ranks": plan.num_ranks,
             "num_workers": max(1, self.num_workers),
             "shuffle_buffer": self.shuffle_buffer,
             "shuffle_bytes": self.shuffle_bytes,
         }
+        return Reading(plan, self.batch_size * plan.num_ranks, stream, readers)
 
 
 def _are_of(identities: list[str], sources: Sources) -> bool:
@@ -450,8 +389,3 @@ def _are_of(identities: list[str], sources: Sources) -> bool:
 
 def _unshuffled(source: Source, formats: Formats, mixing: Mixing) -> RecordStream:
     return RecordStream(source, source.part, formats, 0, 1, mixing, source.held_out)
-
-
-def _differences(stored: Mapping[str, Any], ours: Mapping[str, Any]) -> str:
-    changed = [name for name in ours if stored.get(name) != ours[name]]
-    return "; ".join(f"{name} {stored.get(name)} there, {ours[name]} here" for name in changed)
