@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import fcntl
 import logging
 import os
 import re
 import shutil
 import threading
-import time
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,6 +23,7 @@ from dd_lightning.files import is_url, replacing
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.data.slots import ask_run
 from dd_lightning.learner.options import Options
+from dd_lightning.locks import try_lock
 
 log = logging.getLogger(__name__)
 
@@ -294,11 +293,6 @@ def _locked(mark: Path) -> Iterator[IO[str]]:
     """Open a mark for one learner at a time, if the file system has locks."""
     mark.parent.mkdir(parents=True, exist_ok=True)
     with open(os.open(mark, os.O_RDWR | os.O_CREAT, 0o666), "r+") as file:
-        deadline = time.monotonic() + LOCK_S
         with contextlib.suppress(OSError):
-            while time.monotonic() < deadline:
-                with contextlib.suppress(BlockingIOError):
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
-                time.sleep(0.01)
+            try_lock(file, LOCK_S, poll_s=0.01)
         yield file

@@ -3,7 +3,6 @@ all its starts share."""
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shutil
@@ -18,6 +17,7 @@ import msgspec
 from dd_lightning.crash_points import reach
 from dd_lightning.errors import OutageError
 from dd_lightning.files import PARTIAL, replacing, sync_folder, write_atomically
+from dd_lightning.locks import try_lock
 
 STARTED, LOCK, EPOCH = "started", "lock", "epoch"
 _NAME = re.compile(r"step-(\d+)-(\d+)\.ckpt")
@@ -139,16 +139,14 @@ class RunLock:
         folder.mkdir(parents=True, exist_ok=True)
         self._epoch_file = folder / EPOCH
         self._file: IO[str] = open(folder / LOCK, "a+")  # noqa: SIM115 (held for the run)
-        try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
+        if not try_lock(self._file):
             self._file.seek(0)
             holder = self._file.read().strip()
             self._file.close()
             raise RunLocked(
                 f"run-dir is {str(folder.parent)!r}, whose syncer is running (pid {holder}); "
                 "allowed: a folder without a running syncer. End that one first."
-            ) from error
+            )
         self.epoch = self._read() + 1 if self._epoch_file.exists() else 1
         if claim:
             self.claim(self.epoch)

@@ -1,6 +1,9 @@
 """Connections through the HTTP (CONNECT) or SOCKS5 proxy that `DD_PROXY` names.
 
 The proxy resolves the syncer's name. With keys it sees only encrypted messages.
+
+The handshakes are our own, because python-socks 3.2 fails on a SOCKS password that is not ASCII,
+bounds each read but not the whole handshake, and takes a single read for an HTTP proxy's answer.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import shutil
@@ -12,6 +11,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from dd_lightning.locks import try_lock
 
 from .progress import ProgressLog
 from .shards import MANIFEST
@@ -85,18 +86,14 @@ def locked(path: Path, timeout_s: float) -> Iterator[None]:
 def _acquire(descriptor: int, path: Path, timeout_s: float) -> None:
     progress = ProgressLog("waiting for another process that prepares the same data")
     heard, deadline = None, 0.0
-    while True:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return
-        except BlockingIOError:
-            # only whether it changes counts: the holder's machine may have another clock
-            if (beat := path.stat().st_mtime_ns) != heard:
-                heard, deadline = beat, time.monotonic() + timeout_s
-            if time.monotonic() > deadline:
-                raise TimeoutError(
-                    f"another process is preparing data but has stalled for {timeout_s:g} s "
-                    f"(lock {path}): end it, or choose another task.data.cache_dir"
-                ) from None
-            progress.advance(0)
-            time.sleep(POLL_S)
+    while not try_lock(descriptor):
+        # only whether it changes counts: the holder's machine may have another clock
+        if (beat := path.stat().st_mtime_ns) != heard:
+            heard, deadline = beat, time.monotonic() + timeout_s
+        if time.monotonic() > deadline:
+            raise TimeoutError(
+                f"another process is preparing data but has stalled for {timeout_s:g} s "
+                f"(lock {path}): end it, or choose another task.data.cache_dir"
+            )
+        progress.advance(0)
+        time.sleep(POLL_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 
 import pytest
@@ -170,13 +171,13 @@ def test_a_job_that_another_process_plays_is_waited_for(tmp_path, monkeypatch, c
 
     def flock(file, operation):
         asked.append(operation)
-        if operation & sweep.fcntl.LOCK_NB:
+        if operation & fcntl.LOCK_NB:
             raise BlockingIOError
 
-    monkeypatch.setattr(sweep.fcntl, "flock", flock)
+    monkeypatch.setattr(fcntl, "flock", flock)
     with own_folder(tmp_path / "0", {"seed": 1}, []):
         pass
-    assert asked[1:] == [sweep.fcntl.LOCK_EX]
+    assert asked[1:] == [fcntl.LOCK_EX]
     assert "waiting: another process plays" in capsys.readouterr().out
 
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import copy
 import ctypes
-import fcntl
 import hashlib
 import itertools
 import json
@@ -60,6 +59,7 @@ from dd_lightning.lab.report.stored_settings import (
     titles,
     typed_value,
 )
+from dd_lightning.locks import lock, try_lock
 from dd_lightning.masking import mask
 from dd_lightning.records import SUMMARY, TAPE, runs_in
 from dd_lightning.syncer.history import UNDONE
@@ -322,11 +322,9 @@ def own_folder(
             "that no other job of the sweep has."
         )
     with open(folder / JOB, "r+") as mark:  # NFS locks exclusively only what is open for writing
-        try:
-            fcntl.flock(mark, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(mark):
             print(f"waiting: another process plays {folder}", flush=True)
-            fcntl.flock(mark, fcntl.LOCK_EX)
+            lock(mark)
         if _can_adopt(folder / JOB, overrides):
             _adopt(folder, values, overrides)
         _tell_of_edits(folder, values)

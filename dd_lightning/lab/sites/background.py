@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import select
 import shlex
@@ -17,6 +16,7 @@ from dd_lightning.errors import ExitCode, OutageError
 from dd_lightning.lab.launch.jobs.logs import failure_reason
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.sites.runner import LEAVE_S, POLL_S, STOP, SiteRunner
+from dd_lightning.locks import try_lock
 from dd_lightning.scheduler import RETURNS
 
 LOCK = "join.lock"  # held while the site runs; afterwards it has the exit code
@@ -28,12 +28,9 @@ LOCK_S = 1.0  # `is_running` holds the lock for a moment
 @contextlib.contextmanager
 def only_join(folder: Path) -> Iterator[None]:
     """Hold the folder's lock. Raises OutageError if another `join` holds it."""
-    deadline = time.monotonic() + LOCK_S
     with open(folder / LOCK, "a") as lock:
-        while not _takes(lock.fileno(), fcntl.LOCK_EX):
-            if time.monotonic() > deadline:
-                raise OutageError(f"it runs already, in {folder}; `join FILE --stop` ends that.")
-            time.sleep(POLL_S)
+        if not try_lock(lock, LOCK_S):
+            raise OutageError(f"it runs already, in {folder}; `join FILE --stop` ends that.")
         lock.truncate(0)
         (folder / STOP).unlink(missing_ok=True)
         try:
@@ -47,15 +44,7 @@ def is_running(folder: Path) -> bool:
     if not (folder / LOCK).exists():
         return False
     with open(folder / LOCK) as lock:
-        return not _takes(lock.fileno(), fcntl.LOCK_SH)
-
-
-def _takes(descriptor: int, kind: int) -> bool:
-    try:
-        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
+        return not try_lock(lock, shared=True)
 
 
 def attach(runner: SiteRunner, interrupt: Interrupt) -> int:

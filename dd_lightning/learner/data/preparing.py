@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import fcntl
 import functools
 import hashlib
 import logging
@@ -28,11 +27,11 @@ from dd_lightning.learner.checkpoints import packed, restore_rng, rng_states, un
 from dd_lightning.learner.data.overwrites import before_first_overwrite
 from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from dd_lightning.lightnings import PACKAGES
+from dd_lightning.locks import could_lock, lock, try_lock, unlock
 from dd_lightning.scheduler import RUN_CONFIG
 
 log = logging.getLogger(__name__)
 
-POLL_S = 0.1
 SETTLE_S = 1.0  # for a loader's workers and the other ranks to end the reads that they have begun
 MOST_WAIT_S = 600.0  # between a preparing and a training copy; ranks wait 1800 s for each other
 IN_VAIN = "prepare_data runs while another learner reads its data, after a wait of %g s"
@@ -116,7 +115,7 @@ class SharedData:
     def begin_training(self) -> None:
         """Let other copies call their hooks from now on."""
         for locks in self._locks.values():
-            fcntl.flock(locks.setting_up, fcntl.LOCK_UN)
+            unlock(locks.setting_up)
 
     @contextlib.contextmanager
     def not_reading(self) -> Iterator[None]:
@@ -125,22 +124,22 @@ class SharedData:
         Every wait for another learner belongs in such a block, since that one may be preparing.
         """
         for locks in self._locks.values():
-            fcntl.flock(locks.reading, fcntl.LOCK_UN)
+            unlock(locks.reading)
         yield
         for locks in self._locks.values():
-            if not _is_free(locks.overwriting):
+            if not could_lock(locks.overwriting, shared=True):
                 tell(PAUSES)
-                if not _is_free(locks.overwriting, MOST_WAIT_S):
+                if not could_lock(locks.overwriting, MOST_WAIT_S, shared=True):
                     log.warning(IN_VAIN, MOST_WAIT_S)
                     self.close()
                     return
-            _lock(locks.reading, fcntl.LOCK_SH, MOST_WAIT_S)
+            try_lock(locks.reading, MOST_WAIT_S, shared=True)
 
     def close(self) -> None:
         """Say that this copy reads no more."""
         while self._locks:
             for file in self._locks.popitem()[1]:
-                fcntl.flock(file, fcntl.LOCK_UN)  # a fork may keep the file open
+                unlock(file)  # a fork may keep the file open
                 file.close()
 
     def _prepare(self, owner: Any) -> None:
@@ -161,9 +160,9 @@ class SharedData:
                     self._locks[place] = _Locks(*(_open(place, name) for name in _Locks._fields))
                 self._call_or_skip(owner, folder)
                 for locks in self._locks.values():
-                    _lock(locks.present, fcntl.LOCK_SH, MOST_WAIT_S)
-                    _lock(locks.setting_up, fcntl.LOCK_SH, MOST_WAIT_S)
-                    _lock(locks.reading, fcntl.LOCK_SH, MOST_WAIT_S)
+                    try_lock(locks.present, MOST_WAIT_S, shared=True)
+                    try_lock(locks.setting_up, MOST_WAIT_S, shared=True)
+                    try_lock(locks.reading, MOST_WAIT_S, shared=True)
         finally:
             self.is_preparing = False
 
@@ -172,7 +171,7 @@ class SharedData:
         _calls[key] += 1
         record = _ready.enter_context(_open(folder, f"{self._run} {key} call {_calls[key]}"))
         attributes = dict(vars(owner))
-        if _is_free(record, kind=fcntl.LOCK_EX):
+        if could_lock(record):
             before = _generators()
             for path in _call(owner, self._locks[folder]):
                 self.warnings.append(NOTICED_LATE.format(path=path))
@@ -186,7 +185,7 @@ class SharedData:
             name in attributes and attributes[name] is value for name, value in vars(owner).items()
         )
         if self._mode == "once" or (key and sets_nothing and key == self._key(owner)):
-            fcntl.flock(record, fcntl.LOCK_SH)
+            lock(record, shared=True)
         else:
             record.close()
 
@@ -199,12 +198,12 @@ class SharedData:
 
 def _call(owner: Any, locks: _Locks) -> list[str]:
     """Call the hook, and return the files that it began to rewrite while others could read."""
-    if _is_free(locks.present, kind=fcntl.LOCK_EX):
+    if could_lock(locks.present):
         owner.prepare_data()
         return []
 
     def stop_readers() -> None:
-        fcntl.flock(locks.overwriting, fcntl.LOCK_EX)
+        lock(locks.overwriting)
         _take_from_others(locks.reading, "pause")
         time.sleep(SETTLE_S)
 
@@ -215,13 +214,13 @@ def _call(owner: Any, locks: _Locks) -> list[str]:
         return noticed_late
     finally:
         for file in locks:
-            fcntl.flock(file, fcntl.LOCK_UN)
+            unlock(file)
 
 
 def _take_from_others(file: IO[bytes], awaited: str) -> None:
-    if not _lock(file, fcntl.LOCK_EX):
+    if not try_lock(file):
         tell(f"prepare_data waits until the other learners in this folder {awaited}")
-        if not _lock(file, fcntl.LOCK_EX, MOST_WAIT_S):
+        if not try_lock(file, MOST_WAIT_S):
             log.warning(IN_VAIN, MOST_WAIT_S)
 
 
@@ -253,31 +252,14 @@ def _turn(folder: Path, name: str) -> Iterator[bool]:
         has_locks = True
         try:
             file = stack.enter_context(_open(folder, name))
-            if not _lock(file, fcntl.LOCK_EX):
+            if not try_lock(file):
                 tell(f"waiting for another process that prepares data in {Path.cwd()}")
-                fcntl.flock(file, fcntl.LOCK_EX)
-            stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a fork may keep the file open
+                lock(file)
+            stack.callback(unlock, file)  # a fork may keep the file open
         except OSError as error:
             log.warning("other learners may prepare their data at the same time: %s", error)
             has_locks = False
         yield has_locks
-
-
-def _lock(file: IO[bytes], kind: int, most_s: float = 0.0) -> bool:
-    deadline = time.monotonic() + most_s
-    while True:
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(file, kind | fcntl.LOCK_NB)
-            return True
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(POLL_S)
-
-
-def _is_free(file: IO[bytes], most_s: float = 0.0, kind: int = fcntl.LOCK_SH) -> bool:
-    is_free = _lock(file, kind, most_s)
-    fcntl.flock(file, fcntl.LOCK_UN)
-    return is_free
 
 
 def _open(folder: Path, name: str) -> IO[bytes]:

@@ -6,9 +6,6 @@ this way, because it never imports torch itself.
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
-import itertools
 import json
 import multiprocessing
 import os
@@ -19,6 +16,7 @@ from dd_lightning.gpus import GPUS as GPUS
 from dd_lightning.gpus import about_unusable_gpus, gpu_files, gpu_variable, showing_only
 from dd_lightning.lab.launch.settings import Settings, learner_values
 from dd_lightning.lab.launch.supervision import EVALUATOR, learner_role
+from dd_lightning.locks import lock_free_byte
 
 COUNT, PROBLEM = "gpus", "gpu_problem"  # keys of the line that `main` prints
 MAY_USE_GPUS = ("auto", "gpu", "cuda")  # values of `accelerator`
@@ -106,11 +104,7 @@ def take_gpu_for_job(settings: Settings, sweep: Path, is_worker: bool) -> str:
 def _worker_number(sweep: Path) -> int:
     """Lock the first free byte of a file. The kernel frees it when this process ends."""
     file = os.open(sweep / ".workers", os.O_WRONLY | os.O_CREAT, 0o666)
-    for number in itertools.count():
-        with contextlib.suppress(BlockingIOError):
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, number)
-            return number
-    raise AssertionError("numbers do not end")
+    return lock_free_byte(file)
 
 
 def main() -> None:
