@@ -16,19 +16,15 @@ import msgspec
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.site_settings import OVERRIDABLE, read_site, sites_of
 from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, set_value, value_at
-from dd_lightning.lab.launch.resuming.steering import FILES, is_among, is_steerable, of_site
+from dd_lightning.lab.launch.resuming.steering import is_among, of_site
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, settings_of_site, with_site
 from dd_lightning.records.site_reports import CHANGES
 from dd_lightning.transport.keys import make_private_folder
 
 ARGUMENTS, SHARE = "task.arguments", "learner.share"
-# Settings of the whole run that a site reads too. They need no restart of its learner.
-OF_THE_RUN = (
-    *("algorithm", "budget", "timeouts", "checkpoint"),
-    *(f"launcher.{key}" for key in ("queue_s", "max_restarts", "restart_after_s")),
-)
 IN_A_FILE = {"setup": "launcher.setup", "slurm": "launcher.learner", "ray": "launcher.learner"}
 NUMBER = re.compile(r"(^|=)[-+]?\.?\d[\d_]*\.?\d*(e[-+]?\d+)?\Z", re.IGNORECASE)
 # a class, an interpolation, a command as a source of data, or a brace list that could spell one
@@ -52,7 +48,7 @@ def write_changes(run: Path, values: Mapping[str, Any]) -> None:
                 keys += [SHARE, *["task.data.validation"] * (site == name)]
             if site == name and group in IN_A_FILE:
                 keys.append(IN_A_FILE[group])
-            elif site in ("", name) and is_among(key, (*OVERRIDABLE, *OF_THE_RUN)):
+            elif site in ("", name) and (group in OVERRIDABLE or _is_of_run(key)):
                 keys.append(key)
         settings = settings_of_site(values, name)
         changes = {key: value_at(settings, key) for key in keys}
@@ -67,7 +63,7 @@ def current_settings(file: SiteFile, changes: Mapping[str, Any]) -> dict[str, An
     """
     values = copy.deepcopy(file.settings)
     for key, value in changes.items():
-        is_of_syncer = is_among(key, OF_THE_RUN) and _names_code({key: value})
+        is_of_syncer = _is_of_run(key) and _names_code({key: value})
         if value != value_at(values, key) and not is_of_syncer:
             set_value(values, key, value)
     own = read_site(file.name, file.own)
@@ -79,14 +75,18 @@ def current_settings(file: SiteFile, changes: Mapping[str, Any]) -> dict[str, An
     return values
 
 
+def _is_of_run(key: str) -> bool:
+    """Return whether all sites read this setting alike. It needs no restart of their learners."""
+    return May.SEND in permissions_of(key) and not is_among(key, OVERRIDABLE)
+
+
 def _is_harmless(key: str, old: Any, new: Any) -> bool:
     if old == new:
         return True
     if key == ARGUMENTS:  # only numbers, such as a length or a rate
         words = [[NUMBER.sub(r"\g<1>0", str(word)) for word in one or ()] for one in (old, new)]
         return words[0] == words[1]
-    is_allowed = is_steerable(key) or is_among(key, (MAX_STEPS, SHARE, *OF_THE_RUN))
-    return is_allowed and not _names_code({key: new})
+    return May.SEND in permissions_of(key) and not _names_code({key: new})
 
 
 def _names_code(value: Any) -> bool:

@@ -13,6 +13,12 @@ import msgspec
 import yaml
 
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.launch.configuration.permissions import (
+    OPTIMIZER,
+    May,
+    keys_with,
+    permissions_of,
+)
 from dd_lightning.lab.launch.configuration.site_settings import (
     LOOPBACK,
     RUN_DATASET,
@@ -25,7 +31,7 @@ from dd_lightning.lab.launch.configuration.site_settings import (
 )
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.launch.jobs.syncers import make_folders
-from dd_lightning.lab.launch.resuming.steering import OPTIMIZER, has_one_rate
+from dd_lightning.lab.launch.resuming.steering import has_one_rate
 from dd_lightning.lab.launch.settings import Experiment, check_site, is_streamed
 from dd_lightning.lab.launch.starter import KEYS
 from dd_lightning.protocol import read_struct
@@ -41,7 +47,7 @@ FOLDER, SUFFIX = "sites", ".site"
 # The oldest release that reads this format and speaks this protocol. A file names it in place of
 # its writer, because 0.7.0 refuses a file whose `version` is above its own.
 OLDEST_READER = "0.7.0"
-OF_A_PLAN = ("gpus", "gpu_memory_gb", "region", "mbit_s", "step_s", "price", "egress_price")
+OF_A_PLAN = keys_with(May.PLAN)
 HEAD = """\
 # SECRET: the key and settings of one site of a dd_lightning run. Copy it to that site alone, by a
 # way you trust, and keep it readable by its user only (chmod 600). There: dd-lightning join FILE
@@ -124,8 +130,11 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         """
         entry = {key: value for key, value in entry.items() if key not in OF_A_PLAN}
         site = read_site(self.name, entry)
-        if "ssh" in entry:
-            raise SettingError(f"site {self.name}: ssh is a setting of `launch` and `add-site`.")
+        for key in entry:
+            if May.JOIN not in permissions_of(key):
+                raise SettingError(
+                    f"site {self.name}: {key} is a setting of `launch` and `add-site`."
+                )
         check_site(self.settings, self.name, site)
         if (rate := value_at(entry, f"{OPTIMIZER}.lr")) and has_one_rate(self.settings):
             entry = merged({"task": {"module": {"optimizer": {"muon_lr": rate}}}}, entry)

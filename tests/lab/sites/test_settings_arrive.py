@@ -14,11 +14,12 @@ import torch
 
 from dd_lightning.lab.commands import launch
 from dd_lightning.lab.launch import check_settings, write_configs
+from dd_lightning.lab.launch.configuration.permissions import JOB_OPTIONS, May, keys_with
 from dd_lightning.lab.launch.configuration.site_settings import OVERRIDABLE, Site, parse_entry
+from dd_lightning.lab.launch.configuration.syncer_settings import syncer_key
 from dd_lightning.lab.launch.jobs.learner_command import learner_command
 from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
 from dd_lightning.lab.launch.learner import train
-from dd_lightning.lab.launch.resuming.extension import CHANGEABLE, JOB_OPTIONS, OF_A_SITE
 from dd_lightning.lab.launch.resuming.steering import STEERABLE, is_among
 from dd_lightning.lab.launch.settings import Experiment, data_share
 from dd_lightning.lab.launch.task import build_data
@@ -71,13 +72,15 @@ FROZEN = {"launcher.frozen_parameters": 10**10}
 
 def test_every_accepted_setting_has_a_case():
     assert {*STEERABLE} == {*TEXT, *STREAM, *MIXED_IN, *TRAINER, *MODULE}
-    assert {*OF_A_SITE} == {*RANKS, *ARGUMENTS, *ROUTE, *SSH, *ENGINES}
+    of_a_site = {*keys_with(May.RESUME_SITE)} - {*STEERABLE}
+    assert of_a_site == {*RANKS, *ARGUMENTS, *ROUTE, *SSH, *ENGINES}
     cases = [*ARGUMENTS, *HOME, *SYNCER, *JOBS, *(f"launcher.learner.{one}" for one in JOB_OPTIONS)]
-    cases += FROZEN
-    others = [key for key in CHANGEABLE if not any(is_among(one, [key]) for one in cases)]
+    cases += [*FROZEN, *STEERABLE]
+    changeable = [key for key in keys_with(May.RESUME) if syncer_key(key) is None]
+    others = [key for key in changeable if not any(is_among(one, [key]) for one in cases)]
     assert others == ["launcher.recovery_key"]  # which test_takeover.py uses
     refused = {*OF_A_PLAN, "ssh"}
-    assert {*Site.__struct_fields__} - refused <= {*OF_A_SITE, *OVERRIDABLE}
+    assert {*Site.__struct_fields__} - refused <= {*of_a_site, *OVERRIDABLE}
 
 
 @pytest.fixture

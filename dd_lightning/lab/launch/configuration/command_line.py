@@ -13,23 +13,17 @@ from collections.abc import Iterable, Sequence
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import is_url
-from dd_lightning.lab.launch.configuration.site_settings import DATA_FILES
+from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.syncer_settings import GROUP, SHARED, stored_key
 from dd_lightning.protocol import SyncerConfig
 
 FOLDERS = ("hydra.run.dir", "hydra.sweep.dir")
-NAMES_FILES = {f"task.data.{key}" for key in (*DATA_FILES, "validation")}
 # the options of a cluster's engine, the syncer's settings, and what only own tasks need
 OPEN_KEYS = (
     *(f"launcher.{key}" for key in ("syncer", "learner", "sites.", "parameters")),
     "launcher.frozen_parameters",
     *("learner.data=", "task.validation_loss=", "trainer.callbacks="),
     *(f"{GROUP}.", f"{GROUP}="),
-)
-# a resume need not name the run's launcher and task again
-OF_A_RESUME = (
-    *(f"launcher.{key}=" for key in ("address", "ssh_command", "queue_s")),
-    *("task.module.", "task.data.", "trainer."),
 )
 
 
@@ -39,13 +33,14 @@ def with_open_keys(words: Iterable[str]) -> list[str]:
     A setting of the syncer may also have its bare name, as the syncer's warnings print it.
     """
     words, found = list(words), []
-    open_keys = OPEN_KEYS + OF_A_RESUME * _resumes(words)
+    resumes = _resumes(words)  # A resume need not name the run's launcher and task again.
     for word in words:
         key, equals, value = word.partition("=")
         if equals and key in SyncerConfig.__struct_fields__ and key not in SHARED:
             key = f"{GROUP}.{key}"
         word = f"{stored_key(key)}{equals}{value}"
-        found.append(f"++{word}" if word.startswith(open_keys) else word)
+        is_open = word.startswith(OPEN_KEYS) or (resumes and May.ADD in permissions_of(key))
+        found.append(f"++{word}" if is_open else word)
     return found
 
 
@@ -72,7 +67,7 @@ def check_command_line(words: Sequence[str]) -> None:
             check_run_folder(key, value.strip("'\""))
     for key, group in itertools.groupby(settings, key=lambda setting: setting[0]):
         values = [value for _, value in group]
-        if key in NAMES_FILES and len(set(values)) > 1:
+        if key in FILES and len(set(values)) > 1:
             raise SettingError(
                 f"{key} is given {len(values)} times in a row, from {values[0]!r} to "
                 f"{values[-1]!r}; allowed: once. If the shell has expanded a brace list, quote it "

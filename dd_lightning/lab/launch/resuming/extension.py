@@ -2,7 +2,7 @@
 
 A resume can extend the run, steer its task, change how processes are placed and restarted, and
 change syncer settings on which no learner or checkpoint depends. All other settings come from the
-run's own `config.yaml`, whatever today's defaults are.
+run's own `config.yaml`, whatever today's defaults are. `permissions.py` says which are which.
 """
 
 from __future__ import annotations
@@ -18,43 +18,22 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
 from dd_lightning.lab.launch.configuration.syncer_settings import (
     set_value,
     stored_key,
     syncer_key,
     value_at,
 )
-from dd_lightning.lab.launch.resuming.steering import FILES, is_among, is_steerable
+from dd_lightning.lab.launch.resuming.steering import is_among
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
 from dd_lightning.masking import mask
-from dd_lightning.protocol.config import AUTO, FIXED, IF_NOT_STORED
+from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.records import SUMMARY
 
 ENDS = ("trainer.max_steps", "budget.tokens")  # these may only grow, but after a rollback
-JOB_OPTIONS = (  # of a learner's job on Slurm or Ray, which leave the number of its ranks as it is
-    *("mem", "mem_per_cpu", "mem_per_gpu", "memory", "cpus_per_task", "num_cpus"),
-    *("time", "partition", "account", "qos", "reservation", "constraint", "exclude"),
-)
-CHANGEABLE = (  # beside the syncer's settings; each with the keys below it
-    "task.arguments",  # a script decides itself how long it trains
-    "evaluate",
-    *(f"launcher.{key}" for key in ("mirror", "metrics", "max_restarts", "restart_after_s")),
-    *(f"launcher.{key}" for key in ("syncer", "parameters", "wait", "recovery_key", "queue_s")),
-    "launcher.frozen_parameters",
-    *(f"launcher.{key}" for key in ("listen", "address", "ssh_command")),  # on another machine
-    *(f"launcher.learner.{key}" for key in JOB_OPTIONS),
-)
-OF_A_SITE = (  # beside those that steer its task
-    *("address", "proxy", "ssh", "tunnel", "workdir", "setup", "slurm", "ray", "dataset"),
-    *("learner.name", "learner.devices", "task.arguments"),
-)
-KEPT = (  # the syncer's settings on which the learners, their data or the checkpoints depend
-    *("learners", "seed", "syncer.run_id", "algorithm.outer._target_"),
-    *(f"algorithm.{key}" for key in (*FIXED, "preset", *IF_NOT_STORED, "max_learners")),
-)
-WHOLE_GROUPS = ("algorithm", "algorithm.outer", "timeouts", "syncer", "evaluate")
 
 
 def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -69,13 +48,11 @@ def changes_in(overrides: Iterable[str], given: Mapping[str, Any]) -> dict[str, 
 
 def is_changeable(key: str) -> bool:
     """Return whether a resumed run takes a new value of this setting."""
-    if key in WHOLE_GROUPS or is_among(key, KEPT):
-        return False
     if key.startswith("launcher.sites."):
         parts = key.split(".")  # a site's name may have dots too
         own = [".".join(parts[begin:]) for begin in range(3, len(parts))]
-        return any(is_steerable(one) or is_among(one, OF_A_SITE) for one in own)
-    return is_steerable(key) or syncer_key(key) is not None or is_among(key, CHANGEABLE)
+        return any(May.RESUME_SITE in permissions_of(name) for name in own)
+    return May.RESUME in permissions_of(key)
 
 
 def without_effect(

@@ -1,6 +1,6 @@
 """Completes, checks and records the changes with which a run is resumed.
 
-`extension.py` says which settings may change at all.
+`permissions.py` says which settings may change at all.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from dd_lightning.algorithm import refuse
+from dd_lightning.lab.launch.configuration.permissions import OPTIMIZER
 from dd_lightning.lab.launch.configuration.site_settings import sites_of
 from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, value_at
 from dd_lightning.lab.launch.resuming.extension import ENDS
 from dd_lightning.lab.launch.resuming.steering import (
-    OPTIMIZER,
     has_one_rate,
     is_among,
     is_steerable,

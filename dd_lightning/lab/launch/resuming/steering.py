@@ -5,23 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dd_lightning.lab.launch.configuration.site_settings import DATA_FILES
+from dd_lightning.lab.launch.configuration.permissions import (
+    OPTIMIZER,
+    May,
+    keys_with,
+    permissions_of,
+)
 from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, value_at
 
-OPTIMIZER = "task.module.optimizer"
-FILES = tuple(f"task.data.{key}" for key in (*DATA_FILES, "validation"))
-STEERABLE = (  # beside the optimizer's
-    *FILES,
-    *(f"task.data.{key}" for key in ("batch_size", "num_workers", "text_field")),
-    *(f"task.module.{key}" for key in ("lr", "learning_rate", "weight_decay")),  # of own tasks
-    *("trainer.gradient_clip_val", "trainer.accumulate_grad_batches"),
-)
+STEERABLE = keys_with(May.STEER)  # beside the optimizer's
 
 
 def is_steerable(key: str) -> bool:
     """Return whether a learner can go on from its checkpoint with a new value of this setting."""
-    group, _, name = key.rpartition(".")
-    return key in STEERABLE or (group == OPTIMIZER and name != "kind" and not name.startswith("_"))
+    return May.STEER in permissions_of(key)
 
 
 def steered_in(values: Mapping[str, Any]) -> dict[str, Any]:
