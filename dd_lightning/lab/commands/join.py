@@ -27,7 +27,8 @@ from dd_lightning.files import local_path
 from dd_lightning.lab.launch.configuration.site_settings import parse_entry
 from dd_lightning.lab.launch.processes import Interrupt
 from dd_lightning.lab.sites import background
-from dd_lightning.lab.sites.runner import SiteRunner, rank_in_job
+from dd_lightning.lab.sites.local_site import rank_in_job
+from dd_lightning.lab.sites.runner import SiteRunner
 from dd_lightning.lab.sites.site_file import OF_A_PLAN, FileWatch, SiteFile, write_addresses
 from dd_lightning.masking import mask_output
 from dd_lightning.transport.keys import make_private_folder
@@ -56,7 +57,9 @@ def main(argv: list[str]) -> int:
         runner = SiteRunner(file, parent, wait_s, interrupt, watch)
         for key in sorted(parse_entry(given.settings).keys() & OF_A_PLAN):
             advice = "; learner.devices sets a task's ranks" if key == "gpus" else ""
-            runner.say(f"{key} only describes a site for a plan, and has no effect here{advice}")
+            runner.site.say(
+                f"{key} only describes a site for a plan, and has no effect here{advice}"
+            )
         return _exit_code(runner, lambda: _carry_out(given, runner, interrupt))
 
 
@@ -78,16 +81,16 @@ def _carry_out(given: argparse.Namespace, runner: SiteRunner, interrupt: Interru
     if given.background:
         return background.attach(runner, interrupt)
     if given.once or rank_in_job() is not None:
-        runner.unpack()
+        runner.site.unpack()
         return runner.check() if given.check else runner.run(once=True)
-    if background.is_running(runner.folder) and not (given.check or runner.is_unpacked):
-        runner.unpack()
-        runner.say(f"the `join` that runs in {runner.folder} takes this file")
+    if background.is_running(runner.site.folder) and not (given.check or runner.site.is_unpacked):
+        runner.site.unpack()
+        runner.site.say(f"the `join` that runs in {runner.site.folder} takes this file")
         return ExitCode.FINISHED
-    with background.only_join(runner.folder):
-        runner.unpack()
+    with background.only_join(runner.site.folder):
+        runner.site.unpack()
         code = _exit_code(runner, runner.check if given.check else lambda: runner.run(once=False))
-        (runner.folder / background.LOCK).write_text(f"{code:d}")
+        (runner.site.folder / background.LOCK).write_text(f"{code:d}")
         return code
 
 
@@ -98,7 +101,7 @@ def _exit_code(runner: SiteRunner, work: Callable[[], int]) -> int:
     except KeyboardInterrupt:
         return runner.code_of_leaving()
     except Exception as error:
-        code = report_error(error, f"site {runner.file.name}: ")
+        code = report_error(error, f"site {runner.site.file.name}: ")
         return runner.code_of_leaving() if runner.is_told_to_end() else code
 
 

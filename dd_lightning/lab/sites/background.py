@@ -53,20 +53,20 @@ def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
     Return `ExitCode.MOVED` if the background process was killed, or if this process has to end
     first. The caller should then attach again.
     """
-    folder, started = runner.folder, None
-    runner.unpack()  # a `join` that runs already takes the new file
+    folder, started = runner.site.folder, None
+    runner.site.unpack()  # a `join` that runs already takes the new file
     if not is_running(folder):
         (folder / LOCK).write_text("")
         with open(folder / LOG, "ab") as log:
             started = subprocess.Popen(
-                runner.join_command(runner.file.experiment.launcher.queue_s),
+                runner.site.join_command(runner.site.file.experiment.launcher.queue_s),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 env=os.environ | {RETURNS: f"test ! -e {shlex.quote(str(folder / STOP))}"},
                 start_new_session=True,
             )
-    runner.say(f"{ATTACHED}, with its log in {folder / LOG}")
+    runner.site.say(f"{ATTACHED}, with its log in {folder / LOG}")
     hangup = select.poll()
     hangup.register(sys.stdout, select.POLLHUP)
     while (started is not None and started.poll() is None) or is_running(folder):
@@ -80,14 +80,16 @@ def attach(runner: SiteRunner, interrupt: Interrupt) -> int:
 
 def stop(runner: SiteRunner) -> int:
     """Make the `join` that runs the site leave, from any machine that sees its folder."""
-    if not is_running(runner.folder):
-        runner.say(f"no `join` runs in {runner.folder}")
+    if not is_running(runner.site.folder):
+        runner.site.say(f"no `join` runs in {runner.site.folder}")
         return ExitCode.FINISHED
-    (runner.folder / STOP).touch()
+    (runner.site.folder / STOP).touch()
     deadline = time.monotonic() + 2 * LEAVE_S
-    while is_running(runner.folder):
+    while is_running(runner.site.folder):
         if time.monotonic() > deadline:
-            raise OutageError(f"it has not ended within {2 * LEAVE_S:g} s; see {runner.folder}.")
+            raise OutageError(
+                f"it has not ended within {2 * LEAVE_S:g} s; see {runner.site.folder}."
+            )
         time.sleep(POLL_S)
-    runner.say("has left")
+    runner.site.say("has left")
     return ExitCode.FINISHED

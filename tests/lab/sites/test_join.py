@@ -191,6 +191,6 @@ def test_a_learner_that_began_with_an_old_file_is_started_again_with_the_new(sit
 
 def test_a_full_disk_is_named_at_home(run, site, monkeypatch):
     name, file = site("sys.exit(2)")
-    monkeypatch.setattr("dd_lightning.lab.sites.runner.FULL_BYTES", math.inf)
+    monkeypatch.setattr("dd_lightning.lab.sites.local_site.FULL_BYTES", math.inf)
     assert main(["join", file]) == 2
     until(lambda: f"site {name}: its disk is full" in str(status_of(run)["problems"]))

@@ -18,9 +18,9 @@ def test_a_second_node_finds_the_syncers_address_in_its_own_folder(tmp_path, mon
     for name, value in {"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "RANK": "1"}.items():
         monkeypatch.setenv(name, value)
     runner = SiteRunner(file, tmp_path / "disk", 0, None, None)
-    runner.folder.mkdir(parents=True)
-    runner.unpack()
-    assert Ports.read(runner.folder / "syncer").address == file.address
+    runner.site.folder.mkdir(parents=True)
+    runner.site.unpack()
+    assert Ports.read(runner.site.folder / "syncer").address == file.address
 
 
 @pytest.mark.parametrize(("step", "code"), [(50, ExitCode.MOVED), (100, ExitCode.FINISHED)])
@@ -34,10 +34,10 @@ def test_a_second_node_ends_as_the_first_that_hands_in_saved_work(
     for name, value in {"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "RANK": "1"}.items():
         monkeypatch.setenv(name, value)
     runner = SiteRunner(file, tmp_path / "disk", 0, Interrupt(), FileWatch(tmp_path / "a.site"))
-    unsent = runner.folder / "learners" / "a" / "unsent.pt"
+    unsent = runner.site.folder / "learners" / "a" / "unsent.pt"
     unsent.parent.mkdir(parents=True)
     unsent.touch()
-    runner.unpack()
+    runner.site.unpack()
     monkeypatch.setattr(Uplink, "_send", answer)
     monkeypatch.setattr("time.sleep", lambda _: unsent.unlink(missing_ok=True))
     assert runner.run(once=True) == code

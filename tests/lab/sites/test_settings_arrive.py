@@ -119,8 +119,8 @@ def runner_of(run, way, settings):
     else:
         file = write_site_file(run, resume(run, *typed(settings, "launcher.sites.a.")).values, "a")
     runner = SiteRunner(file, run.parent, 0, Mock(requested=False), Mock())
-    runner.folder.mkdir()
-    runner.unpack()
+    runner.site.folder.mkdir()
+    runner.site.unpack()
     return runner
 
 
@@ -220,7 +220,7 @@ def test_text_that_is_mixed_with_images(run, way):
 @pytest.mark.parametrize("way", OWN_WAYS)
 def test_the_ranks(run, way, monkeypatch):
     monkeypatch.setattr(pl.Trainer, "fit", fit := create_autospec(pl.Trainer.fit))
-    values = runner_of(run, way, RANKS)._write_current()
+    values = runner_of(run, way, RANKS)._updates.write_current()
     train(values, "a", run.parent / "site", ADDRESS, callbacks=[])
     trainer = fit.call_args.args[0]
     assert (trainer.num_devices, trainer.strategy.inner_name) == (2, "DDPStrategy")
@@ -244,17 +244,17 @@ def test_the_arguments_of_a_script(run, way, running, monkeypatch):
 @pytest.mark.parametrize("way", OWN_WAYS)
 def test_the_way_to_the_syncer_and_the_share_of_the_data(run, way):
     runner = runner_of(run, way, ROUTE)
-    environment = runner._environment()
+    environment = runner.site.environment(runner.site.file.experiment)
     assert str(locate(environment["DD_SYNCER"])) == ROUTE["address"]
     assert environment["DD_PROXY"] == ROUTE["proxy"]
-    assert data_share(runner._write_current(), "a", 0, 2) == (0, 1)
+    assert data_share(runner._updates.write_current(), "a", 0, 2) == (0, 1)
 
 
 @pytest.mark.parametrize("way", OWN_WAYS)
 @pytest.mark.parametrize("engine", ENGINES)
 def test_the_scheduler_of_a_site(run, way, engine, monkeypatch):
     scheduler = Mock(states=dict)
-    monkeypatch.setattr("dd_lightning.lab.sites.runner.engine_of", lambda *_: scheduler)
+    monkeypatch.setattr("dd_lightning.lab.sites.scheduler_job.engine_of", lambda *_: scheduler)
     runner_of(run, way, {f"{engine}.nodes": 3, "setup": "activate"})._submit()
     launcher = scheduler.submit.call_args.args[0].launcher
     assert (launcher.name, launcher.learner, launcher.setup) == (engine, {"nodes": 3}, "activate")
