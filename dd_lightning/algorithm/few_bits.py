@@ -89,8 +89,10 @@ def _round_loop(
     bits: int, grids: ndarray, codes: ndarray, a: ndarray, b: ndarray, c: ndarray, left: ndarray
 ) -> None:
     top = float32((1 << bits) - 1)
-    numbers, whole = np.empty(ROW, float32), np.empty(ROW, uint8)
-    signed, words = numbers.view(int32), whole.view(np.int64)
+    numbers = np.empty(ROW, float32)
+    whole = np.empty(ROW, uint8)
+    signed = numbers.view(int32)
+    words = whole.view(np.int64)
     for row in range(len(grids)):
         if a.itemsize == 2:
             for i in range(ROW):
@@ -105,16 +107,20 @@ def _round_loop(
             high = max(high, int32(signed[i] & MAGNITUDE_BITS))
         greatest = int32(high).view(float32)
         if not greatest <= MOST_SCALE:
-            grids[row], codes[row], left[row] = NOT_FINITE, 0, 0
+            grids[row] = NOT_FINITE
+            codes[row] = 0
+            left[row] = 0
             continue
-        per_unit, units = UNITS / max(greatest, LEAST_SCALE), int32(0)
+        per_unit = UNITS / max(greatest, LEAST_SCALE)
+        units = int32(0)
         for i in range(ROW):
             units = int32(units + int32(abs(numbers[i]) * per_unit))
         mean = float32(units) / float32(ROW) / per_unit
         grid = uint32(
             float32(mean if bits == 1 else mean * TWO_BIT_SCALE).view(uint32) & SCALE_BITS
         )
-        grids[row], scale = grid, grid.view(float32)
+        grids[row] = grid
+        scale = grid.view(float32)
         edge = scale + scale if bits == 2 else float32(np.inf)
         for i in range(ROW):
             level = float32(3) if abs(numbers[i]) > edge else float32(1)
@@ -134,8 +140,10 @@ def _round_loop(
 
 
 def _add_loop(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: ndarray) -> None:
-    whole, packed = np.empty(ROW, uint8), np.empty(ROW, uint8)
-    words, packed_words = whole.view(np.int64), packed.view(np.int64)
+    whole = np.empty(ROW, uint8)
+    packed = np.empty(ROW, uint8)
+    words = whole.view(np.int64)
+    packed_words = packed.view(np.int64)
     top = float32((1 << bits) - 1)
     for row in range(len(grids)):
         if bits == 1:  # with constant bounds the compiler unrolls these loops
@@ -150,6 +158,7 @@ def _add_loop(bits: int, grids: ndarray, codes: ndarray, base: ndarray, out: nda
             for plane in range(4):
                 for i in range(8):
                     words[8 * plane + i] = packed_words[i] >> 2 * plane & 0x0303030303030303
-        scale, base_row = uint32(grids[row] & SCALE_BITS).view(float32), min(row, len(base) - 1)
+        scale = uint32(grids[row] & SCALE_BITS).view(float32)
+        base_row = min(row, len(base) - 1)
         for i in range(ROW):
             out[row, i] = base[base_row, i] + (float32(whole[i]) * float32(2) - top) * scale

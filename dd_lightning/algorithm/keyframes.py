@@ -29,7 +29,8 @@ FINEST = 2.0**-16  # of a row's greatest value: finer steps would drown in float
 
 def row_distances(tensor: Tensor, other: Tensor | None = None, threads: int = 1) -> np.ndarray:
     """Return the greatest difference from `other`, or from zero, in each row of `ROW` elements."""
-    own, others = pieces(tensor), None if other is None else pieces(other)
+    own = pieces(tensor)
+    others = None if other is None else pieces(other)
 
     def of_piece(index: int) -> np.ndarray:
         difference = own[index] if others is None else own[index] - others[index]
@@ -43,15 +44,18 @@ class Keyframe(Opened):
 
     def __init__(self, buffer: Bytes, shape: Sequence[int]) -> None:
         super().__init__(shape, torch.float32)
-        raw, end = np.frombuffer(buffer, np.uint8), 4 * math.ceil(self.shape.numel() / ROW)
-        self._steps, self._codes = raw[:end].view(np.float32)[:, None], raw[end:]
+        raw = np.frombuffer(buffer, np.uint8)
+        end = 4 * math.ceil(self.shape.numel() / ROW)
+        self._steps = raw[:end].view(np.float32)[:, None]
+        self._codes = raw[end:]
 
     def encode(self, target: Tensor, distances: np.ndarray, threads: int = 1) -> None:
         """Fill the bytes, for receivers whose rows are within `distances` of the target's."""
         own = pieces(target)
 
         def write(index: int) -> None:
-            rows, (steps, codes) = _rows(own[index].numpy()), self._piece(index)
+            rows = _rows(own[index].numpy())
+            steps, codes = self._piece(index)
             finest = np.maximum(FINEST * np.abs(rows).max(1), LEAST_SCALE)
             steps[:, 0] = np.maximum(distances[index * PIECE // ROW :][: len(rows)] / REACH, finest)
             remainders = (np.rint(rows / steps).astype(np.int32) & MODULUS - 1).ravel()
@@ -70,7 +74,8 @@ class Keyframe(Opened):
         out.numpy()[:] = ((remainders + MODULUS * wraps) * steps).ravel()[: len(out)]
 
     def _piece(self, index: int) -> tuple[np.ndarray, np.ndarray]:
-        start, stop = index * PIECE, (index + 1) * PIECE
+        start = index * PIECE
+        stop = (index + 1) * PIECE
         return self._steps[start // ROW : stop // ROW], self._codes[start // 2 : stop // 2]
 
 

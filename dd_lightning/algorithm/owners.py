@@ -78,7 +78,8 @@ def deal(weights: Sequence[Tensor], mesh: Sequence[int]) -> Iterator[Owners]:
         rank = min(work, key=work.__getitem__)
         if elements[rank] and elements[rank] + weight.numel() > ROUND_ELEMENTS:
             yield owners
-            owners, elements = {}, dict.fromkeys(work, 0)
+            owners = {}
+            elements = dict.fromkeys(work, 0)
         owners[weight] = rank
         work[rank] += _cost(weight.shape)
         elements[rank] += weight.numel()
@@ -122,7 +123,9 @@ class _Round:
             yield from zip(weights, self.compute(torch.stack(values)), strict=True)
 
     def _across_replicas(self, parts: Parts, axis: int) -> Parts:
-        group, own, forms = self.axes[axis].group, {}, []
+        group = self.axes[axis].group
+        own = {}
+        forms = []
         for weight, part in parts:
             forms.append((weight, part.shape, part.dtype, part.device))
             if self.owners[weight][axis] == group.rank():
@@ -139,7 +142,8 @@ class _Round:
     def _across_shards(self, parts: dict[Tensor, Tensor], axis: int, dim: int) -> Parts:
         if not parts:  # other replicas own all of this round
             return
-        group, like = self.axes[axis].group, next(iter(parts.values()))
+        group = self.axes[axis].group
+        like = next(iter(parts.values()))
         ranks = range(group.size())
         owned = [[one for one in parts if self.owners[one][axis] == rank] for rank in ranks]
         own = owned[group.rank()]
@@ -197,7 +201,8 @@ def _axes_of(weight: Any, replicas: Mapping[Tensor, dist.ProcessGroup]) -> tuple
         return (Axis(replicas[weight], None),) if weight in replicas else ()
     axes = []
     for index, placement in enumerate(_placements(weight)):
-        group, dim = weight.device_mesh.get_group(index), getattr(placement, "dim", None)
+        group = weight.device_mesh.get_group(index)
+        dim = getattr(placement, "dim", None)
         has_own_experts = weight.ndim == 3 and dim == 0 and len(weight) % group.size() == 0
         if group.size() > 1 and not has_own_experts:
             axes.append(Axis(group, dim))
@@ -227,6 +232,7 @@ def _sharded_as(weight: Any, local: Tensor) -> Tensor:
         return local
     from torch.distributed.tensor import DTensor
 
-    mesh, form = weight.device_mesh, {"shape": weight.shape, "stride": weight.stride()}
+    mesh = weight.device_mesh
+    form = {"shape": weight.shape, "stride": weight.stride()}
     value = DTensor.from_local(local.contiguous(), mesh, _placements(weight), **form)
     return value.redistribute(placements=weight.placements)

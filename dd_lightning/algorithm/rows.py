@@ -28,7 +28,7 @@ def merge_rows(sources: Sequence[Source], shares: Sequence[float], threads: int 
     merged = computed(WeightedSum(sources, shares), threads)
     lengths = _row_norms(Whole(merged), threads)
     wanted = sum(
-        share * _row_norms(one, threads) for one, share in zip(sources, shares, strict=True)
+        share * _row_norms(source, threads) for source, share in zip(sources, shares, strict=True)
     )
     stretch = (wanted / lengths).nan_to_num(1.0).clamp(1, len(sources))
     return merged.mul_(stretch.to(merged.dtype)[:, None])

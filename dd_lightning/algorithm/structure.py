@@ -52,7 +52,11 @@ def hidden_matrices(network: nn.Module) -> list[nn.Parameter]:
     are its stem and its tables of positions.
     """
     by_row = embedding_names(network) | head_names(network)
-    inside = {id(one) for block in blocks_of(network) or [network] for one in block.parameters()}
+    inside = {
+        id(parameter)
+        for block in blocks_of(network) or [network]
+        for parameter in block.parameters()
+    }
     return [
         weight
         for name, weight in network.named_parameters()
@@ -78,12 +82,16 @@ def head_names(module: nn.Module, *, by_order: bool = False) -> set[str]:
         by_order: the last layer is the one that was assigned last, as in version 0.2, even where
             the layers' sizes show that another one follows it.
     """
-    layers = [one for one in module.modules() if isinstance(one, _LAYERS)]
+    layers = [layer for layer in module.modules() if isinstance(layer, _LAYERS)]
     in_body = {inner for part in _body(module) for inner in part.modules()}
-    candidates = [one for one in layers if isinstance(one, nn.Linear) and one not in in_body]
-    embeddings = [one for one in module.modules() if isinstance(one, nn.Embedding)]
-    vocabulary = max((one.num_embeddings for one in embeddings), default=None)
-    heads = set(_declared(module)) | {one for one in candidates if one.out_features == vocabulary}
+    candidates = [
+        layer for layer in layers if isinstance(layer, nn.Linear) and layer not in in_body
+    ]
+    embeddings = [layer for layer in module.modules() if isinstance(layer, nn.Embedding)]
+    vocabulary = max((embedding.num_embeddings for embedding in embeddings), default=None)
+    heads = set(_declared(module)) | {
+        layer for layer in candidates if layer.out_features == vocabulary
+    }
     if not heads and len(layers) > 1:
         heads = {layers[-1] if by_order else _last(layers, candidates)} & set(candidates)
     named = module.named_modules(remove_duplicate=False)
@@ -96,10 +104,11 @@ def _last(layers: Sequence[nn.Module], candidates: Sequence[nn.Linear]) -> nn.Mo
     But `self.head` may be assigned before `self.body`. So the first layer is returned if it is a
     candidate, and narrows the last layer's output to a size that no layer takes as input.
     """
-    first, last = layers[0], layers[-1]
+    first = layers[0]
+    last = layers[-1]
     if not candidates or candidates[0] is not first:
         return last
-    taken = {_features(one, "in") for one in layers}
+    taken = {_features(layer, "in") for layer in layers}
     narrows = _features(last, "out") == _features(first, "in") > _features(first, "out")
     return first if narrows and _features(first, "out") not in taken else last
 
@@ -134,8 +143,8 @@ def _body(module: nn.Module) -> Iterator[nn.Module]:
             repeats = len(members) > 1 and type(members[-1]) is type(members[-2])
             if isinstance(container, nn.Sequential) and not repeats:
                 members = members[:-1]
-            yield from (one for one in members if _count_layers(one) > 1)
+            yield from (member for member in members if _count_layers(member) > 1)
 
 
 def _count_layers(module: nn.Module) -> int:
-    return sum(isinstance(one, _LAYERS) for one in module.modules())
+    return sum(isinstance(layer, _LAYERS) for layer in module.modules())

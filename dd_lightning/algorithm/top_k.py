@@ -20,7 +20,8 @@ from dd_lightning.algorithm.checks import check_number
 from dd_lightning.algorithm.codecs import Bytes
 
 SIDE = 64  # of a block, or else the largest divisor of that dimension below it
-CODE_BITS, LEVELS = 2, 4
+CODE_BITS = 2
+LEVELS = 4
 BIN_WIDTH = 1.5  # in standard deviations of the kept values
 HEADER_BYTES = 4 * LEVELS
 
@@ -59,7 +60,8 @@ class TopKCodec:
         return levels.float().numpy().tobytes() + np.packbits(bits, bitorder="little").tobytes()
 
     def decode(self, buffer: Bytes, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
-        raw, blocks = np.frombuffer(buffer, np.uint8), _Blocks(shape, self.density)
+        raw = np.frombuffer(buffer, np.uint8)
+        blocks = _Blocks(shape, self.density)
         if raw.size != (expected := self.num_bytes(shape, dtype)):
             raise ValueError(
                 f"buffer holds {raw.size} bytes; shape {tuple(shape)} takes exactly {expected}. "
@@ -80,11 +82,13 @@ class _Blocks:
     """Cuts a tensor into blocks. All dimensions after the first count as the columns."""
 
     def __init__(self, shape: Sequence[int], density: float) -> None:
-        rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
+        rows = math.prod(shape[:1])
+        columns = math.prod(shape[1:])
         height, width = (
             next(side for side in range(SIDE, 0, -1) if one % side == 0) for one in (rows, columns)
         )
-        self._shape, self._grid = tuple(shape), (rows // height, height, columns // width, width)
+        self._shape = tuple(shape)
+        self._grid = (rows // height, height, columns // width, width)
         self.size = height * width
         self.count = rows * columns // self.size
         self.kept = max(1, round(density * self.size))

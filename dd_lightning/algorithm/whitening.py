@@ -50,16 +50,23 @@ def whiten(
             because their rounding errors would exceed λ.
     """
     shares = shared or [0.0] * len(matrices)
-    tiles = [(index, one) for index, matrix in enumerate(matrices) for one in _tiles(matrix, tile)]
+    tiles = [
+        (index, part) for index, matrix in enumerate(matrices) for part in _tiles(matrix, tile)
+    ]
 
     def run(each_tile: Map, each_block: Map) -> list[float]:
         squares = [0.0] * len(matrices)
-        done = each_tile(lambda one: _whiten(one[1], shares[one[0]], bf16, each_block), tiles)
+        done = each_tile(
+            lambda numbered_tile: _whiten(
+                numbered_tile[1], shares[numbered_tile[0]], bf16, each_block
+            ),
+            tiles,
+        )
         for (index, _), square in zip(tiles, done, strict=True):
             squares[index] += square
         return squares
 
-    if threads == 1 or all(one.numel() < LEAST_FOR_THREADS for _, one in tiles):
+    if threads == 1 or all(part.numel() < LEAST_FOR_THREADS for _, part in tiles):
         return run(map, map)
     # Several tiles share the workers, which would otherwise idle while one tile is factorized.
     with ThreadPoolExecutor(threads) as workers, ThreadPoolExecutor(threads) as leaders:
@@ -96,7 +103,8 @@ def _whiten(update: Tensor, shared: float, bf16: bool, each: Map) -> float:
     gram = _gram(update, each)
     square = float(gram.diagonal().sum(dtype=torch.float64))
     if not SAFE[0] < square < SAFE[1]:  # its squares have overflowed or vanished
-        scale, limits = float(update.abs().max()), torch.finfo(update.dtype)
+        scale = float(update.abs().max())
+        limits = torch.finfo(update.dtype)
         if not limits.tiny < scale < limits.max:
             return scale * scale
         square = _whiten(update.div_(scale), shared, bf16, each)
@@ -123,7 +131,8 @@ def _transform(gram: Tensor, square: float, shared: float, each: Map) -> tuple[T
         gram: the lower blocks of X·Xᵀ, which are overwritten.
         square: |X|².
     """
-    size, damping = len(gram), DAMPING**2 / len(gram)
+    size = len(gram)
+    damping = DAMPING**2 / len(gram)
 
     def scale(columns: slice) -> float:
         return _symmetric_square(gram[columns.start :, columns].div_(damping * square))
@@ -189,8 +198,9 @@ def _factorize(matrix: Tensor, each: Map, width: int) -> None:
         done = slice(columns.start)
         block = matrix[rows, columns] - matrix[rows, done] @ matrix[columns, done].T
         if rows == columns:
-            factor, one = torch.linalg.cholesky(block), torch.eye(len(block), dtype=block.dtype)
-            matrix[rows, rows] = torch.linalg.solve_triangular(factor, one, upper=False)
+            factor = torch.linalg.cholesky(block)
+            identity = torch.eye(len(block), dtype=block.dtype)
+            matrix[rows, rows] = torch.linalg.solve_triangular(factor, identity, upper=False)
         else:
             matrix[rows, columns] = block @ matrix[columns, columns].T
 
@@ -217,7 +227,8 @@ def _invert(factor: Tensor, each: Map) -> tuple[Tensor, float]:
 
 def _solve(factor: Tensor, given: Tensor, width: int) -> Tensor:
     """Return (L·Lᵀ)⁻¹ · given, for L as `_factorize` leaves it."""
-    found, blocks = given.clone(memory_format=torch.contiguous_format), _blocks(len(factor), width)
+    found = given.clone(memory_format=torch.contiguous_format)
+    blocks = _blocks(len(factor), width)
     for rows in blocks:
         left = found[rows].addmm_(factor[rows, : rows.start], found[: rows.start], alpha=-1)
         found[rows] = factor[rows, rows] @ left

@@ -117,7 +117,7 @@ class Adapter:
             closure = before_step(kwargs.get("closure"))
             return None if closure is None else (args, kwargs | {"closure": closure})
 
-        return [one.register_step_pre_hook(hook) for one in optimizers]
+        return [optimizer.register_step_pre_hook(hook) for optimizer in optimizers]
 
     def observers(self, learner: object) -> list[Callable[[], None]]:
         """Return the functions that inject the faults of `dd-lightning run` after each step."""
@@ -166,7 +166,9 @@ def _shares_batches(model: nn.Module) -> bool:
 
     The group is recognized by the names of the device mesh's dimensions.
     """
-    meshes: set[Any] = {getattr(one, "device_mesh", None) for one in model.parameters()} - {None}
+    meshes: set[Any] = {
+        getattr(parameter, "device_mesh", None) for parameter in model.parameters()
+    } - {None}
     return any(
         mesh.get_local_rank(name)
         for mesh in meshes

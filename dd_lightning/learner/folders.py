@@ -63,7 +63,8 @@ class Places:
     """
 
     def __init__(self, options: Options, ask_s: float) -> None:
-        self.options, self.ask_s = options, ask_s
+        self.options = options
+        self.ask_s = ask_s
         self._own = f"learner-{folder_name(options.identity.learner)}"
         self.used: list[str] = []  # the files and folders that it has chosen
         self._run = ""  # its id, once it is known
@@ -247,7 +248,8 @@ class Places:
         """Return the key of this learner's run in a mark. In doubt it is the newest one's."""
         is_shared = any(writers != [self._own] for run, writers in runs.items() if run)
         if is_shared and self.ask_s and not self._run:
-            options, self.ask_s = dataclasses.replace(self.options, connect_timeout_s=self.ask_s), 0
+            options = dataclasses.replace(self.options, connect_timeout_s=self.ask_s)
+            self.ask_s = 0
             with contextlib.suppress(ConnectionError):  # a join reports it
                 self._run = ask_run(options)
         if self._run:

@@ -78,7 +78,8 @@ IDLE = (
     "the run has ended, but this learner's loop goes on, since it counts its own steps. These "
     "change nothing: end the loop when `learner.done`."
 )
-FIRST_WEIGHTS, SAME_MODEL = "the first weights", "whether a second training has the same model"
+FIRST_WEIGHTS = "the first weights"
+SAME_MODEL = "whether a second training has the same model"
 A_COPY = "this is a copy of a learner. Only the original takes part in the run."
 NOT_REPEATED = (
     "its loop has ended at step {position} of {length} after a rollback, so the other steps are "
@@ -168,7 +169,9 @@ class Learner(Pacing):
         self.continue_at(start_step)
         if adapter is None:
             Places.of(self.door.options)  # for `own_path`
-        self.model, self._bare, self._scaler = model, unwrapped(model), scaler
+        self.model = model
+        self._bare = unwrapped(model)
+        self._scaler = scaler
         self.logged = LoggedValues()
         self.announcement = Announcement()
         self.counter: StepCounter | None = None  # from `start` to `leave`
@@ -203,8 +206,10 @@ class Learner(Pacing):
             return vars(self)
         adapter = Adapter(self.adapter.options.for_copies(), self.adapter.name)
         other = Learner(nn.Module(), [], max_steps=self.max_steps, adapter=adapter)
-        other._last_state, other._last_welcome = self.position(), welcome
-        other.own_steps, other.has_finished = self.own_steps, self.has_finished
+        other._last_state = self.position()
+        other._last_welcome = welcome
+        other.own_steps = self.own_steps
+        other.has_finished = self.has_finished
         other._cannot_join = A_COPY
         return vars(other) | {"_step_watch": None}
 
@@ -306,16 +311,19 @@ class Learner(Pacing):
         """
         if optimizer == self.optimizers and scheduler == self.schedulers:
             return  # Lightning's Trainer asks in every step
-        optimizers, schedulers = members_of(optimizer), members_of(scheduler)
+        optimizers = members_of(optimizer)
+        schedulers = members_of(scheduler)
         is_same = optimizers == list(self.optimizers)
         if is_same and schedulers == self.schedulers:
             return
         if not is_same:
             require_reachable_weights(self._module, optimizers)
-        self.optimizers, self.schedulers = optimizers, schedulers
+        self.optimizers = optimizers
+        self.schedulers = schedulers
         if self.counter is None or self._inner is None:
             return
-        stepped, schedules = [stepping(one) for one in optimizers], self.rates.schedules
+        stepped = [stepping(given) for given in optimizers]
+        schedules = self.rates.schedules
         schedules.replace(self._as_schedules(schedules.all), stepped, *self._counts(), begins_at)
         if is_same:
             return
@@ -392,7 +400,8 @@ class Learner(Pacing):
             )
         whole = {checkpoints.CHECKPOINT_KEY: dict(state)}
         self.restored = checkpoints.take_out(whole, self.adapter.options.identity.learner)
-        self.has_checkpoint, self.was_interrupted = True, False
+        self.has_checkpoint = True
+        self.was_interrupted = False
         interrupts.forget_state(self.optimizers)
         if self.adapter.is_group:
             self.restored.pop("rng", None)
@@ -445,7 +454,8 @@ class Learner(Pacing):
         if self.has_finished:
             raise RuntimeError("this Learner has left its run; make a new one to train on.")
         require_reachable_weights(self._module, self.optimizers)
-        adapter, options = self.adapter, self.adapter.options
+        adapter = self.adapter
+        options = self.adapter.options
         if adapter.is_group and self.group is None:
             self.group = Group(adapter.timeout, adapter.stop, self._module)
         adapter.stop.listen()
@@ -513,7 +523,9 @@ class Learner(Pacing):
         if former is not None:
             interrupts.keep_state(former.optimizers, former.position())
         if not self.has_checkpoint and (state := interrupts.kept_state(self.optimizers)):
-            self.restored, self.has_checkpoint, self.was_interrupted = state, True, True
+            self.restored = state
+            self.has_checkpoint = True
+            self.was_interrupted = True
         return former
 
     def _place(self, session: Session, earlier: Finished | None) -> None:
@@ -528,7 +540,8 @@ class Learner(Pacing):
                 session.steps = int(self.restored.get("step", 0))  # type: ignore[misc]
         else:
             FINISHED.pop(self.adapter.options.identity, None)
-        self.own_steps, self.first_step = int(self.restored.get("step", 0)), session.steps
+        self.own_steps = int(self.restored.get("step", 0))
+        self.first_step = session.steps
         if self.own_steps:
             self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
         is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
@@ -570,14 +583,17 @@ class Learner(Pacing):
         if self.counter is not None:
             return
         self.join()
-        session, adapter, module = self._joined, self.adapter, self._module
+        session = self._joined
+        adapter = self.adapter
+        module = self._module
         if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
             reshard(adapter.root or module)
         self._refuse_new_model()
-        optimizers = [stepping(one) for one in self.optimizers]
+        optimizers = [stepping(optimizer) for optimizer in self.optimizers]
         adapter.stop.listen()
         if self.group is not None:
-            root, algorithm = adapter.root, session.config.algorithm
+            root = adapter.root
+            algorithm = session.config.algorithm
             self._ranks = RanksAgree(module, root, optimizers, algorithm, self.group, self._warn)
         others = () if self.has_checkpoint else adapter.companions
         with following(self._bare, others, session.syncers, self.group, self._warn):
@@ -610,7 +626,9 @@ class Learner(Pacing):
         session.load(optimizers)
         self.announcement.step = session.steps
         self.announcement.weights = self._origin_of_weights()
-        if not own or any(f.version[1] for one in session.syncers for f in one.core.fragments):
+        if not own or any(
+            f.version[1] for syncer in session.syncers for f in syncer.core.fragments
+        ):
             return  # after a merge, all weights differ
         loaded: dict[str, Tensor] = guarded(FIRST_WEIGHTS, {}, sample_weights, self._module)
         if remark := guarded(FIRST_WEIGHTS, None, replacement_remark, own, loaded):
@@ -662,11 +680,13 @@ class Learner(Pacing):
             self._hooks += share_muon(self._module, optimizers, local_tensors)
 
     def _begin_checks(self, optimizers: Sequence[Optimizer]) -> None:
-        session, module = self._joined, self._module
+        session = self._joined
+        module = self._module
         self.trail = guarded(Trail.subject, self.trail, Trail, stepped_by(optimizers, module))
         self._checks = [self.trail]
         if session.syncers:
-            tensors, algorithm = session.syncers[0].join.tensors, session.config.algorithm
+            tensors = session.syncers[0].join.tensors
+            algorithm = session.config.algorithm
             is_first = self._earlier is None
             training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
             self._checks += [guarded(check.subject, Check(), check, training) for check in CHECKS]
@@ -702,7 +722,9 @@ class Learner(Pacing):
 
         If the optimizer has made no step, the session is only polled.
         """
-        session, counter, adapter = self._joined, self.counter, self.adapter
+        session = self._joined
+        counter = self.counter
+        adapter = self.adapter
         assert counter is not None  # started
         has_stepped = counter.has_stepped()
         assert self._rates is not None  # started
@@ -723,7 +745,8 @@ class Learner(Pacing):
                 self._ranks.after_step()
             for check in self._checks:
                 check.run(check.after_step)
-            session.rate, self.own_steps = self._rates.rate, self.own_steps + 1
+            session.rate = self._rates.rate
+            self.own_steps = self.own_steps + 1
             for syncer in session.syncers:
                 syncer.core.rate_factor = self._rates.factor
             session.step(tokens if adapter.counts_tokens else 0, loss)
@@ -741,7 +764,8 @@ class Learner(Pacing):
     def _after_step(self, session: Session) -> None:
         if session.syncers and not self.announcement.is_made:
             self._announce()
-        report, config = self.data_report, session.config
+        report = self.data_report
+        config = session.config
         for message in report.news(self.adapter.options.data, self.has_own_part, config):
             self._say(message)
         is_compared = session.syncers and config.learners != 1 and self._earlier is None
@@ -783,7 +807,8 @@ class Learner(Pacing):
         if self.has_finished:
             return
         self.start()
-        session, counter = self._joined, self.counter
+        session = self._joined
+        counter = self.counter
         assert counter is not None  # started
         if counter.is_behind:
             tokens, _ = counter.take(wait=True)
@@ -794,7 +819,7 @@ class Learner(Pacing):
         leads = self.group is None or self.group.leads
         if counter.in_the_middle and not counter.step_is_open:
             self._step_watch.ends_without_step(lambda: self.trail.has_moved, leads)
-        if is_early and self.extra_steps and any(one.rollbacks for one in session.syncers):
+        if is_early and self.extra_steps and any(syncer.rollbacks for syncer in session.syncers):
             self._warn(NOT_REPEATED.format(position=session.steps, length=self.max_steps))
         if (withholds := self.holds_other_weights()) and leads:
             self._warn(SWAPPED)
@@ -848,7 +873,9 @@ class Learner(Pacing):
                 check.run(check.before_leave)
         if self._ranks is not None:
             self._ranks.close()
-        self.trail, self._checks, self._ranks = Trail(()), [], None
+        self.trail = Trail(())
+        self._checks = []
+        self._ranks = None
         self._last_state = self.position()
         if error is not None and not self.has_finished and self.own_steps:
             interrupts.keep_state(self.optimizers, self._last_state)
@@ -904,8 +931,10 @@ class Learner(Pacing):
         state["batch_size"] = 0
         state |= {key: self.restored[key] for key in state if key in self.restored}
         if session is not None:
-            state["run_id"], state["data_position"] = self.welcome.run_id, session.data_position
-            state["step"], state["start_step"] = self.own_steps, session.steps - self.own_steps
+            state["run_id"] = self.welcome.run_id
+            state["data_position"] = session.data_position
+            state["step"] = self.own_steps
+            state["start_step"] = session.steps - self.own_steps
             state |= self.schedule_state() | {"batch_size": self._batch_size}
             # A checkpoint from before a rollback loses its optimizer's state when it is loaded.
             # The ranks of a group know only the syncer's start at which they have joined.

@@ -15,7 +15,8 @@ _INNER = ("base_dataloader", "batch_sampler", "sampler", "_sampler")  # attribut
 
 def parts_of(loader: Any) -> Iterator[Any]:
     """Yield a loader, its samplers and batch samplers, and the objects that they wrap."""
-    found, seen = [loader], {id(None), id(loader)}
+    found = [loader]
+    seen = {id(None), id(loader)}
     for part in found:
         yield part
         inner = [getattr(part, name, None) for name in _INNER]

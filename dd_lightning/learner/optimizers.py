@@ -37,12 +37,12 @@ def members_of(given: Any) -> list[Any]:
         return [given]
     if any("lr" in group for group in getattr(given, "param_groups", ())):
         return [given]
-    return [member for one in given for member in members_of(one)]
+    return [member for item in given for member in members_of(item)]
 
 
 def parameter_ids(optimizer: Optimizer) -> set[int]:
     """Return the `id` of each tensor that an optimizer trains."""
-    return {id(one) for group in optimizer.param_groups for one in group["params"]}
+    return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
 
 
 def share_muon(
@@ -59,7 +59,11 @@ def share_muon(
         for name, parameter in module.named_parameters()
         if not (local_tensors and re.search(local_tensors, canonical_name(name)))
     ]
-    return [one.share_among(ranks, common) for one in optimizers if isinstance(one, MuonWithAdamW)]
+    return [
+        optimizer.share_among(ranks, common)
+        for optimizer in optimizers
+        if isinstance(optimizer, MuonWithAdamW)
+    ]
 
 
 def as_number(rate: Any) -> float | None:
@@ -83,7 +87,7 @@ def reset_state(optimizer: Optimizer) -> None:
             first = optimizer.defaults.get("initial_accumulator_value", 0) if name == "sum" else 0
             state[name] = state[name].fill_(first) if isinstance(state[name], Tensor) else first
         return
-    is_sharded = any(isinstance(one, Tensor) and is_dtensor(one) for one in optimizer.state)
+    is_sharded = any(isinstance(key, Tensor) and is_dtensor(key) for key in optimizer.state)
     optimizer.state.clear()
     if is_sharded:  # torch makes a missing state for a checkpoint only if there are no gradients
         optimizer.zero_grad()
@@ -100,7 +104,8 @@ def _is_plain(value: Any) -> bool:
 def take_last_stepped(module: nn.Module) -> Optimizer | None:
     """Return the optimizer that has last trained the module in this thread since the last call."""
     _watch_all_optimizers()
-    reference, _last.optimizer = getattr(_last, "optimizer", None), None
+    reference = getattr(_last, "optimizer", None)
+    _last.optimizer = None
     optimizer: Optimizer | None = reference and reference()
     if optimizer is None or parameter_ids(optimizer).isdisjoint(map(id, module.parameters())):
         return None

@@ -17,7 +17,9 @@ class Patch(NamedTuple):
     file: str
 
 
-FROM_STRATEGY, FIT, OBJECT = "once our strategy is made", "during a fit", "in a learner's object"
+FROM_STRATEGY = "once our strategy is made"
+FIT = "during a fit"
+OBJECT = "in a learner's object"
 PATCHES = (
     Patch(
         "the import of Lightning's `strategies`",

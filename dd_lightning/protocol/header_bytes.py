@@ -54,7 +54,8 @@ def seal(body: bytes) -> bytes:
 
 def unseal(header: bytes | memoryview) -> bytes | memoryview:
     """What `seal` was given. Raises Corrupt."""
-    body, end = header[:-CHECKSUM_BYTES], header[-CHECKSUM_BYTES:]
+    body = header[:-CHECKSUM_BYTES]
+    end = header[-CHECKSUM_BYTES:]
     if zlib.crc32(body).to_bytes(CHECKSUM_BYTES, "little") != end:
         raise Corrupt("a header's checksum does not hold: its bytes changed on their way")
     return body

@@ -69,4 +69,5 @@ def to_plain(member: Member) -> dict[str, list[int]]:
 
 
 def restore(member: Member, stored: Mapping[str, Any]) -> None:
-    member.held_pull, member.withheld = set(stored["held_pull"]), set(stored["withheld"])
+    member.held_pull = set(stored["held_pull"])
+    member.withheld = set(stored["withheld"])

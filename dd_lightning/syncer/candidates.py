@@ -59,7 +59,8 @@ class Candidate:
 
 def size_of(tensors: Iterable[Tensor | Source]) -> float:
     """Return the root mean square of all elements of the tensors."""
-    squares, elements = 0.0, 0
+    squares = 0.0
+    elements = 0
     for tensor in tensors:
         squares += float(products([as_source(tensor)]))
         elements += tensor.shape.numel()
@@ -80,18 +81,25 @@ def screen(
         names = list(candidates[0].moves) if buffer is None else [buffer]
         return size_of(held[name] for name in names if name in held)
 
-    measured = [one.measured(merges, sync_every) for one in candidates]
+    measured = [candidate.measured(merges, sync_every) for candidate in candidates]
     found = {}
     if job.reanchor and not guard.knows(job.fragment):
         # In a rebuilt run the global weights are one learner's, perhaps the faulty one's.
         sizes = {
-            one.learner: size_of(one.parameter(name, held) for name in one.moves)
-            for one in candidates
+            candidate.learner: size_of(candidate.parameter(name, held) for name in candidate.moves)
+            for candidate in candidates
         }
-        lived_on = [one.learner for one in candidates if one.header.base[0] < job.epoch]
+        lived_on = [
+            candidate.learner for candidate in candidates if candidate.header.base[0] < job.epoch
+        ]
         found = guard.judge_weights(sizes, lived_on)
-        measured = [replace(one, size=0.0) if math.isfinite(one.size) else one for one in measured]
+        measured = [
+            replace(update, size=0.0) if math.isfinite(update.size) else update
+            for update in measured
+        ]
     found |= guard.judge(job.fragment, measured, global_size, job.can_defer)
-    if not job.reanchor and (sound := [one for one in measured if one.learner not in found]):
+    if not job.reanchor and (
+        sound := [update for update in measured if update.learner not in found]
+    ):
         guard.remember(job.fragment, sound)
     return found

@@ -30,9 +30,11 @@ MOST_LENGTH = 1.5  # times the longest upload of a learner that needs no help
 class _Halfway:
     """The mean of two tensors, computed piece by piece."""
 
-    def __init__(self, one: Tensor, other: Tensor) -> None:
-        self.shape, self.dtype = one.shape, one.dtype
-        self._one, self._other = pieces(one), pieces(other)
+    def __init__(self, first: Tensor, other: Tensor) -> None:
+        self.shape = first.shape
+        self.dtype = first.dtype
+        self._one = pieces(first)
+        self._other = pieces(other)
 
     def put(self, index: int, out: Tensor) -> None:
         torch.lerp(self._one[index], self._other[index], 0.5, out=out)
@@ -47,7 +49,8 @@ def start_of_work(
     its learners meanwhile make much of that progress again, and it would enter the model twice. So
     only half of the copy's error is kept, as for an upload in so few bits.
     """
-    copy, header = newest.copies.held.get(upload.learner), upload.header
+    copy = newest.copies.held.get(upload.learner)
+    header = upload.header
     assert isinstance(header, ContributionHeader)
     is_long = job.stretch > 1 and algorithm.auto_version > 1
     if not (is_long and copy and header.bits and header.base == newest.version):
@@ -65,31 +68,37 @@ def fit_own_work(
     algorithm: AlgorithmConfig,
 ) -> tuple[list[Candidate], dict[str, Tensor]]:
     """Return the candidates as they are merged, and their inner products by parameter."""
-    peers = [one for one in candidates if not one.header.bits]
+    peers = [candidate for candidate in candidates if not candidate.header.bits]
     if len(peers) == len(candidates):
         return list(candidates), dict(compared)
     planned = round(algorithm.sync_every * job.stretch)
     # a learner that has only just joined is no measure of a round's work
-    peers = [one for one in peers if one.header.final or 2 * one.header.steps >= planned]
-    usual_steps = max((one.header.steps for one in peers), default=planned)
-    most_norm = MOST_LENGTH * max((one.norm for one in peers), default=0.0) or math.inf
-    fitted, factors = list(candidates), torch.ones(len(candidates), dtype=torch.float64)
-    for index, one in enumerate(candidates):
-        if not (header := one.header).bits:
+    peers = [peer for peer in peers if peer.header.final or 2 * peer.header.steps >= planned]
+    usual_steps = max((peer.header.steps for peer in peers), default=planned)
+    most_norm = MOST_LENGTH * max((peer.norm for peer in peers), default=0.0) or math.inf
+    fitted = list(candidates)
+    factors = torch.ones(len(candidates), dtype=torch.float64)
+    for index, candidate in enumerate(candidates):
+        if not (header := candidate.header).bits:
             continue
-        steps, kept = min(header.steps, usual_steps), KEPT_SQUARE[header.bits]
+        steps = min(header.steps, usual_steps)
+        kept = KEPT_SQUARE[header.bits]
         factor = math.sqrt(steps / header.steps / kept)  # a random walk grows with the root
-        factors[index] = factor = min(factor, most_norm / one.norm) if one.norm else 1.0
+        factors[index] = factor = min(factor, most_norm / candidate.norm) if candidate.norm else 1.0
         tokens = max(1, header.tokens * steps // header.steps)
         weight = contribution_weight(tokens, steps, algorithm.sync_every, algorithm.weights)
-        if one.learner in job.warm_up.learners:
+        if candidate.learner in job.warm_up.learners:
             weight *= job.warm_up.weight
         age = max(1, job.version[1] - header.base[1])  # 1: it has trained on the newest version
         contribution = replace(
-            one.contribution,
+            candidate.contribution,
             header=structs.replace(header, steps=steps),
             weight=weight * kept / math.sqrt(age),
         )
-        moves: dict[str, Any] = {name: Scaled(move, factor) for name, move in one.moves.items()}
-        fitted[index] = replace(one, contribution=contribution, moves=moves, norm=factor * one.norm)
+        moves: dict[str, Any] = {
+            name: Scaled(move, factor) for name, move in candidate.moves.items()
+        }
+        fitted[index] = replace(
+            candidate, contribution=contribution, moves=moves, norm=factor * candidate.norm
+        )
     return fitted, {name: factors.outer(factors) * matrix for name, matrix in compared.items()}

@@ -68,21 +68,27 @@ class Copies:
                     name: rows + ROUNDING * (sizes[name] + rows)
                     for name, rows in distances[version, MAIN].items()
                 }
-        values, changes = {copy: old[copy] for copy in plan.kept if copy in old}, {}
+        values = {copy: old[copy] for copy in plan.kept if copy in old}
+        changes = {}
         for order in plan.copies:
             made = main
             if found := _advance(codec, order, old, distances, main, threads):
                 changes[order.name], made = found
             values[number, order.name] = made
-            own, target = codec.tensors(made), codec.tensors(main)
+            own = codec.tensors(made)
+            target = codec.tensors(main)
             apart = {name: row_distances(own[name], target[name], threads) for name in moved}
             if order.name == MAIN:
                 main = made
-                distances = {copy: _further(one, apart) for copy, one in distances.items()}
+                distances = {
+                    copy: _further(distance, apart) for copy, distance in distances.items()
+                }
             else:
                 distances[number, order.name] = apart
-        coarse = (one for one in plan.copies if one.name != MAIN)
-        held = {learner: values[number, one.name] for one in coarse for learner in one.learners}
+        coarse = (order for order in plan.copies if order.name != MAIN)
+        held = {
+            learner: values[number, order.name] for order in coarse for learner in order.learners
+        }
         return Copies(values, distances, changes, held)
 
 
@@ -103,11 +109,13 @@ def _advance(
 
     Return None if one of `order.sources` was dropped because the global weights were replaced.
     """
-    if not all(one in (values if order.bits else distances) for one in order.sources):
+    if not all(source in (values if order.bits else distances) for source in order.sources):
         return None
     if order.bits:
         source = values[order.sources[0]]
         return codec.in_bits(order.bits).change(source, codec.tensors(main), None, threads)
-    each = [distances[one] for one in order.sources]
+    each = [distances[source] for source in order.sources]
     names = set(each[0]).intersection(*each)
-    return codec.keyframe(main, {n: np.max([one[n] for one in each], 0) for n in names}, threads)
+    return codec.keyframe(
+        main, {n: np.max([distance[n] for distance in each], 0) for n in names}, threads
+    )

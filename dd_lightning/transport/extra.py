@@ -54,13 +54,15 @@ def tensor_of(extra: Extra) -> Tensor:
 
 def check_extra(records: Sequence[Extra]) -> None:
     """Raise ValueError unless all values have the size of their shape, and can be computed with."""
-    for one in records:
-        if one.data is None:
+    for record in records:
+        if record.data is None:
             continue
-        if len(one.data) != dense_bytes(one):
-            raise ValueError(f"{one.name} has {len(one.data)} bytes, for {one.dtype} {one.shape}")
-        if one.fate == Fate.AVERAGED and not can_average(dtype_of(one)):
-            raise ValueError(f"{one.name} is {one.dtype}, which has no average")
+        if len(record.data) != dense_bytes(record):
+            raise ValueError(
+                f"{record.name} has {len(record.data)} bytes, for {record.dtype} {record.shape}"
+            )
+        if record.fate == Fate.AVERAGED and not can_average(dtype_of(record)):
+            raise ValueError(f"{record.name} is {record.dtype}, which has no average")
 
 
 def can_average(dtype: torch.dtype) -> bool:
@@ -79,8 +81,8 @@ def merge_extra(
     """
     sent: defaultdict[str, list[tuple[Extra, float]]] = defaultdict(list)
     for records, weight in zip(uploads, weights, strict=True):
-        for one in records:
-            sent[one.name].append((one, weight))
+        for record in records:
+            sent[record.name].append((record, weight))
     merged = dict(kept)
     for name, senders in sent.items():
         first = senders[0][0]
@@ -89,10 +91,10 @@ def merge_extra(
         elif (average := _average(senders)) is not None:
             merged[name] = average
     room = MOST_KEPT_BYTES
-    for one in sorted(merged.values(), key=lambda one: len(one.data or b"")):
-        room -= len(one.data or b"")
+    for record in sorted(merged.values(), key=lambda record: len(record.data or b"")):
+        room -= len(record.data or b"")
         if room < 0:
-            merged[one.name] = replace(one, data=None)
+            merged[record.name] = replace(record, data=None)
     return merged
 
 
@@ -101,14 +103,14 @@ def _average(senders: Sequence[tuple[Extra, float]]) -> Extra | None:
     first = senders[0][0]
     usable = [
         (values, weight)
-        for one, weight in senders
-        if (one.fate, one.shape) == (first.fate, first.shape) and one.data is not None
-        if dtype_of(one).is_complex == dtype_of(first).is_complex
-        if (values := as_real(tensor_of(one))).isfinite().all()
+        for record, weight in senders
+        if (record.fate, record.shape) == (first.fate, first.shape) and record.data is not None
+        if dtype_of(record).is_complex == dtype_of(first).is_complex
+        if (values := as_real(tensor_of(record))).isfinite().all()
     ]
     if not usable:
         return None
-    average = weighted_average([one for one, _ in usable], [weight for _, weight in usable])
+    average = weighted_average([record for record, _ in usable], [weight for _, weight in usable])
     return with_values(first, average.to(dtype_of(first).to_real()))
 
 

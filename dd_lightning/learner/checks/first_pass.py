@@ -31,10 +31,10 @@ OVERWRITTEN = (
 
 def with_outer_step(tensors: Iterable[TensorInfo], algorithm: AlgorithmConfig) -> Iterator[str]:
     """Yield the names of the trained tensors that `algorithm.local_tensors` does not exclude."""
-    for one in tensors:
-        is_local = algorithm.local_tensors and re.search(algorithm.local_tensors, one.name)
-        if one.is_trained and not is_local:
-            yield one.name
+    for info in tensors:
+        is_local = algorithm.local_tensors and re.search(algorithm.local_tensors, info.name)
+        if info.is_trained and not is_local:
+            yield info.name
 
 
 class FirstPass(Check):
@@ -47,11 +47,14 @@ class FirstPass(Check):
     subject = "what the first forward pass changes"
 
     def __init__(self, training: Training) -> None:
-        module, self._warn = training.module, training.warn
+        module = training.module
+        self._warn = training.warn
         names = with_outer_step(training.tensors, training.algorithm)
         self._entries = Entries(module)
-        tables = (one for one in module.modules() if isinstance(one, EMBEDDINGS) and one.max_norm)
-        rescaled = {id(weight) for one in tables for weight in one.parameters()}
+        tables = (
+            layer for layer in module.modules() if isinstance(layer, EMBEDDINGS) and layer.max_norm
+        )
+        rescaled = {id(weight) for table in tables for weight in table.parameters()}
         names = (name for name in names if id(self._entries.find(name)) not in rescaled)
         self._before = dict(self._samples(names))
         self._has_jumped: dict[str, Late] = {}
@@ -61,7 +64,9 @@ class FirstPass(Check):
         if not self._before:
             return closure
         parameters = self._entries.module.parameters()
-        if closure is None or any(one.is_leaf and one.grad is not None for one in parameters):
+        if closure is None or any(
+            parameter.is_leaf and parameter.grad is not None for parameter in parameters
+        ):
             self._compare()
             return closure
 
@@ -73,7 +78,8 @@ class FirstPass(Check):
         return compared
 
     def _compare(self) -> None:
-        before, self._before = self._before, {}
+        before = self._before
+        self._before = {}
         for name, now in self._samples(before):
             then = before[name]
             if (now.shape, now.device) == (then.shape, then.device):
@@ -84,12 +90,17 @@ class FirstPass(Check):
         self._before = {}
         if not all(answer.has_come for answer in self._has_jumped.values()):
             return
-        answers, self._has_jumped = self._has_jumped, {}
+        answers = self._has_jumped
+        self._has_jumped = {}
         if names := [name for name, answer in answers.items() if answer.value]:
             self._warn(OVERWRITTEN.format(names=some_names(names, 4)))
 
     def _samples(self, names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:
         for name in names:
-            one = self._entries.find(name)
-            if one is not None and is_plain(one) and not self._entries.by_name[name].is_pinned:
-                yield name, copied_sample(one)
+            parameter = self._entries.find(name)
+            if (
+                parameter is not None
+                and is_plain(parameter)
+                and not self._entries.by_name[name].is_pinned
+            ):
+                yield name, copied_sample(parameter)

@@ -38,7 +38,9 @@ def replacement_remark(own: dict[str, Tensor], loaded: dict[str, Tensor]) -> Rem
     A model that merely has another seed gets a note. The remark is a warning if the models agree
     in some tensors only, or if a tensor has another scale.
     """
-    replaced, rescaled, has_equal = [], [], False
+    replaced = []
+    rescaled = []
+    has_equal = False
     for name, before in own.items():
         if (after := loaded.get(name)) is None or after.shape != before.shape:
             continue

@@ -50,9 +50,15 @@ class Trail(Check):
     subject = "whether the trained weights were replaced"
 
     def __init__(self, parameters: Iterable[Tensor]) -> None:
-        dense = [one for one in parameters if is_plain(one) and local_part(one).numel()]
-        large = [one for one in dense if local_part(one).numel() >= SAMPLE] or dense
-        large = [one for one in large if one.device == large[0].device]
+        dense = [
+            parameter
+            for parameter in parameters
+            if is_plain(parameter) and local_part(parameter).numel()
+        ]
+        large = [
+            parameter for parameter in dense if local_part(parameter).numel() >= SAMPLE
+        ] or dense
+        large = [parameter for parameter in large if parameter.device == large[0].device]
         self._parameters = spread(large, FOLLOWED)
         self._shapes = self._present_shapes()
         self._addresses: list[int] = []
@@ -61,7 +67,8 @@ class Trail(Check):
         self._step: tuple[Tensor, Tensor] | None = None  # before the last one, and after it
 
     def after_step(self) -> None:
-        before, self._now = self._now, self._sample()
+        before = self._now
+        self._now = self._sample()
         self._step = before, self._now
 
     def after_merges(self) -> None:
@@ -76,10 +83,10 @@ class Trail(Check):
         if self._step is None or self._shapes != self._present_shapes():
             return False
         samples = [*self._step, self._now, self._sample()]
-        if len({one.shape for one in samples}) > 1:
+        if len({sample.shape for sample in samples}) > 1:
             return False
-        rounding = max(LEAST_ROUNDING, *(torch.finfo(one.dtype).eps for one in samples))
-        before, after, trained, now = (one.to("cpu", torch.float32) for one in samples)
+        rounding = max(LEAST_ROUNDING, *(torch.finfo(sample.dtype).eps for sample in samples))
+        before, after, trained, now = (sample.to("cpu", torch.float32) for sample in samples)
         near = MOST_STEPS * (after - before).norm() + rounding * trained.norm()
         return bool((now - trained).norm() > near)
 
@@ -90,15 +97,19 @@ class Trail(Check):
 
     def on_host(self) -> list[Tensor]:
         """Return each followed parameter's present sample."""
-        return [copied_sample(one).cpu() for one in self._parameters]
+        return [copied_sample(parameter).cpu() for parameter in self._parameters]
 
     def _present_shapes(self) -> list[tuple[torch.Size, tuple[int, ...]]]:
         return [(part.shape, part.stride()) for part in map(local_part, self._parameters)]
 
     def _sample(self) -> Tensor:
-        parts = [local_part(one) if is_dtensor(one) else one for one in self._parameters]
-        if (addresses := [one.data_ptr() for one in parts]) != self._addresses:
-            self._addresses, self._views = addresses, [sample_of(one) for one in parts]
+        parts = [
+            local_part(parameter) if is_dtensor(parameter) else parameter
+            for parameter in self._parameters
+        ]
+        if (addresses := [part.data_ptr() for part in parts]) != self._addresses:
+            self._addresses = addresses
+            self._views = [sample_of(part) for part in parts]
         return torch.cat(self._views) if self._views else torch.zeros(0, device="cpu")
 
 
@@ -131,7 +142,7 @@ class Uploaded(Check):
     def _sample(self) -> dict[str, tuple[torch.Size, Tensor]]:
         tensors = {name: self._entries.find(name) for name in list(self._entries.by_name)}
         return {
-            name: (local_part(one).shape, rounded_sample(one))
-            for name, one in tensors.items()
-            if one is not None and is_plain(one) and not one.is_meta
+            name: (local_part(tensor).shape, rounded_sample(tensor))
+            for name, tensor in tensors.items()
+            if tensor is not None and is_plain(tensor) and not tensor.is_meta
         }

@@ -88,9 +88,12 @@ class RanksAgree:
         group: Group,
         warn: Callable[[str], None],
     ) -> None:
-        self._group, self._warn, self._steps = group, warn, 0
+        self._group = group
+        self._warn = warn
+        self._steps = 0
         self._gradients: OwnGradients | None = None  # only where ranks may hold slices
-        trained, local = set(map(id, stepped_by(optimizers, module))), algorithm.local_tensors
+        trained = set(map(id, stepped_by(optimizers, module)))
+        local = algorithm.local_tensors
         entries = Entries(module).by_name
         merged = {
             name: entry.tensor

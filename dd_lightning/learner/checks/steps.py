@@ -61,7 +61,8 @@ class StepWatch:
     """Raises RuntimeError if batches go by without the optimizer steps that belong to them."""
 
     def __init__(self, module: nn.Module, warn: Callable[[str], None]) -> None:
-        self._module, self._warn = module, warn
+        self._module = module
+        self._warn = warn
         self._has_stepped = self._has_warned = False
         self._skipped = self._most_accumulated = self._replayed = 0
         self._samples: list[Tensor] = []  # of the weights, after the last boundary without a step
@@ -70,7 +71,10 @@ class StepWatch:
     def stepped(self, has_batch: bool) -> None:
         """Record a step that counts, and warn once if its batch was not seen."""
         self._most_accumulated = max(self._most_accumulated, self._skipped)
-        self._skipped, self._has_stepped, self._unknown, self._samples = 0, True, [], []
+        self._skipped = 0
+        self._has_stepped = True
+        self._unknown = []
+        self._samples = []
         if not has_batch and not self._has_warned:
             self._has_warned = True
             self._warn(UNCOUNTED)
@@ -89,7 +93,8 @@ class StepWatch:
         """
         if self._skipped < self._most_accumulated or len(self._unknown) > 1:
             return
-        earlier, self._samples = self._samples, trail.run(trail.on_host) or []
+        earlier = self._samples
+        self._samples = trail.run(trail.on_host) or []
         moved = [
             now.shape == before.shape and bool((now - before).norm() > ROUNDING * before.norm())
             for before, now in zip(earlier, self._samples, strict=False)

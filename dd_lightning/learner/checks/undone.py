@@ -35,7 +35,8 @@ class _Trial:
         """Set the verdict: 1 if the next step undid the merge, -1 if the merge lasted, and 0 if the
         merge was too small to tell."""
         before, merged, first, second = self.samples
-        back, step = (first - before).norm(), (second - first).norm()
+        back = (first - before).norm()
+        step = (second - first).norm()
         jump = (first - merged).norm()
         is_undone = (2 * back < jump) & (2 * step < jump)
         self.verdict = Late(is_undone.int() - (2 * jump < back).int())
@@ -53,19 +54,23 @@ class UndoCheck(Check):
         count: the number of trained parameters.
     """
 
-    SAMPLE, TRIALS = 256, 96
+    SAMPLE = 256
+    TRIALS = 96
     UNDONE, LASTED = 6, 6  # the fewest verdicts that settle it
 
     def __init__(
         self, optimizers: Sequence[Optimizer], find: Callable[[str], Tensor], count: int
     ) -> None:
-        self._optimizers = " or ".join(sorted({type(one).__name__ for one in optimizers}))
-        self._find, self._count = find, count
+        self._optimizers = " or ".join(
+            sorted({type(optimizer).__name__ for optimizer in optimizers})
+        )
+        self._find = find
+        self._count = count
         self._trials: dict[str, _Trial] = {}
         self._undone: list[str] = []
         self._lasted = self._judged = 0
         # L-BFGS runs to a learner's own optimum in one step, wherever it begins
-        solves = any(isinstance(one, torch.optim.LBFGS) for one in optimizers)
+        solves = any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in optimizers)
         is_off = os.environ.get("DD_CHECK_MERGES", "").lower() in ("false", "0")
         self._left = 0 if is_off or solves or not optimizers else self.TRIALS
 
@@ -77,7 +82,7 @@ class UndoCheck(Check):
             written = {name: self._find(name) for name in names}
             for name in written:
                 self._trials.pop(name, None)
-            trained = [name for name, one in written.items() if one.requires_grad]
+            trained = [name for name, tensor in written.items() if tensor.requires_grad]
             trained.sort(key=lambda name: -written[name].numel())
         if not trained or not self._left:
             yield

@@ -36,7 +36,8 @@ class Pacing:
     ) -> None:
         self.adapter = adapter
         self.optimizers: Sequence[Any] = optimizers
-        self.schedulers, self.max_steps = schedulers, max_steps
+        self.schedulers = schedulers
+        self.max_steps = max_steps
         self.session: Session | None = None  # from `join` to `leave`
         self.group: Group | None = None  # the ranks of this learner, where it has a process group
         self.restored: dict[str, Any] = {}  # the state from which this learner goes on
@@ -121,18 +122,19 @@ class Pacing:
         self.rates.schedules.follow(*self._counts())
 
     def _begin_schedules(self, optimizers: Sequence[Optimizer]) -> None:
-        session, config = self._joined, self._joined.config
+        session = self._joined
+        config = self._joined.config
         follows = self.bound == BY_STEPS and config.algorithm.shares_clock
         has_peers = follows and config.learners != 1
         sets_rates = self.adapter.options.sets_rates
         schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers, sets_rates)
         schedules.start_step = self.start_step
         saved_at = self.own_steps + int(self.restored.get("start_step", self.start_step))
-        for one in () if saved_at or self.bound == BY_ITSELF else schedules.all:
-            if one.is_stepped_by_script and one.at > 1:
-                self._warn(UNNAMED_START.format(name=one.name, at=one.at))
+        for schedule in () if saved_at or self.bound == BY_ITSELF else schedules.all:
+            if schedule.is_stepped_by_script and schedule.at > 1:
+                self._warn(UNNAMED_START.format(name=schedule.name, at=schedule.at))
         are_new = self.was_interrupted and not self.has_checkpoint  # `fit` has made them anew
-        if are_new and not any(one.is_stepped_by_script for one in schedules.all):
+        if are_new and not any(schedule.is_stepped_by_script for schedule in schedules.all):
             schedules.begin(self.own_steps, 0 if self.max_steps else saved_at)
         else:
             schedules.begin(self.own_steps, saved_at, self.restored.get("schedules", ""))
@@ -144,7 +146,11 @@ class Pacing:
             self._rates.before_first_step = self._compare_options
         self.follow_schedules()
         self._reset_after_reload()
-        if session.steps and not self.has_checkpoint and not any(one.state for one in optimizers):
+        if (
+            session.steps
+            and not self.has_checkpoint
+            and not any(optimizer.state for optimizer in optimizers)
+        ):
             self._warm_up()
 
     def _compare_options(self) -> None:
@@ -160,9 +166,16 @@ class Pacing:
 
     def _as_schedules(self, known: Sequence[Schedule] = ()) -> list[Schedule]:
         ranks = 1 if self.group is None else self.group.size
-        made = {id(one.given): one for one in known}
-        made |= {id(one): one for one in self.schedulers if isinstance(one, Schedule)}
-        return [made.get(id(one)) or WatchedSchedule(one, ranks) for one in self.schedulers]
+        made = {id(schedule.given): schedule for schedule in known}
+        made |= {
+            id(scheduler): scheduler
+            for scheduler in self.schedulers
+            if isinstance(scheduler, Schedule)
+        }
+        return [
+            made.get(id(scheduler)) or WatchedSchedule(scheduler, ranks)
+            for scheduler in self.schedulers
+        ]
 
     def _counts(self) -> tuple[int, int]:
         """Return the steps that the loop has made, and the position of its schedulers."""

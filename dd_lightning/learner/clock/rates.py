@@ -35,7 +35,8 @@ class StepRates:
         self.is_idle = False  # the run is over: steps change nothing
         self.before_first_step: Callable[[], None] = lambda: None  # of this process
         self.peak = 0.0  # the highest `_present_factor` so far
-        self.schedules, self._counts = schedules, counts
+        self.schedules = schedules
+        self._counts = counts
         self._warm_up = range(0)  # of own steps
         self._followed: int | None = None  # own steps when an optimizer last began a step
         self._stepping: Optimizer | None = None
@@ -52,11 +53,13 @@ class StepRates:
         for hook in self._hooks:
             hook.remove()
         before, after = map(torch.compiler.disable, (self._before, self._after))
-        self._hooks = [one.register_step_pre_hook(before) for one in optimizers]
-        self._hooks += [one.register_step_post_hook(after) for one in optimizers]
+        self._hooks = [optimizer.register_step_pre_hook(before) for optimizer in optimizers]
+        self._hooks += [optimizer.register_step_post_hook(after) for optimizer in optimizers]
         self._optimizers = optimizers
         self._rates: dict[Place, float] = {}
-        self._configured = {at: one for at, one in self._configured.items() if at[0] in optimizers}
+        self._configured = {
+            at: configured for at, configured in self._configured.items() if at[0] in optimizers
+        }
         highest = self._highest_configured(optimizers)
         self._scale = highest / self._first_rate if self._first_rate else 1.0
         if not self._first_kinds.issuperset(map(type, optimizers)):
@@ -105,7 +108,8 @@ class StepRates:
     def _before(self, optimizer: Optimizer, *_: Any) -> None:
         refuse_capture()
         self._after()  # a subclass's step calls the hooks again with `super().step()`
-        (made, position), self._stepping = self._counts(), optimizer
+        made, position = self._counts()
+        self._stepping = optimizer
         if self._followed is None:
             self.before_first_step()
         if made != self._followed:
@@ -144,12 +148,16 @@ class StepRates:
             group = optimizer.param_groups[index]
             given = [group.get("max_lr"), group.get("initial_lr", optimizer.defaults.get("lr"))]
             self._configured[place] = max(
-                as_number(one) or 0.0 for one in [*given, group.get("lr")]
+                as_number(rate) or 0.0 for rate in [*given, group.get("lr")]
             )
         return self._configured[place]
 
     def _highest_configured(self, optimizers: Sequence[Optimizer]) -> float:
-        places = ((one, index) for one in optimizers for index in range(len(one.param_groups)))
+        places = (
+            (optimizer, index)
+            for optimizer in optimizers
+            for index in range(len(optimizer.param_groups))
+        )
         return max(map(self._configured_rate, places), default=0.0)
 
     def _lower(self, optimizer: Optimizer, factor: float) -> None:
@@ -161,7 +169,8 @@ class StepRates:
     def _after(self, *_: Any) -> None:
         for group, rate in self._lowered:
             set_option(group, "lr", rate)
-        self._lowered, self._stepping = [], None
+        self._lowered = []
+        self._stepping = None
 
 
 def _rates_of(optimizer: Optimizer) -> list[float | None]:

@@ -187,12 +187,14 @@ class WatchedSchedule(Schedule):
             self._habit = _Habit(**saved["habit"])
             # it is further back if the script has made it anew, and has not loaded its state
             self.at = min(self.at, saved["at"]) if self._counter else saved["at"]
-            self.obstacle, self.doubt = saved["obstacle"], saved["doubt"]
+            self.obstacle = saved["obstacle"]
+            self.doubt = saved["doubt"]
             if self.at < saved["at"] and made - self._habit.called_at == self._habit.period:
                 self._learn(made, self._habit.size)  # the loop's last call went to the old one
             self.look(made)
             return
-        size, self._lacks_past = self._habit.size, True
+        size = self._habit.size
+        self._lacks_past = True
         self.at = self.at if self._counter else position * size
         self._habit = _Habit(size, 1, made * size, made)
         if 2 * self.at < position:  # far too few for a scheduler that is stepped with each step
@@ -225,7 +227,8 @@ class WatchedSchedule(Schedule):
             self._learn(made, int(size))
         elif is_due:
             self.has_surprised |= habit.was_called
-            habit.period, self.doubt = None, NOT_BY_STEP.format(name=self.name)
+            habit.period = None
+            self.doubt = NOT_BY_STEP.format(name=self.name)
         self._signs = self._read_signs()
         return bool(size)
 
@@ -246,8 +249,10 @@ class WatchedSchedule(Schedule):
         if made > habit.called_at and (habit.was_called or not self._lacks_past):
             habit.period = made - habit.called_at
             if self._lacks_past:
-                habit.calls, self._lacks_past = made // habit.period * habit.size, False
-        habit.called_at, habit.was_called = made, True
+                habit.calls = made // habit.period * habit.size
+                self._lacks_past = False
+        habit.called_at = made
+        habit.was_called = True
         if (habit.size, habit.period) != before:
             self.doubt = NOT_BY_STEP.format(name=self.name)
 

@@ -61,11 +61,15 @@ class Schedules:
         has_peers: bool = False,
         sets_rates: bool = False,
     ) -> None:
-        self.all, self._optimizers = list(schedules), list(optimizers)
-        self.has_strayed, self._sets_rates = False, sets_rates
-        self._warn, self._has_peers = warn, has_peers
+        self.all = list(schedules)
+        self._optimizers = list(optimizers)
+        self.has_strayed = False
+        self._sets_rates = sets_rates
+        self._warn = warn
+        self._has_peers = has_peers
         self._made = self._position = self.start_step = 0
-        self._first, self._newest = _Snapshot(0), _Snapshot(0)
+        self._first = _Snapshot(0)
+        self._newest = _Snapshot(0)
         self._rates: dict[Place, float | None] = {}  # as they were last seen
         self._added: dict[Place, tuple[int, Options]] = {}  # later groups: position, first values
         self._set_by_hand: set[Place] = set()
@@ -79,20 +83,21 @@ class Schedules:
             saved: `state()` from the learner's checkpoint.
         """
         state = json.loads(saved or "{}")
-        if state.get("names") != [one.name for one in self.all]:
+        if state.get("names") != [schedule.name for schedule in self.all]:
             state = {}
-        if not (made or state) and self.all and all(one.is_unused for one in self.all):
+        if not (made or state) and self.all and all(schedule.is_unused for schedule in self.all):
             position = 0  # the script has not restored them, so they are replayed
-        for index, one in enumerate(self.all):
+        for index, schedule in enumerate(self.all):
             if made or state:
-                one.resume(made, position, state["schedules"][index] if state else None)
+                schedule.resume(made, position, state["schedules"][index] if state else None)
             else:
-                one.begin(0, position)
+                schedule.begin(0, position)
         places = dict(enumerate(place for place, _ in self._groups()))
         for index, added_at, rate in state.get("added", ()):
             if index in places and rate is not None:
                 self._added[places[index]] = (added_at, {"lr": rate})
-        self._made, self._position = made, state.get("position", position)
+        self._made = made
+        self._position = state.get("position", position)
         self.has_strayed = self.start_step + made != position or state.get("has_strayed", False)
         self._first = self._newest = self._snapshot()
         self.accept_rates()
@@ -105,7 +110,8 @@ class Schedules:
             if place in self._added
         ]
         state = {"position": self._position, "has_strayed": self.has_strayed, "added": added}
-        names, each = [one.name for one in self.all], [one.state() for one in self.all]
+        names = [schedule.name for schedule in self.all]
+        each = [schedule.state() for schedule in self.all]
         return json.dumps(state | {"names": names, "schedules": each})
 
     def replace(
@@ -120,19 +126,25 @@ class Schedules:
 
         A new scheduler's schedule starts at `begins_at`, or else at `position`.
         """
-        new = [one for one in schedules if one not in self.all]
-        names = [type(one).__name__ for one in optimizers if one not in self._optimizers]
-        if (names := names + [one.name for one in new]) and begins_at is None:
+        new = [schedule for schedule in schedules if schedule not in self.all]
+        names = [
+            type(optimizer).__name__
+            for optimizer in optimizers
+            if optimizer not in self._optimizers
+        ]
+        if (names := names + [schedule.name for schedule in new]) and begins_at is None:
             self._name(f"makes a new optimizer or scheduler ({', '.join(names)})", made)
-        self.all, self._optimizers = list(schedules), list(optimizers)
+        self.all = list(schedules)
+        self._optimizers = list(optimizers)
         origin = position if begins_at is None else begins_at
         self.has_strayed |= origin != position
-        for one in new:
-            one.begin(made, origin)
+        for schedule in new:
+            schedule.begin(made, origin)
         self._position = min(self._position, origin)
-        now, kept = self._snapshot(), [one for one in self.all if one not in new]
-        self._added = {at: one for at, one in self._added.items() if _drives(kept, at)}
-        self._set_by_hand = {one for one in self._set_by_hand if one[0] in optimizers}
+        now = self._snapshot()
+        kept = [schedule for schedule in self.all if schedule not in new]
+        self._added = {at: added for at, added in self._added.items() if _drives(kept, at)}
+        self._set_by_hand = {place for place in self._set_by_hand if place[0] in optimizers}
         for old in (self._first, self._newest):
             old.schedules = now.schedules | {k: v for k, v in old.schedules.items() if k in kept}
             old.groups = now.groups | {k: v for k, v in old.groups.items() if _drives(kept, k)}
@@ -146,7 +158,7 @@ class Schedules:
         Return the learning rates that were set by hand, or by schedulers that cannot follow the
         run.
         """
-        stepped = [one for one in self.all if one.look(made)]
+        stepped = [schedule for schedule in self.all if schedule.look(made)]
         by_script = {}
         for place, group in self._groups():
             rate = as_number(group.get("lr"))
@@ -154,8 +166,8 @@ class Schedules:
                 self._added[place] = (self._position + made - self._made, _options(group))
                 self._name("adds a parameter group", made)
             elif rate is not None and rate != self._rates[place]:
-                setters = [one for one in stepped if one.has_set(place[1], group)]
-                if all(one.obstacle for one in setters):
+                setters = [schedule for schedule in stepped if schedule.has_set(place[1], group)]
+                if all(schedule.obstacle for schedule in setters):
                     by_script[place] = rate
                 if not setters:
                     self._set_by_hand.add(place)
@@ -182,32 +194,36 @@ class Schedules:
             for place, rate in by_script.items():
                 _set_options(place, {"lr": rate})
             self.accept_rates()
-        self._made, self._position = made, position
-        if any(one.is_stepped_by_script for one in self._followed):
+        self._made = made
+        self._position = position
+        if any(schedule.is_stepped_by_script for schedule in self._followed):
             self._newest = self._snapshot()
         self._say_causes()
 
     def _move(self, position: int, may_jump: bool = True) -> None:
-        followed, start = self._followed, self._position
-        targets = {one: int(min(one.target(position), one.last)) for one in followed}
-        if any(one.at > target for one, target in targets.items()):
+        followed = self._followed
+        start = self._position
+        targets = {
+            schedule: int(min(schedule.target(position), schedule.last)) for schedule in followed
+        }
+        if any(schedule.at > target for schedule, target in targets.items()):
             start = self._go_back(targets)
         may_jump = may_jump and len(followed) == 1 and followed[0].can_jump
         if may_jump and followed[0].at < targets[followed[0]]:
             followed[0].jump(targets[followed[0]] - 1)
             start = position
         for passed in range(min(start + 1, position), position + 1) if followed else ():
-            for one in followed:
-                while one.at < min(one.target(passed), targets[one]):
-                    if not self._step(one, passed, position):
-                        self._position = self._go_back(targets | {one: int(one.last)})
+            for schedule in followed:
+                while schedule.at < min(schedule.target(passed), targets[schedule]):
+                    if not self._step(schedule, passed, position):
+                        self._position = self._go_back(targets | {schedule: int(schedule.last)})
                         return self._move(position, may_jump=False)
             self._hold_added(passed)
-        for one, target in targets.items():
-            if one.at > target:
-                self._cannot_follow(one, "it cannot be taken back")
-            elif one.target(position) > one.most:
-                self._cannot_follow(one, f"it ends after {one.most} steps")
+        for schedule, target in targets.items():
+            if schedule.at > target:
+                self._cannot_follow(schedule, "it cannot be taken back")
+            elif schedule.target(position) > schedule.most:
+                self._cannot_follow(schedule, f"it ends after {schedule.most} steps")
         return None
 
     def _step(self, schedule: Schedule, passed: int, position: int) -> bool:
@@ -233,9 +249,11 @@ class Schedules:
     def _go_back(self, targets: dict[Schedule, int]) -> int:
         """Restore a state in which no scheduler is beyond its target, and return its position."""
         for snapshot in (self._newest, self._first):
-            if all(snapshot.schedules[one][0] <= target for one, target in targets.items()):
-                for one in targets:
-                    one.restore(*snapshot.schedules[one])
+            if all(
+                snapshot.schedules[schedule][0] <= target for schedule, target in targets.items()
+            ):
+                for schedule in targets:
+                    schedule.restore(*snapshot.schedules[schedule])
                 for place, options in snapshot.groups.items():
                     if _drives(self._followed, place):
                         _set_options(place, options)
@@ -247,11 +265,11 @@ class Schedules:
         for place, group in self._groups():
             if _drives(self._followed, place):
                 set_option(group, "lr", group.get("initial_lr", group["lr"]))
-        for one in targets:
-            if one.is_told_its_count:
-                one.jump(-1)
+        for schedule in targets:
+            if schedule.is_told_its_count:
+                schedule.jump(-1)
             else:
-                one.restart()
+                schedule.restart()
         self._hold_added(0)
         return 0
 
@@ -264,13 +282,13 @@ class Schedules:
     def _snapshot(self) -> _Snapshot:
         return _Snapshot(
             self._position,
-            {one: (one.at, one.attributes()) for one in self._followed},
+            {schedule: (schedule.at, schedule.attributes()) for schedule in self._followed},
             {place: _options(group) for place, group in self._groups()},
         )
 
     @property
     def _followed(self) -> list[Schedule]:
-        return [one for one in self.all if not one.obstacle]
+        return [schedule for schedule in self.all if not schedule.obstacle]
 
     def _groups(self) -> Iterator[tuple[Place, Options]]:
         for optimizer in self._optimizers:
@@ -290,11 +308,13 @@ class Schedules:
         self._causes.setdefault(schedule.name, CANNOT_FOLLOW.format(name=schedule.name, why=why))
 
     def _say_causes(self) -> None:
-        for one in self.all:
-            if one.obstacle:
-                self._cannot_follow(one, one.obstacle)
-            elif one.doubt and (self.has_strayed or (self._has_peers and one.has_surprised)):
-                self._say(one.doubt)
+        for schedule in self.all:
+            if schedule.obstacle:
+                self._cannot_follow(schedule, schedule.obstacle)
+            elif schedule.doubt and (
+                self.has_strayed or (self._has_peers and schedule.has_surprised)
+            ):
+                self._say(schedule.doubt)
         for text in self._causes.values() if self.has_strayed else ():
             self._say(text)
 
@@ -318,4 +338,4 @@ def _drives(schedules: Sequence[Schedule], place: Place) -> bool:
     """Return whether one of the schedulers sets the options of this parameter group."""
     optimizer, index = place
     groups = optimizer.param_groups[index : index + 1]  # the script may have removed it
-    return any(one.drives(index, group) for one in schedules for group in groups)
+    return any(schedule.drives(index, group) for schedule in schedules for group in groups)

@@ -22,7 +22,8 @@ from dd_lightning.learner.shards import local_part
 from dd_lightning.learner.transfers import LateNumbers, LateRow
 from dd_lightning.protocol.messages import MOST_DOUBLINGS, MOST_FIELDS, DataSummary
 
-FIRST_DOUBLINGS, MOST_BATCHES = 7, 2048
+FIRST_DOUBLINGS = 7
+MOST_BATCHES = 2048
 KEYS, ELEMENTS = 256, 128  # of a sketch, and of a sample
 LEAST_UNIQUE = 0.8  # else the tensor holds labels, or the stream has begun again
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # of Fibonacci hashing

@@ -19,7 +19,8 @@ def epoch_remark(mode: str, is_divided: bool | None, config: SyncerConfig) -> Re
     Args:
         is_divided: whether the training loader is a learner's part; None if none was seen.
     """
-    slots, planned = config.num_data_slots, config.learners
+    slots = config.num_data_slots
+    planned = config.learners
     if planned == 1 or mode == "none":
         return None
     if is_divided is None:

@@ -39,7 +39,8 @@ class RandomStreams:
 
     def __init__(self, salt: str = "", loader_salt: str = "", seed: int | None = None) -> None:
         self.seed = seed  # torch's, once it is this learner's own
-        self._salt, self._loader_salt = salt, loader_salt
+        self._salt = salt
+        self._loader_salt = loader_salt
         self._other: dict[str, Any] | None = None  # the states that are not in use
         self._common_seed: int | None = None
         self._kept_seed: int | None = None
@@ -120,7 +121,8 @@ class RandomStreams:
 
     def _swap(self) -> None:
         assert self._other is not None
-        states, self._other = self._other, rng_states()
+        states = self._other
+        self._other = rng_states()
         restore_rng(states)
 
     def reseed(self, loader: Any, ranks: int) -> None:

@@ -46,14 +46,16 @@ class DataReport:
         self._knows_training_loaders = adapter.sees_every_batch
         self._has_seen_batch = self._has_seen_input = False
         self._whole: Sketch = ()
-        self._digest, self._drawn = BatchDigest(), DrawnSamples()
+        self._digest = BatchDigest()
+        self._drawn = DrawnSamples()
         self._hook: RemovableHandle | None = None
         self._has_told_epoch = self._has_summed_up = False
 
     def hold_out(self, data: Any) -> None:
         """Record a validation loader or data set. Only the first is compared."""
         if self._held_out is None:
-            self._held_out, self._has_summed_up = data, False
+            self._held_out = data
+            self._has_summed_up = False
 
     def watch(self, model: nn.Module, before_training: Callable[[], None]) -> None:
         """Take the first batches from the model's inputs, since a plain loop need not show them."""

@@ -125,7 +125,8 @@ class StreamShard(IterableDataset[Any]):
         vars(self).update(_stream=stream, _slot=slot)
 
     def __iter__(self) -> Iterator[Any]:
-        samples, index = iter(self._stream), self._slot.index
+        samples = iter(self._stream)
+        index = self._slot.index
         # whole rounds, so that a position which the stream saves is that of all learners
         while dealt := list(itertools.islice(samples, self._slot.count)):
             yield from dealt[index : index + 1]
@@ -200,15 +201,23 @@ class ShardSampler(Sampler[Any]):
         self._source: Any = source
         self._epoch = self._sources_epoch = 0
         self._drawn: Any = source  # the sampler whose order is divided; None: the indices are
-        size, shuffle, drop_last = len(source), shuffles(source), False
-        count, index, seed = slot.count, slot.index, slot.seed
+        size = len(source)
+        shuffle = shuffles(source)
+        drop_last = False
+        count = slot.count
+        index = slot.index
+        seed = slot.seed
         wrapped = getattr(getattr(source, "dataset", None), "_sampler", None)  # by Lightning
         if type(source) is DistributedSampler or wrapped is not None:
             own = self._source
-            size, shuffle, drop_last = len(own.dataset), own.shuffle, own.drop_last
+            size = len(own.dataset)
+            shuffle = own.shuffle
+            drop_last = own.drop_last
             count, index = own.num_replicas * count, own.rank * count + index
             if own.num_replicas > ranks:
-                count, index, seed = own.num_replicas, own.rank, own.seed
+                count = own.num_replicas
+                index = own.rank
+                seed = own.seed
             self._drawn = wrapped
         elif shuffle or type(source) is SequentialSampler:
             self._drawn = None
@@ -238,7 +247,8 @@ class ShardSampler(Sampler[Any]):
 
     def _common_order(self) -> list[Any]:
         """Draw one pass from the sampler, with the run's seed instead of this learner's."""
-        seed, own = mixed(self._places.seed, f"epoch {self._epoch}"), rng_states()
+        seed = mixed(self._places.seed, f"epoch {self._epoch}")
+        own = rng_states()
         for part in parts_of(self._drawn):
             if hasattr(part, "set_epoch"):
                 part.set_epoch(self._epoch)

@@ -90,7 +90,8 @@ def as_on_rank_zero(options: Options) -> Options:
 
 
 def _ask(options: Options, runtime: Runtime) -> SlotGiven:
-    name, address = options.identity.learner, options.identity.syncer.partition(",")[0]
+    name = options.identity.learner
+    address = options.identity.syncer.partition(",")[0]
     join = Join(
         learner=name,
         incarnation=runtime.incarnation(),
@@ -124,7 +125,9 @@ def wanted_slot(options: Options) -> int | None:
 
 def check_promise(options: Options, welcome: Welcome) -> None:
     """Remember the join's data slot. Raise CannotTakePart if the syncer promised another."""
-    index, count, seed = welcome.data_slot, welcome.num_data_slots, welcome.config["seed"]
+    index = welcome.data_slot
+    count = welcome.num_data_slots
+    seed = welcome.config["seed"]
     _KNOWN[options.identity] = SlotGiven(run_id=welcome.run_id, index=index, count=count, seed=seed)
     given = _PROMISED.pop(options.identity, None)
     if given is not None and given.run_id == welcome.run_id and given.index != welcome.data_slot:

@@ -66,9 +66,11 @@ def _source(data: Any) -> tuple[Any, Any]:
             break
     own: Any = getattr(data, "__dict__", {}).get("_indices")
     if hasattr(own, "column") and hasattr(data, "data"):  # of Hugging Face's `datasets`
-        chosen, data = [*chosen, own.column(0)], range(len(data.data))
+        chosen = [*chosen, own.column(0)]
+        data = range(len(data.data))
     elif own is not None and callable(getattr(data, "len", None)):  # of PyTorch Geometric
-        chosen, data = [*chosen, own], range(data.len())
+        chosen = [*chosen, own]
+        data = range(data.len())
     rows = None
     for indices in chosen:
         if not 0 < unguarded_length(indices) <= MOST_INDICES or not getattr(
@@ -95,7 +97,8 @@ def _columns(data: Any) -> list[Any]:
 
 
 def _keys(source: Any, rows: Any, folders: bool = True) -> set[int]:
-    length, columns = unguarded_length(source), _columns(source)
+    length = unguarded_length(source)
+    columns = _columns(source)
     numbers: Sequence[int] = range(min(length, MOST_ROWS))
     if rows is not None:
         numbers = np.unique(rows[rows < min(length, MOST_ROWS)]).tolist()

@@ -50,7 +50,9 @@ class _Stage:
     """A stage of a pipeline that knows the part of each shard."""
 
     def __init__(self, urls: list[str], index: int, count: int) -> None:
-        self.index, self.count, self._length = index, count, len(urls)
+        self.index = index
+        self.count = count
+        self._length = len(urls)
         self._parts = {url: number % count for number, url in enumerate(sorted(set(urls)))}
 
     def part(self, shard: Shard) -> int:
@@ -123,8 +125,10 @@ def stagger(data: Any, index: int, count: int, ranks: int, warns: bool = True) -
         return False
     are_enough = []
     for pipeline, workers in _pipelines(data):
-        stages, urls = list(pipeline.pipeline), _urls(pipeline)
-        shards, readers = len(set(urls)), count * ranks * workers
+        stages = list(pipeline.pipeline)
+        urls = _urls(pipeline)
+        shards = len(set(urls))
+        readers = count * ranks * workers
         are_enough.append(shards >= readers)
         if any(isinstance(one, _Stage) for one in stages):
             continue
@@ -219,7 +223,8 @@ def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -
         log.warning(SLICED)
         return None
     for pipeline, workers in found:
-        shards, readers = len(set(_urls(pipeline))), count * ranks * workers
+        shards = len(set(_urls(pipeline)))
+        readers = count * ranks * workers
         is_dealt = not hasattr(pipeline.pipeline[0], "nshards")  # else each reader draws its own
         is_uneven = ranks > 1 and pipeline.repetitions == 1 and shards % (count * ranks)
         # Workers without a shard may rest, so that sites with other numbers of them divide alike.
@@ -284,7 +289,8 @@ def _inside(data: Any) -> tuple[str, list[Any]]:
     """Return the attribute and the streams that a loader, a pipeline or a mix reads."""
     if is_pipeline(data):
         return "pipeline", data.pipeline[:1]
-    library, own = type(data).__module__.partition(".")[0], getattr(data, "__dict__", {})
+    library = type(data).__module__.partition(".")[0]
+    own = getattr(data, "__dict__", {})
     if library in ("torch", "webdataset", "accelerate") or isinstance(data, DataLoader):
         for name in ("base_dataloader", "dataset", "datasets"):
             if name in own and (name != "datasets" or isinstance(own[name], list | tuple)):

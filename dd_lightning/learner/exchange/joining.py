@@ -107,7 +107,8 @@ class Joining:
         return in_batches(batches * size, self.batch_size) if size and self.batch_size else batches
 
     def _make_session(self) -> Session:
-        group, values = self.group, self._make_values()
+        group = self.group
+        values = self._make_values()
         if group is not None:
             require_same_tensors(values.infos, group)
         if group is not None and not group.leads:
@@ -135,7 +136,8 @@ class Joining:
         self, address: str, join: Join, values: ModelValues, part: Mapping[str, Any] | None
     ) -> Attachment:
         """Make the attachment to the syncer at this address, without connecting yet."""
-        options, states = self.adapter.options, StateLink(join.wants_state)
+        options = self.adapter.options
+        states = StateLink(join.wants_state)
         # a simulated or replayed learner has no script that could ask for the global weights
         link = (LearnerLink if self.adapter.runtime else DownloadingLink)(
             join,
@@ -155,7 +157,8 @@ class Joining:
     def _attach_others(self, first: Attachment) -> list[Attachment]:
         """Make the attachments to the other syncers, once the first has told their number."""
         _, count = first.config.part
-        where, welcome = self.adapter.options.identity.syncer, first.welcome
+        where = self.adapter.options.identity.syncer
+        welcome = first.welcome
         addresses = each_syncer(where, count)
         if len(addresses) == 1:
             addresses += first.config.other_shards
@@ -182,13 +185,15 @@ class Joining:
         for address, part in itertools.zip_longest(addresses[1:], parts):
             held = join_of_cut(part["ledger"]) if part else {}
             held["saved"] = saved_weights.offer(self.restored, join.learner, len(attached) + 1)
-            own, values = msgspec.structs.replace(join, **held), self._make_values(is_first=False)
+            own = msgspec.structs.replace(join, **held)
+            values = self._make_values(is_first=False)
             values.share_device(first.values)
             attached.append(self._attach(address, own, values, part))
         return attached
 
     def _join_message(self, values: ModelValues) -> Join:
-        options, restored = self.adapter.options, self.restored
+        options = self.adapter.options
+        restored = self.restored
         step = int(restored.get("step", 0))
         held: dict[str, Any] = {"step": step}
         if "cut" in restored and restored["learner"] == options.identity.learner:

@@ -21,7 +21,9 @@ class LastDownload:
     """Takes over a finished session for as long as that downloads the global weights."""
 
     def __init__(self, session: Session, group: Group | None, identity: Identity) -> None:
-        self._weights, self._group, self._identity = session.theta, group, identity
+        self._weights = session.theta
+        self._group = group
+        self._identity = identity
         self._session: LearnerSession | None = None
         if isinstance(session, LearnerSession) and any(one.lacking for one in session.syncers):
             self._session = _OPEN[identity] = session
@@ -51,7 +53,8 @@ class LastDownload:
     def _wait(self) -> None:
         if (session := self._session) is not None:
             tell("load_global waits for the global weights to come over a thin link")
-            self._weights, self._session = session.wait_for_theta(), None
+            self._weights = session.wait_for_theta()
+            self._session = None
             if _OPEN.get(self._identity) is session:
                 self.end_earlier(self._identity)
 

@@ -30,17 +30,21 @@ class LoggedValues:
     def after_batch(self, trainer: Trainer, syncer: Attachment) -> None:
         """Call this on rank 0 after `training_step`, where reading metrics needs no other rank."""
         if not self._coming and (now := syncer.comm.now()) >= self._taken_s + EVERY_S:
-            self._coming, self._taken_s = _sample(trainer), now
-        if self._coming and all(one.has_come for one in self._coming.values()):
-            values = tuple((name, one.value) for name, one in self._coming.items())
+            self._coming = _sample(trainer)
+            self._taken_s = now
+        if self._coming and all(pending.has_come for pending in self._coming.values()):
+            values = tuple((name, pending.value) for name, pending in self._coming.items())
             syncer.comm.call(setattr, syncer.link.progress, "logged", values)
             self._coming = {}
 
 
 def _sample(trainer: Trainer) -> dict[str, Late]:
     # `logged_metrics` also has those of the last validation, and `_results` only the training's.
-    logged, results = trainer.logged_metrics, (trainer._results or {}).values()
-    names = (one.meta.name + end for one in results for end in ("", "_step", "_epoch"))
+    logged = trainer.logged_metrics
+    results = (trainer._results or {}).values()
+    names = (result.meta.name + end for result in results for end in ("", "_step", "_epoch"))
     found = [name for name in names if name and name in logged and name not in KNOWN]
     values = {name: local_part(torch.as_tensor(logged[name])) for name in found[:MOST_LOGGED]}
-    return {name[:MOST_LETTERS]: Late(one.detach().float().mean()) for name, one in values.items()}
+    return {
+        name[:MOST_LETTERS]: Late(tensor.detach().float().mean()) for name, tensor in values.items()
+    }

@@ -66,7 +66,8 @@ def meaning_of(module: nn.Module, options: Options) -> dict[str, str]:
     found |= _of_processor(tokenizer_of(options, module))
     models = find_pretrained(module)
     for prefix, model in models.items():
-        own, where = describe(model), prefix if len(models) > 1 else ""
+        own = describe(model)
+        where = prefix if len(models) > 1 else ""
         found |= _flat(f"{where}config", (own.get("base") or own).get("config", {}))
         found |= _flat(f"{where}adapter", own.get("adapters", {}))
     for child in module.modules():

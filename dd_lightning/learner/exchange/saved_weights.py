@@ -22,13 +22,15 @@ def record(syncers: Sequence[Attachment]) -> dict[str, str]:
     if not syncers or not all(one.has_trained_weights for one in syncers):
         return {}
     try:
-        digest, parts = syncers[0].values.sample_digest(), []
+        digest = syncers[0].values.sample_digest()
+        parts = []
     except (
         RuntimeError
     ):  # a learner that leaves since its GPU has failed reports that error instead
         return {}
     for one in syncers:
-        held, link = one.core.join_state(), one.link
+        held = one.core.join_state()
+        link = one.link
         of_run = (one.rollbacks, link.first_join.rolled_back_to, link.sizes)
         parts.append(Saved(held.versions, held.pending, held.contents, *of_run))
     return {KEY: msgspec.json.encode(parts).decode(), DIGEST: digest}

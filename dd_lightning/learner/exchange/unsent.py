@@ -82,7 +82,8 @@ class SavedValues:
     """Stands in for the module, as the `Values` of a learner's core."""
 
     def __init__(self, fragments: list[dict[str, Tensor]], buffers: list[str]) -> None:
-        self._fragments, self.buffers = fragments, frozenset(buffers)
+        self._fragments = fragments
+        self.buffers = frozenset(buffers)
         self._dtypes = {name: one.dtype for each in fragments for name, one in each.items()}
 
     def place(self, *_: Any) -> None:
@@ -94,7 +95,8 @@ class SavedValues:
     def near(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         return tensors
 
-    own, kept = read, near
+    own = read
+    kept = near
 
     def write(self, fragment: int, tensors: Mapping[str, Tensor]) -> None:
         before = self._fragments[fragment].items()
@@ -114,7 +116,8 @@ class SavedLink(LearnerLink):
         self.receive(replace(welcome, number=self._number, cut="saved", reload=False), None, now)
         self.has_all_fragments()
         self.disconnected("")
-        self.first_join, self._number = join, welcome.number + UNANSWERED_JOINS
+        self.first_join = join
+        self._number = welcome.number + UNANSWERED_JOINS
         self._actions = [one for one in self._actions if isinstance(one, Deliver)]
 
 
@@ -132,7 +135,8 @@ def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Att
     values = cast(ModelValues, SavedValues(part["values"], part["buffers"]))
     comm = runtime.make_comm(link, join.tensors)
     comm.turn()
-    syncer, delivery = Attachment(comm, StateLink(False), values, part), comm.next(0.0)
+    syncer = Attachment(comm, StateLink(False), values, part)
+    delivery = comm.next(0.0)
     assert delivery is not None and isinstance(delivery.message, Welcome)
     syncer.welcomed(delivery.message, delivery.payload)
     syncer.core.reloads, syncer.core.rate_factor = part["guard"]
@@ -150,7 +154,8 @@ def hand_in(file: Path) -> None:
         OutageError: a syncer has not confirmed it. The file then holds what is left.
         SettingError: the run does not take it any more. The file is put aside.
     """
-    stop, runtime = SignalStop(), SocketRuntime(os.environ.get("DD_KEY", ""))
+    stop = SignalStop()
+    runtime = SocketRuntime(os.environ.get("DD_KEY", ""))
     stop.listen()
     syncers: dict[Attachment, Welcome] = {}
     try:
@@ -180,15 +185,18 @@ def _upload(
     syncers: dict[Attachment, Welcome], reason: str, stop: SignalStop
 ) -> dict[Attachment, Welcome]:
     """Answer the syncers for as long as they speak. Return those that have not confirmed."""
-    left, comm = dict(syncers), next(iter(syncers)).comm
-    timeouts, heard_s = comm.link.config.timeouts, comm.now()
+    left = dict(syncers)
+    comm = next(iter(syncers)).comm
+    timeouts = comm.link.config.timeouts
+    heard_s = comm.now()
     while not (stop.told or all(one.is_released for one in syncers)):
         if comm.now() > heard_s + timeouts.flush + timeouts.queue_s:
             break
         for one in [one for one in syncers if not one.is_released]:
             if (delivery := one.comm.next(POLL_S)) is None:
                 continue
-            message, heard_s = delivery.message, comm.now()
+            message = delivery.message
+            heard_s = comm.now()
             if isinstance(message, Welcome):
                 left[one] = message
                 one.welcomed(message, delivery.payload)

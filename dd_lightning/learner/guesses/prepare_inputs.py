@@ -30,7 +30,8 @@ def inputs_digest(owner: Any, method: str) -> str:
     These are attributes of `owner`, globals and environment variables, also in those functions of
     the project that the method calls. The result is "" if the digest could not cover them all.
     """
-    inputs, done = _Inputs(owner, method), set[tuple[int, str]]()
+    inputs = _Inputs(owner, method)
+    done = set[tuple[int, str]]()
     try:
         inputs.dump((sys.argv, type(owner).__qualname__))
         while new := [
@@ -68,7 +69,8 @@ class _Inputs(Pickler):
     def __init__(self, owner: Any, method: str) -> None:
         self.digest = hashlib.sha256()
         super().__init__(SimpleNamespace(write=self.digest.update))
-        self.names, self.holders = {method}, [owner, type(owner), os.environ]
+        self.names = {method}
+        self.holders = [owner, type(owner), os.environ]
         self._methods = {one for _, one in methods_of(type(owner))}
 
     def persistent_id(self, value: Any) -> Any:
@@ -97,7 +99,8 @@ class _Inputs(Pickler):
     def _function(self, function: Any) -> Any:
         if not (function in self._methods or is_of_project(function)):
             return function.__module__, function.__qualname__
-        code, space = function.__code__, function.__globals__
+        code = function.__code__
+        space = function.__globals__
         self.names.update(names := list(names_in(code)))
         used = {name: space[name] for name in _globals_in(code) if name in space}
         imported = [sys.modules[name] for name in code.co_names if _is_project_module(name)]

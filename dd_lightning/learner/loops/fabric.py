@@ -102,7 +102,8 @@ class FabricStrategy:
         package: str | None = None,
         **options: Any,
     ) -> None:
-        self.options, self._max_steps = Options.of(syncer, learner, **options), max_steps
+        self.options = Options.of(syncer, learner, **options)
+        self._max_steps = max_steps
         self._is_auto = inner == "auto"
         self._learner: Learner | None = None
         self._restored: dict[str, Any] | None = None  # of `fabric.load`, for the next learner
@@ -173,7 +174,8 @@ class FabricStrategy:
     @contextlib.contextmanager
     def unsharded(self) -> Iterator[None]:
         """Exempt loaders that are set up in this block from `data="shard"`, as validation needs."""
-        before, self._shards = self._shards, False
+        before = self._shards
+        self._shards = False
         try:
             yield
         finally:
@@ -188,7 +190,8 @@ class FabricStrategy:
         """
         this: Any = self
         package = _fabric_classes(self)[0].__module__.partition(".strategies.")[0]
-        given, places = locals_of_caller(sys.modules[package].Fabric), Places.begin(self.options)
+        given = locals_of_caller(sys.modules[package].Fabric)
+        places = Places.begin(self.options)
         if (fabric := given.get("self")) is not None:
             fabric.rank_zero_first = functools.partial(_rank_zero_first, fabric)
         if this.is_global_zero and (loggers := given.get("loggers")):
@@ -248,7 +251,8 @@ class FabricStrategy:
 
         During training, a new one replaces those that share its parameters.
         """
-        learner, new = self._learner, [one for one in optimizers if one not in self._optimizers]
+        learner = self._learner
+        new = [one for one in optimizers if one not in self._optimizers]
         if learner is None:
             self._optimizers += new
             return
@@ -348,7 +352,8 @@ class FabricStrategy:
         return bool(self._trained) if self._learner is None else not self._learner.has_finished
 
     def _start(self) -> None:
-        learner, self._evaluations = self.learner, 0
+        learner = self.learner
+        self._evaluations = 0
         if learner.counter is None:
             learner.join()
             self._plan(learner)

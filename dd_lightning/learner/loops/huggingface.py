@@ -104,7 +104,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
         The data set is divided rather than the loader, so that any sampler works unchanged.
         """
-        whole, learner = trainer.train_dataset, self._learner
+        whole = trainer.train_dataset
+        learner = self._learner
         has_joined = learner is not None and learner.session is not None
         slot = self.learner._slot if has_joined else ask_slot(self.options)
         trainer.train_dataset = shard_dataset(whole, slot, trainer.args.dataloader_num_workers)
@@ -118,7 +119,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         return loader
 
     def _adapter(self, args: Any, parts: dict[str, Any]) -> Adapter:
-        options, model = self.options, parts["model"]
+        options = self.options
+        model = parts["model"]
         if options.data == "shard" and not self._is_divided:
             raise SettingError(
                 'data="shard" needs the callback in `Trainer(callbacks=[...])`, and a loader that '
@@ -179,7 +181,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Count the micro-batches of this step as the model gets them."""
-        learner, model = self.learner, parts["model"]
+        learner = self.learner
+        model = parts["model"]
         if learner.done:  # it came back after the last step
             learner.finish()
             return
@@ -229,7 +232,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Record the Trainer's mean loss for the syncer, and finish at the training's last log."""
-        learner, logs = self._learner, parts.get("logs") or {}
+        learner = self._learner
+        logs = parts.get("logs") or {}
         if learner is None or learner.counter is None:
             return
         if (loss := logs.get("loss")) is not None:

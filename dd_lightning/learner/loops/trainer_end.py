@@ -16,7 +16,9 @@ class LastStep:
     """Does what is due at `position`, where the plain Trainer ends."""
 
     def __init__(self, trainer: Any, plan: EpochPlan, position: int) -> None:
-        self._trainer, self._plan, self._position = trainer, plan, position
+        self._trainer = trainer
+        self._plan = plan
+        self._position = position
         self._validates = False
 
     def validates(self, is_due: Callable[[], bool], has_validated: bool) -> bool:
@@ -27,13 +29,15 @@ class LastStep:
 
     def log(self) -> None:
         """Hand the last step's metrics to the loggers."""
-        connector, step = self._trainer._logger_connector, self._plan.first_step + self._position
+        connector = self._trainer._logger_connector
+        step = self._plan.first_step + self._position
         if _falls_on(step, self._trainer.log_every_n_steps) and not connector.should_update_logs:
             connector.log_metrics(connector.metrics["log"])
 
     def save(self, by_epochs: bool) -> None:
         """Have each `ModelCheckpoint` save whose interval in steps, or also in epochs, is over."""
-        trainer, epochs = self._trainer, self._plan.locate(self._position - 1)[0] + 1
+        trainer = self._trainer
+        epochs = self._plan.locate(self._position - 1)[0] + 1
         for saver in trainer.checkpoint_callbacks:
             is_due = _falls_on(trainer.max_steps, getattr(saver, "_every_n_train_steps", 0))
             if by_epochs and _falls_on(epochs, getattr(saver, "_every_n_epochs", 0)):

@@ -103,12 +103,15 @@ class TrainerLoops:
         is_training: Callable[[], bool],
         after_batch: Callable[[], None],
     ) -> None:
-        self._trainer, self._learner = trainer, learner
-        self._is_training, self.after_batch = is_training, after_batch
+        self._trainer = trainer
+        self._learner = learner
+        self._is_training = is_training
+        self.after_batch = after_batch
         self._is_automatic = trainer.lightning_module.automatic_optimization
         self._plan: EpochPlan | None = None
         self._has_ended = False
-        self.first_step, self.has_validated = first_step, False
+        self.first_step = first_step
+        self.has_validated = False
         self.last_step: LastStep | None = None  # of a learner that ends at another step of its own
         epoch_loop = trainer.fit_loop.epoch_loop
         self._loops = trainer.fit_loop, epoch_loop, epoch_loop.val_loop
@@ -130,7 +133,8 @@ class TrainerLoops:
     @property
     def is_at_max_steps(self) -> bool:
         """Whether a plain Trainer would have reached its `max_steps` at this position."""
-        trainer, learner = self._trainer, self._learner
+        trainer = self._trainer
+        learner = self._learner
         each = 1.0  # under manual optimization `global_step` counts the steps of all optimizers
         if not self._is_automatic and (made := learner.start_step + learner.own_steps):
             each = (trainer.global_step - self.first_step) / made
@@ -151,7 +155,8 @@ class TrainerLoops:
 
     def catch_up_with_last_step(self) -> None:
         """If this batch was the last, do what the plain Trainer does after its last one."""
-        trainer, learner = self._trainer, self._learner
+        trainer = self._trainer
+        learner = self._learner
         if not (learner.skipped_steps and self.has_ended) or self.last_step is not None:
             return
         if trainer.should_stop and not self.is_at_max_steps:
@@ -193,11 +198,13 @@ class TrainerLoops:
 
     def read_optimizers(self) -> None:
         """Give the learner the optimizers and schedulers that the Trainer has now."""
-        trainer, learner = self._trainer, self._learner
-        configs = sorted(trainer.lr_scheduler_configs, key=lambda one: one.interval != "step")
+        trainer = self._trainer
+        learner = self._learner
+        configs = sorted(trainer.lr_scheduler_configs, key=lambda config: config.interval != "step")
         schedulers = [config.scheduler for config in configs]
         if self._is_automatic:
-            known, module = self._schedules(), trainer.lightning_module
+            known = self._schedules()
+            module = trainer.lightning_module
             schedulers = [
                 known.get(id(config.scheduler)) or TrainerSchedule(config, module, self.plan)
                 for config in configs
@@ -205,7 +212,7 @@ class TrainerLoops:
         learner.use(trainer.optimizers, schedulers)
 
     def _schedules(self) -> dict[int, Schedule]:
-        return {id(one.given): one for one in self._learner.schedulers}
+        return {id(schedule.given): schedule for schedule in self._learner.schedulers}
 
     @contextlib.contextmanager
     def updating(self, interval: str, is_for_plateau: bool) -> Iterator[None]:
@@ -215,11 +222,12 @@ class TrainerLoops:
         those that lead to the learner's position.
         """
         configs = self._trainer.lr_scheduler_configs
-        has_work = any(one.reduce_on_plateau or not is_for_plateau for one in configs)
+        has_work = any(config.reduce_on_plateau or not is_for_plateau for config in configs)
         if not (has_work and self._is_automatic and self.has_started):
             yield
             return
-        learner, loop = self._learner, self._trainer.fit_loop.epoch_loop
+        learner = self._learner
+        loop = self._trainer.fit_loop.epoch_loop
         self.read_optimizers()
         schedules = learner.rates.schedules
         schedules.observe(learner.own_steps)
@@ -237,8 +245,10 @@ class TrainerLoops:
         If `is_open`, each call runs and is counted. Otherwise calls are dropped, except those for
         schedulers that cannot follow the run.
         """
-        module, known = self._trainer.lightning_module, self._schedules()
-        hook, is_attribute = module.lr_scheduler_step, "lr_scheduler_step" in vars(module)
+        module = self._trainer.lightning_module
+        known = self._schedules()
+        hook = module.lr_scheduler_step
+        is_attribute = "lr_scheduler_step" in vars(module)
 
         def gate(scheduler: Any, metric: Any) -> None:
             if is_open or known[id(scheduler)].obstacle:

@@ -64,23 +64,28 @@ class EpochPlan:
     """
 
     def __init__(self, trainer: Any, first_step: int) -> None:
-        self._trainer, self.first_step = trainer, first_step
+        self._trainer = trainer
+        self.first_step = first_step
         self.surprise: int | None = None
         batches = min(trainer.num_training_batches, ENDLESS)
         self._changes = {0: Epoch(max(1, batches), trainer.accumulate_grad_batches)}
-        ramps = (getattr(one, "get_accumulate_grad_batches", None) for one in trainer.callbacks)
+        ramps = (
+            getattr(callback, "get_accumulate_grad_batches", None) for callback in trainer.callbacks
+        )
         self._ramp: Callable[[int], int] | None = next(filter(None, ramps), None)
         self._totals: dict[int, list[int]] = {}  # calls before each epoch, by frequency
 
     def __getitem__(self, number: int) -> Epoch:
-        epoch = self._changes[max(one for one in self._changes if one <= number)]
+        epoch = self._changes[max(epoch for epoch in self._changes if epoch <= number)]
         return epoch._replace(accumulated=self._ramp(number)) if self._ramp else epoch
 
     def observe(self) -> None:
         """Note the length of the current epoch. Call it after each batch."""
-        trainer, loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        loop = self._trainer.fit_loop.epoch_loop
         number = trainer.current_epoch
-        expected, batches = self[number], trainer.num_training_batches
+        expected = self[number]
+        batches = trainer.num_training_batches
         if loop._num_ready_batches_reached():
             batches = loop.batch_idx + 1
         elif math.isinf(batches):
@@ -114,7 +119,8 @@ class EpochPlan:
 
     def locate(self, position: int) -> tuple[int, int]:
         """Return the epochs that are complete at a position, and the steps made since."""
-        step, starts = max(0, self.first_step + position), self._totals.setdefault(1, [0])
+        step = max(0, self.first_step + position)
+        starts = self._totals.setdefault(1, [0])
         while starts[-1] <= step:
             self.calls_before(len(starts))
         number = bisect.bisect_right(starts, step) - 1
@@ -126,14 +132,17 @@ class EpochPlan:
 
         They get the values that a plain Trainer has when it reaches `position`.
         """
-        fit_loop, (number, steps) = self._trainer.fit_loop, self.locate(position - 1)
+        fit_loop = self._trainer.fit_loop
+        number, steps = self.locate(position - 1)
         made = fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
         epochs = fit_loop.epoch_progress.current
-        progress, epoch = fit_loop.epoch_loop.batch_progress, self[number]
+        progress = fit_loop.epoch_loop.batch_progress
+        epoch = self[number]
         own = made.completed, epochs.completed, progress.current.ready
         own_totals = progress.total.ready, progress.is_last_batch
         batch = progress.current.ready = min((steps + 1) * epoch.accumulated, epoch.batches)
-        made.completed, epochs.completed = self.first_step + position, number
+        made.completed = self.first_step + position
+        epochs.completed = number
         progress.total.ready = number * epoch.batches + batch
         progress.is_last_batch = batch == epoch.batches
         try:
@@ -158,7 +167,9 @@ class TrainerSchedule(Schedule):
 
     def __init__(self, config: Any, module: Any, plan: EpochPlan) -> None:
         super().__init__(config.scheduler)
-        self._config, self._module, self._plan = config, module, plan
+        self._config = config
+        self._module = module
+        self._plan = plan
         self._origin = self._first = 0  # it had made `_first` steps at position `_origin`
         if config.reduce_on_plateau:
             self.obstacle = f"it watches {config.monitor}, which only the loop knows"
@@ -195,7 +206,8 @@ class TrainerSchedule(Schedule):
     def step(self, position: int) -> None:
         with self._plan.counters_at(position):
             hook = "lr_scheduler_step"  # `self.log` asks from which hook it is called
-            before, self._module._current_fx_name = self._module._current_fx_name, hook
+            before = self._module._current_fx_name
+            self._module._current_fx_name = hook
             try:
                 self._module.lr_scheduler_step(self.given, None)
             finally:
@@ -219,7 +231,8 @@ class TrainerSchedule(Schedule):
         return bool(type(self._module).lr_scheduler_step.__module__.startswith(PACKAGES))
 
     def _calls(self, position: int) -> int:
-        (number, steps), frequency = self._plan.locate(position), int(self._config.frequency)
+        number, steps = self._plan.locate(position)
+        frequency = int(self._config.frequency)
         if self._config.interval == "epoch":
             return number // frequency
         before = self._plan.calls_before(number, frequency)

@@ -18,7 +18,8 @@ from typing import Any
 from dd_lightning.errors import ExitCode
 from dd_lightning.scheduler import is_started_again
 
-LEFT_CODE, MOVED_CODE = ExitCode.INTERRUPTED, ExitCode.MOVED
+LEFT_CODE = ExitCode.INTERRUPTED
+MOVED_CODE = ExitCode.MOVED
 
 
 class Terminated(SystemExit):
@@ -74,7 +75,8 @@ class TrainerStop:
     is_agreed = False  # the Trainer looks itself
 
     def __init__(self, trainer: Any, is_group: bool) -> None:
-        self._noted, self._is_group = False, is_group
+        self._noted = False
+        self._is_group = is_group
         self._connector = trainer._signal_connector
 
     @property

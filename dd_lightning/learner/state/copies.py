@@ -61,7 +61,8 @@ def _weights(module: nn.Module) -> list[Tensor]:
 
 
 def _are_equal(module: nn.Module, other: nn.Module) -> bool:
-    ours, theirs = _weights(module), _weights(other)
+    ours = _weights(module)
+    theirs = _weights(other)
     return 0 < len(ours) == len(theirs) and all(
         torch.equal(own, its.to(own)) for own, its in zip(ours, theirs, strict=True)
     )

@@ -76,10 +76,14 @@ class Entries:
         return list(map(id, itertools.chain.from_iterable(map(_VALUES, self._tables))))
 
     def _scan(self) -> None:
-        before, self.by_name = self.by_name, {}
-        self.tied, self.extra_states, self.lazy, self._tables = {}, [], [], []
+        before = self.by_name
+        self.by_name = {}
+        self.tied = {}
+        self.extra_states = []
+        self.lazy = []
+        self._tables = []
         present = dict(self._walk())
-        moved = {id(one.tensor): name for name, one in before.items() if name not in present}
+        moved = {id(entry.tensor): name for name, entry in before.items() if name not in present}
         self.renamed = set()
         first_names: dict[Any, str] = {}
         for name, entry in present.items():
@@ -122,7 +126,9 @@ def stepping(given: Any) -> Optimizer:
     found: Optimizer = getattr(given, "optimizer", given)
     while not hasattr(found, "_optimizer_step_post_hooks"):  # `Optimizer.__init__` makes them
         inner = {
-            one for one in getattr(found, "__dict__", {}).values() if isinstance(one, Optimizer)
+            attribute
+            for attribute in getattr(found, "__dict__", {}).values()
+            if isinstance(attribute, Optimizer)
         }
         if len(inner) != 1:
             raise SettingError(
@@ -138,26 +144,39 @@ def stepped_by(optimizers: Iterable[Any], module: nn.Module) -> list[Tensor]:
     """Return the module's parameters that these optimizers train. If the optimizers hold other
     tensors (master weights) or none, every parameter that requires a gradient counts. An
     `AveragedModel`'s parameters never count, although `AdamW(self.parameters())` holds them."""
-    held, own = held_by(optimizers), list(module.parameters())
+    held = held_by(optimizers)
+    own = list(module.parameters())
     if held and held.keys() <= set(map(id, own)):
-        own = [one for one in own if id(one) in held]
-    averages = (one for one in module.modules() if isinstance(one, AveragedModel))
-    averaged = {id(one) for average in averages for one in average.parameters()}
-    own = [one for one in own if id(one) not in averaged]
-    return [one for one in own if one.requires_grad and not nn.parameter.is_lazy(one)]
+        own = [parameter for parameter in own if id(parameter) in held]
+    averages = (child for child in module.modules() if isinstance(child, AveragedModel))
+    averaged = {id(parameter) for average in averages for parameter in average.parameters()}
+    own = [parameter for parameter in own if id(parameter) not in averaged]
+    return [
+        parameter
+        for parameter in own
+        if parameter.requires_grad and not nn.parameter.is_lazy(parameter)
+    ]
 
 
 def stepped_outside(optimizers: Iterable[Any], module: nn.Module) -> list[Tensor]:
     """Return the optimizers' tensors that are outside the module and cannot be master weights."""
-    held, own = held_by(optimizers), {id(one): one for one in module.parameters()}
-    if any(one.requires_grad and key not in held for key, one in own.items()):
+    held = held_by(optimizers)
+    own = {id(parameter): parameter for parameter in module.parameters()}
+    if any(parameter.requires_grad and key not in held for key, parameter in own.items()):
         return []
-    return [one for key, one in held.items() if key not in own and one.requires_grad]
+    return [
+        parameter for key, parameter in held.items() if key not in own and parameter.requires_grad
+    ]
 
 
 def held_by(optimizers: Iterable[Any]) -> dict[int, Tensor]:
     """Return the tensors of these optimizers' groups, by their `id`."""
-    return {id(p): p for one in optimizers for group in one.param_groups for p in group["params"]}
+    return {
+        id(p): p
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for p in group["params"]
+    }
 
 
 def is_plain(tensor: Tensor) -> bool:

@@ -44,7 +44,9 @@ def load_shared(module: nn.Module, weights: Mapping[str, Tensor], group: Group |
     whole = {}
     _require(records := _records(weights, group))
     for one in records:
-        name, shape, dtype = one.name, one.shape, dtype_of(one)
+        name = one.name
+        shape = one.shape
+        dtype = dtype_of(one)
         value = weights[name] if group.leads else torch.empty(shape, dtype=dtype, device="cpu")
         group.broadcast(value)
         if name in sharded:
@@ -63,7 +65,8 @@ def _with_masks_applied(weights: Mapping[str, Tensor], module: nn.Module) -> dic
     for mask in weights.keys() - has:
         name = mask.removesuffix("_mask")
         if name != mask and name in has:
-            pruned, factors = found.pop(f"{name}_orig", found.get(name)), found.pop(mask)
+            pruned = found.pop(f"{name}_orig", found.get(name))
+            factors = found.pop(mask)
             if pruned is not None:  # else it is frozen
                 found[name] = pruned * factors
     return found
@@ -92,5 +95,6 @@ def _records(weights: Mapping[str, Tensor], group: Group) -> list[Extra]:
 def _copy_shard(tensor: Any, whole: Tensor) -> None:
     from torch.distributed.tensor import distribute_tensor
 
-    mesh, placements = tensor.device_mesh, tensor.placements
+    mesh = tensor.device_mesh
+    placements = tensor.placements
     tensor.copy_(distribute_tensor(whole, mesh, placements, src_data_rank=None))

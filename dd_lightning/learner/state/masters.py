@@ -32,14 +32,18 @@ class MasterCopies:
     def __init__(self, optimizers: Sequence[Optimizer], parameters: Sequence[Tensor]) -> None:
         self._parameters = list(parameters)
         self._own = {id(parameter) for parameter in parameters}
-        self._optimizers = [one for one in _nested(optimizers) if self._may_have_copies(one)]
+        self._optimizers = [
+            optimizer for optimizer in _nested(optimizers) if self._may_have_copies(optimizer)
+        ]
         self._found: dict[tuple[int, str, Any], Family] = {}
         self._looks = 0
         self.look()
 
     def _may_have_copies(self, optimizer: Optimizer) -> bool:
         is_torchs = type(optimizer).__module__.startswith("torch.optim.")
-        return not is_torchs or any(id(one) not in self._own for one in _stepped(optimizer))
+        return not is_torchs or any(
+            id(parameter) not in self._own for parameter in _stepped(optimizer)
+        )
 
     @torch.no_grad()
     def look(self) -> None:
@@ -70,11 +74,13 @@ class MasterCopies:
     def _families(self, optimizer: Optimizer) -> Iterator[tuple[tuple[str, Any], Family]]:
         for attribute, value in vars(optimizer).items():
             if isinstance(value, Mapping) and any(id(key) in self._own for key in value):
-                entries = [one for one in value.values() if isinstance(one, Mapping)]
+                entries = [item for item in value.values() if isinstance(item, Mapping)]
                 for key in {None, *(key for entry in entries for key in entry)}:
                     yield (attribute, key), functools.partial(_in_table, optimizer, attribute, key)
-            elif others := [one for one in _tensors_in(value) if id(one) not in self._own]:
-                held = [one for one in _stepped(optimizer) if id(one) in self._own]
+            elif others := [tensor for tensor in _tensors_in(value) if id(tensor) not in self._own]:
+                held = [
+                    parameter for parameter in _stepped(optimizer) if id(parameter) in self._own
+                ]
                 for order, parameters in enumerate((held, self._parameters)):
                     yield (attribute, order), _by_shape(others, parameters)
 
@@ -93,14 +99,18 @@ class MasterCopies:
 
 def _nested(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
     """Return the optimizers and the optimizers that they wrap, each once."""
-    found = {id(one): one for one in optimizers}
+    found = {id(optimizer): optimizer for optimizer in optimizers}
     for outer in list(found.values()):
-        found |= {id(one): one for one in vars(outer).values() if isinstance(one, Optimizer)}
+        found |= {
+            id(attribute): attribute
+            for attribute in vars(outer).values()
+            if isinstance(attribute, Optimizer)
+        }
     return list(found.values())
 
 
 def _stepped(optimizer: Optimizer) -> list[Tensor]:
-    return [one for group in optimizer.param_groups for one in group["params"]]
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _in_table(optimizer: Optimizer, attribute: str, key: Any, parameter: Tensor) -> Any:
@@ -114,8 +124,8 @@ def _tensors_in(value: Any, depth: int = 3) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield from () if torch.nn.parameter.is_lazy(value) else (value,)
     elif depth and isinstance(value, Mapping | list | tuple):
-        for one in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(one, depth - 1)
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors_in(item, depth - 1)
 
 
 def _by_shape(copies: Sequence[Tensor], parameters: Sequence[Tensor]) -> Family:
@@ -124,9 +134,9 @@ def _by_shape(copies: Sequence[Tensor], parameters: Sequence[Tensor]) -> Family:
     for copy in reversed(copies):
         left.setdefault(copy.shape, []).append(copy)
     found = {
-        id(one): left[one.shape].pop()
-        for one in parameters
-        if one.requires_grad and left.get(one.shape)
+        id(parameter): left[parameter.shape].pop()
+        for parameter in parameters
+        if parameter.requires_grad and left.get(parameter.shape)
     }
     return lambda parameter: found.get(id(parameter))
 
@@ -138,6 +148,7 @@ def _pair(family: Family, parameter: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     if not isinstance(copy, Tensor) or is_encoded(copy) or is_encoded(parameter):
         return
     if copy.is_floating_point() and parameter.is_floating_point():
-        copy, own = local_part(copy), local_part(parameter)
+        copy = local_part(copy)
+        own = local_part(parameter)
         if copy.shape == own.shape and copy.data_ptr() != own.data_ptr():
             yield copy, own

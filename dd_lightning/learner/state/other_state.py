@@ -65,7 +65,9 @@ class OtherState:
     def __init__(
         self, parts: Callable[[], Sequence[ModelValues]], algorithm: AlgorithmConfig
     ) -> None:
-        self._parts, self._values, self._algorithm = parts, parts()[0], algorithm
+        self._parts = parts
+        self._values = parts()[0]
+        self._algorithm = algorithm
         self._entries = self._values.entries
         self._at_start = set(self._entries.by_name)
         in_layout = self._at_start.intersection(info.name for info in self._values.infos)
@@ -84,8 +86,12 @@ class OtherState:
 
     def first_records(self, fragment: int) -> Snapshot:
         """Collect the records that are uploaded with a fragment's initial weights."""
-        found = {one.name: one for one in self._at_first if self._fragment_of(one) == fragment}
-        found |= {one.name: one for one in self._reported[fragment]}
+        found = {
+            record.name: record
+            for record in self._at_first
+            if self._fragment_of(record) == fragment
+        }
+        found |= {record.name: record for record in self._reported[fragment]}
         return self._snapshot(found.values(), MOST_EXTRA_BYTES // 2, SMALL_CONSTANT_BYTES)
 
     @functools.cached_property
@@ -95,12 +101,15 @@ class OtherState:
         for prefix, model in find_pretrained(self._entries.module).items():
             text = json.dumps(describe(model)).encode()
             if len(text) <= SMALL_CONSTANT_BYTES:
-                name, shape = f"{prefix}(description)", (len(text),)
+                name = f"{prefix}(description)"
+                shape = (len(text),)
                 found.append(Extra(name, Fate.DESCRIBED, "", "uint8", shape, text, same_as=prefix))
         if (inner := self._entries.module._modules.get("module")) is not None:
             names = dict(inner.named_parameters(remove_duplicate=False)).keys()
             buffers = dict(inner.named_buffers(remove_duplicate=False)).keys()
-            members = {canonical_name(f"module.{one}").partition(".")[0] for one in names | buffers}
+            members = {
+                canonical_name(f"module.{name}").partition(".")[0] for name in names | buffers
+            }
             text = json.dumps(sorted(members)).encode()
             found.append(Extra(IN_MODULE, Fate.DESCRIBED, "", "uint8", (len(text),), text))
         # a syncer that has lost its disk asks for them long after the start
@@ -142,7 +151,7 @@ class OtherState:
         else:
             taken = self._constants_of(theirs, mine) | self._state_of(theirs, mine)
         for part in self._parts():
-            part.keep_queues([name for name, one in theirs.items() if one.why == Why.QUEUE])
+            part.keep_queues([name for name, record in theirs.items() if record.why == Why.QUEUE])
         self._values.write_named(taken)
         self._digests |= {name: self._digest(name) for name in taken}
         self._watch = Watch(self._entries.find, self._digests)
@@ -162,15 +171,16 @@ class OtherState:
         }
 
     def _constants_of(self, theirs: Mapping[str, Extra], mine: set[str]) -> dict[str, Tensor]:
-        taken, differing = {}, []
+        taken = {}
+        differing = []
         for name in sorted(mine.intersection(theirs)):
-            one = theirs[name]
-            if one.fate != Fate.CONSTANT or one.digest == digest_text(self._digests[name]):
+            record = theirs[name]
+            if record.fate != Fate.CONSTANT or record.digest == digest_text(self._digests[name]):
                 continue
             source = self._copy_of.get(name)
-            if self._fits(one):
-                taken[name] = tensor_of(one)
-            elif source and one.digest == digest_text(self._digest(source)):
+            if self._fits(record):
+                taken[name] = tensor_of(record)
+            elif source and record.digest == digest_text(self._digest(source)):
                 taken[name] = self._values.whole_named(source)
             else:
                 differing.append(name)
@@ -186,12 +196,12 @@ class OtherState:
     def _state_of(self, theirs: Mapping[str, Extra], mine: set[str]) -> dict[str, Tensor]:
         """Choose what a new learner copies from another's state, such as a layer's flag that it is
         initialized. A submodule's state is copied whole or not at all."""
-        own = [one for one in theirs.values() if one.fate == Fate.OWN]
-        partial = {_owner(one.name) for one in own if not self._fits(one)}
+        own = [record for record in theirs.values() if record.fate == Fate.OWN]
+        partial = {_owner(record.name) for record in own if not self._fits(record)}
         return {
-            one.name: tensor_of(one)
-            for one in own
-            if one.name in mine and _owner(one.name) not in partial
+            record.name: tensor_of(record)
+            for record in own
+            if record.name in mine and _owner(record.name) not in partial
         }
 
     def _find_copies(self) -> dict[str, str]:
@@ -222,8 +232,10 @@ class OtherState:
         """Copy the records that are uploaded with a contribution to this fragment."""
         if not self._reported[fragment]:
             return tuple
-        now = (self._fate_now(one.name) for one in self._reported[fragment])
-        return self._snapshot([one for one in now if one], MOST_EXTRA_BYTES, MOST_EXTRA_BYTES)
+        now = (self._fate_now(record.name) for record in self._reported[fragment])
+        return self._snapshot(
+            [record for record in now if record], MOST_EXTRA_BYTES, MOST_EXTRA_BYTES
+        )
 
     def apply(self, theirs: Sequence[Extra], is_finished: bool) -> None:
         """Write the averaged tensors that arrived with a fragment into the module.
@@ -231,14 +243,16 @@ class OtherState:
         If `is_finished`, keep them for `take_final_averages` instead.
         """
         averages = {
-            one.name: tensor_of(one)
-            for one in theirs
-            if one.fate == Fate.AVERAGED and self._fits(one) and not self._is_local(one.name)
+            record.name: tensor_of(record)
+            for record in theirs
+            if record.fate == Fate.AVERAGED
+            and self._fits(record)
+            and not self._is_local(record.name)
         }
         self._masks |= {
-            one.name: tensor_of(one)
-            for one in theirs
-            if self._is_mask(one.name) and self._fits(one)
+            record.name: tensor_of(record)
+            for record in theirs
+            if self._is_mask(record.name) and self._fits(record)
         }
         if is_finished:
             self._averages |= averages
@@ -299,8 +313,8 @@ class OtherState:
             *(part.left for part in self._parts()),
         )
         self._reported = [[] for _ in self._reported]
-        for one in filter(None, map(self._fate_now, sorted(names))):
-            self._reported[self._fragment_of(one)].append(one)
+        for record in filter(None, map(self._fate_now, sorted(names))):
+            self._reported[self._fragment_of(record)].append(record)
         for reported in self._reported:
             self._require_room(reported)
 
@@ -327,10 +341,12 @@ class OtherState:
     def _require_room(self, reported: Sequence[Extra]) -> None:
         sent = self._within(reported, MOST_EXTRA_BYTES, MOST_EXTRA_BYTES)
         lost = [
-            one.name
-            for one in reported
-            if one.fate == Fate.AVERAGED and one.why != Why.CHANGES and one.name not in sent
-            if self._tensor(one.name).requires_grad
+            record.name
+            for record in reported
+            if record.fate == Fate.AVERAGED
+            and record.why != Why.CHANGES
+            and record.name not in sent
+            if self._tensor(record.name).requires_grad
         ]
         if lost:
             raise CannotTakePart(
@@ -352,21 +368,22 @@ class OtherState:
         copies = self._values.read_named(self._within(found, room, most_constant))
         kept = tuple(found)
         return lambda: tuple(
-            with_values(one, copies[one.name]) if one.name in copies else one for one in kept
+            with_values(record, copies[record.name]) if record.name in copies else record
+            for record in kept
         )
 
     def _within(self, found: Iterable[Extra], room: int, most_constant: int) -> list[str]:
         """Choose the tensors whose values fit into `room`: averaged ones first, then the
         smallest."""
         wanted = [
-            (one.fate != Fate.AVERAGED, dense_bytes(one), one.name, one.fate)
-            for one in found
-            if one.dtype
-            and one.fate not in (Fate.MERGED, Fate.DESCRIBED)
+            (record.fate != Fate.AVERAGED, dense_bytes(record), record.name, record.fate)
+            for record in found
+            if record.dtype
+            and record.fate not in (Fate.MERGED, Fate.DESCRIBED)
             and (
-                one.fate != Fate.AVERAGED or one.why not in ("", Why.CHANGES)
+                record.fate != Fate.AVERAGED or record.why not in ("", Why.CHANGES)
             )  # else in the layout
-            if one.sparse or is_plain(self._tensor(one.name))
+            if record.sparse or is_plain(self._tensor(record.name))
         ]
         sent = []
         for _, size, name, fate in sorted(wanted):
@@ -375,22 +392,22 @@ class OtherState:
                 sent.append(name)
         return sent
 
-    def _fragment_of(self, one: Extra) -> int:
+    def _fragment_of(self, record: Extra) -> int:
         """Return the index of the fragment with which this tensor's record is uploaded.
 
         All records of a submodule get the same fragment, so that the state that the syncer keeps
         for the submodule comes from a single learner.
         """
-        return zlib.crc32(_owner(one.name).encode()) % len(self._reported)
+        return zlib.crc32(_owner(record.name).encode()) % len(self._reported)
 
-    def _fits(self, one: Extra) -> bool:
+    def _fits(self, record: Extra) -> bool:
         """Return whether the record's values can be written into the module's tensor of that name.
 
         The record must carry values, and the tensor must have the same shape and be dense or of
         layout `sparse_coo`.
         """
-        tensor = self._entries.find(one.name)
-        if one.data is None or tensor is None or full_shape(tensor) != one.shape:
+        tensor = self._entries.find(record.name)
+        if record.data is None or tensor is None or full_shape(tensor) != record.shape:
             return False
         return is_plain(tensor) or tensor.layout == torch.sparse_coo
 

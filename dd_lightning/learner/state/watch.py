@@ -78,7 +78,8 @@ class Watch:
     """
 
     def __init__(self, find: Callable[[str], Tensor | None], digests: Mapping[str, Tensor]) -> None:
-        self._find, self._digests = find, dict(digests)
+        self._find = find
+        self._digests = dict(digests)
         self._marks: dict[str, Mark] = {}
         self._asked: list[tuple[str, Late]] = []
         alike: defaultdict[tuple[torch.device, torch.dtype], dict[str, Tensor]] = defaultdict(dict)
@@ -109,7 +110,8 @@ class Watch:
                 self._ask_whole(name, tensor)
         for samples in self._samples:
             self._asked += samples.questions().items()
-        asked, self._asked = self._asked, []
+        asked = self._asked
+        self._asked = []
         for name, question in asked:
             if not question.has_come:
                 self._asked.append((name, question))

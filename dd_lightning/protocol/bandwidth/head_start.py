@@ -20,32 +20,35 @@ LEAST_STEPS = 3  # that a learner makes in H of the run's, to be waited for
 
 def slow_ones(run: RunState, members: Sequence[Member]) -> list[Member]:
     """Return those of the learners that are slow enough to get a head start."""
-    algorithm, links = run.config.algorithm, run.links
+    algorithm = run.config.algorithm
+    links = run.links
     least_s = SLOW * min(filter(None, map(_step_s, members)), default=0.0)
     most_s = run.step_s * max(SLOW, algorithm.sync_every / LEAST_STEPS)
     waits_for_steps = algorithm.shares_clock and algorithm.grace_rule == "lateness"
     return [
-        one
-        for one in members
-        if _step_s(one) <= most_s
-        if (waits_for_steps and least_s < _step_s(one) and not links.part(one).bits)
-        or (links.part(one).bits and _lead_s(run, one) <= MOST_LEAD * links.cycle_s)
+        member
+        for member in members
+        if _step_s(member) <= most_s
+        if (waits_for_steps and least_s < _step_s(member) and not links.part(member).bits)
+        or (links.part(member).bits and _lead_s(run, member) <= MOST_LEAD * links.cycle_s)
     ]
 
 
 def head_start_s(run: RunState, members: Sequence[Member]) -> float:
     """Return how much longer a round may take because of the slow learners."""
-    return max((_lead_s(run, one) for one in slow_ones(run, members)), default=0.0)
+    return max((_lead_s(run, member) for member in slow_ones(run, members)), default=0.0)
 
 
 def answers_at(run: RunState, members: Sequence[Member], now: float) -> float:
     """Return when the last slow learner can answer a pull sent now, or `now` if none is slow."""
     times = [now]
-    for one in slow_ones(run, members):
-        ends_s = one.stepped_s + _step_s(one)  # its present step, as the syncer will hear of it
-        ends_s += _step_s(one) * (now < ends_s < now + one.rtt_s)
-        if run.links.part(one).bits:
-            ends_s = max(ends_s, now + one.rtt_s) + _travel_s(run, one) - one.rtt_s
+    for member in slow_ones(run, members):
+        ends_s = member.stepped_s + _step_s(
+            member
+        )  # its present step, as the syncer will hear of it
+        ends_s += _step_s(member) * (now < ends_s < now + member.rtt_s)
+        if run.links.part(member).bits:
+            ends_s = max(ends_s, now + member.rtt_s) + _travel_s(run, member) - member.rtt_s
         times.append(ends_s)
     return max(times)
 
@@ -60,9 +63,9 @@ def longest_answer_s(run: RunState, members: Sequence[Member]) -> float:
 
     Nothing is known of an uplink that is not measured yet, so only the round's timeout bounds it.
     """
-    if any(run.links.of(one).up.full_s is None for one in members):
+    if any(run.links.of(member).up.full_s is None for member in members):
         return math.inf
-    usual_s = max(_step_s(one) + _travel_s(run, one) for one in members)
+    usual_s = max(_step_s(member) + _travel_s(run, member) for member in members)
     return usual_s + run.config.algorithm.grace_cap_steps * run.links.step_s
 
 

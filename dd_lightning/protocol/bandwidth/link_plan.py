@@ -98,10 +98,10 @@ def allowance_for(full_s: float, interval_s: float, before: Allowance = FULL) ->
     """
     if full_s <= 2 * LEAST_S:
         return FULL
-    for one in LADDER:
-        use = RETURN_USE if one.traffic > before.traffic else MOST_USE
-        if one.traffic * full_s <= use * max(interval_s, LEAST_S):
-            return one
+    for allowance in LADDER:
+        use = RETURN_USE if allowance.traffic > before.traffic else MOST_USE
+        if allowance.traffic * full_s <= use * max(interval_s, LEAST_S):
+            return allowance
     return LADDER[-1]
 
 

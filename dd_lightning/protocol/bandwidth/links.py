@@ -64,7 +64,8 @@ class Direction:
         """
         self.better = [*self.better, fitting] if fitting > self.allowance else []
         if not self.better or len(self.better) >= patience:
-            self.allowance, self.better = min(self.better, default=fitting), []
+            self.allowance = min(self.better, default=fitting)
+            self.better = []
 
     def timed(self, size: float, earliest_s: float, now: float, most_s: float = math.inf) -> None:
         """Record a payload that an infinitely fast link would have brought at `earliest_s`.
@@ -199,7 +200,8 @@ class Links:
         """Time the answer to a pull that left at `asked_s`."""
         is_whole = self.adapts and header.payload.kind == "values"
         size = self.size(header.fragment, WHOLE_BITS if is_whole else header.bits or FULL_BITS)
-        link, began_s = self.of(member), asked_s + header.boundary_wait_s
+        link = self.of(member)
+        began_s = asked_s + header.boundary_wait_s
         self.timed(member, link.up, size, began_s, now)
         if header.bits == link.up.allowance.bits:
             excess_s = now - began_s - self.travel_s(member) - self.step_s / 2
@@ -231,7 +233,8 @@ class Links:
 
     def cpu_limit(self, member: Member) -> str:
         """Return cause and advice if a learner's CPU delays its transfers more than its link."""
-        link, planned_s = self.of(member), self.planned_s
+        link = self.of(member)
+        planned_s = self.planned_s
         is_most = 2 * link.codec_s > max(2 * LEAST_S, planned_s, link.up.turn_s, link.down.turn_s)
         if not (is_most and planned_s and max(self.run.elements) >= LEAST_CODED):
             return ""
@@ -268,7 +271,7 @@ class Links:
         """Return the time that these learners' links need between rounds; 0: what is planned."""
         if not self.adapts or not (planned_s := self.planned_s):
             return 0.0
-        links_s = [self.of(one).full_s for one in members]
+        links_s = [self.of(member).full_s for member in members]
         needed_s = round_interval_s(planned_s, links_s, self.run.config.quorum)
         return needed_s if needed_s > planned_s else 0.0
 
@@ -279,7 +282,8 @@ class Links:
             return False
         if run.step_s:
             self._step_s.add(run.step_s)
-        active, stretch_before = run.in_state(TRAINING, PAUSED), self.stretch
+        active = run.in_state(TRAINING, PAUSED)
+        stretch_before = self.stretch
         self.stretch = max(1.0, self.least_interval_s(active) / self.planned_s)
         # Rarer rounds give every link more time. That is no noise, so allowances follow at once.
         has_more_time = RETURN_USE * self.stretch > stretch_before
@@ -287,17 +291,23 @@ class Links:
         for member in run.live:
             link = self.of(member)
             before = link.fields()
-            for one, least_s in ((link.up, 0.0), (link.down, self._least_down_s(member, now))):
+            for direction, least_s in (
+                (link.up, 0.0),
+                (link.down, self._least_down_s(member, now)),
+            ):
                 # So short a transfer may be all overhead, which looks larger the fewer bits it has.
-                is_doubtful = one.allowance != FULL and one.turn_s <= 2 * LEAST_S
+                is_doubtful = direction.allowance != FULL and direction.turn_s <= 2 * LEAST_S
                 if is_doubtful and not run.book.next_round % (RETRY_CYCLES * len(run.versions)):
-                    one.allowance, one.full_s = FULL, None
-                    one.samples.clear()
-                full_s = max(least_s, one.seconds(1))
-                one.allow(allowance_for(full_s, self.interval_s, one.allowance), patience)
+                    direction.allowance = FULL
+                    direction.full_s = None
+                    direction.samples.clear()
+                full_s = max(least_s, direction.seconds(1))
+                direction.allow(
+                    allowance_for(full_s, self.interval_s, direction.allowance), patience
+                )
             if link.fields() != before:
                 self._announce(member, link, before, now)
-        shares = [self.of(one).up.allowance.share for one in active]
+        shares = [self.of(member).up.allowance.share for member in active]
         if (self.stretch > 1 or min(shares, default=1) < 1) and run.max_steps:
             planned = run.max_steps / run.config.algorithm.sync_every
             text = too_few_merges(planned, self.stretch, shares)
@@ -317,7 +327,8 @@ class Links:
         if self.of(member).down.full_s is not None or not outbox.under_way:
             return 0.0
         fragment, (_, sent_s) = next(iter(outbox.under_way.items()))
-        size, seconds = outbox.sizes[fragment], now - sent_s - member.rtt_s
+        size = outbox.sizes[fragment]
+        seconds = now - sent_s - member.rtt_s
         is_clear = seconds > max(CLEAR_S, RAMP_TRIPS * member.rtt_s)
         return seconds / size if size >= LEAST_SIZE and is_clear else 0.0
 
@@ -352,7 +363,7 @@ class Links:
 
     def holds_up(self, member: Member, members: Sequence[Member]) -> bool:
         """Whether a quorum of these learners have much faster links than this one."""
-        faster = [one for one in members if ALIKE * self.of(one).full_s < self.of(member).full_s]
+        faster = [peer for peer in members if ALIKE * self.of(peer).full_s < self.of(member).full_s]
         return len(faster) >= self.run.config.quorum
 
     def was_late(self, member: Member, by_s: float, now: float) -> None:
@@ -362,7 +373,8 @@ class Links:
 
     def is_stale(self, member: Member, fragment: int) -> bool:
         """Whether the learner trains on so old a version that its work would do harm."""
-        (epoch, held), run = member.versions[fragment], self.run
+        epoch, held = member.versions[fragment]
+        run = self.run
         return (
             epoch != run.epoch or run.versions[fragment][1] - held > run.config.algorithm.max_stale
         )
@@ -371,8 +383,8 @@ class Links:
 
     def state(self) -> dict[str, list[float | None]]:
         """Return each thin link's `full_s` up and down, so that a restarted syncer knows them."""
-        thin = {name: one for name, one in self._links.items() if one.part.takes_turns}
-        return {name: [one.up.full_s, one.down.full_s] for name, one in thin.items()}
+        thin = {name: link for name, link in self._links.items() if link.part.takes_turns}
+        return {name: [link.up.full_s, link.down.full_s] for name, link in thin.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue with the times of `state()`."""

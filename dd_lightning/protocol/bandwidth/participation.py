@@ -20,13 +20,15 @@ SLOW = 1.5  # a machine is slow if its step takes so many times as long as the o
 
 def plan(run: RunState, now: float) -> None:
     """Bring every live learner's `Participation` up to date with the measurements."""
-    links, algorithm = run.links, run.config.algorithm
+    links = run.links
+    algorithm = run.config.algorithm
     if not links.fit_allowances(now):
         return
     nearest_s = min(map(links.travel_s, run.in_state(TRAINING, PAUSED)), default=0.0)
     grace_s = max(2 * LEAST_S, (algorithm.grace_cap_steps - 1) * links.step_s)
     for member in run.live:
-        link, travel_s = links.of(member), links.travel_s(member)
+        link = links.of(member)
+        travel_s = links.travel_s(member)
         thin = (link.up.allowance, link.down.allowance) != (FULL, FULL)
         far = travel_s > nearest_s + grace_s
         slow = member.pace.step_s > SLOW * run.step_s > 0 and algorithm.shares_clock
@@ -46,32 +48,38 @@ def plan(run: RunState, now: float) -> None:
 
 def roster(run: RunState, members: Sequence[Member], number: int, now: float) -> list[Member]:
     """Return those of these learners whose turn it is in the round with this number."""
-    links, fragment = run.links, run.book.fragment_of(number)
+    links = run.links
+    fragment = run.book.fragment_of(number)
     for part in map(links.part, members):
         if part.bits:
             part.kept.add(fragment)
     if fragment in run.reanchor:  # uploads are whole then, and the round waits for them
         return [
-            one
-            for one in members
-            if not (links.part(one).takes_turns and links.holds_up(one, members))
-            or run.survivors.is_needed(one, fragment, members)
+            member
+            for member in members
+            if not (links.part(member).takes_turns and links.holds_up(member, members))
+            or run.survivors.is_needed(member, fragment, members)
         ]
     # Learners' turns are offset from each other, so that every round gets some of them.
-    skipped = [one for one in members if _skips(run, one, fragment, number + one.data_slot, now)]
-    asked = {one.learner for one in members} - {one.learner for one in skipped}
-    for one in sorted(skipped, key=lambda m: (links.is_stale(m, fragment), links.of(m).full_s)):
+    skipped = [
+        member
+        for member in members
+        if _skips(run, member, fragment, number + member.data_slot, now)
+    ]
+    asked = {member.learner for member in members} - {member.learner for member in skipped}
+    for member in sorted(skipped, key=lambda m: (links.is_stale(m, fragment), links.of(m).full_s)):
         # A quorum is asked in any case. Stale work is taken only if no better is to come.
         if len(asked) >= run.config.quorum:
             break
-        if not (links.is_stale(one, fragment) and run.in_state(PAUSED)):
-            asked.add(one.learner)
-    return [one for one in members if one.learner in asked]
+        if not (links.is_stale(member, fragment) and run.in_state(PAUSED)):
+            asked.add(member.learner)
+    return [member for member in members if member.learner in asked]
 
 
 def has_late_work(run: RunState, member: Member, fragment: int) -> bool:
     """Whether the learner has returned with work that is to be added to a version it lacks."""
-    held, links = member.versions[fragment], run.links
+    held = member.versions[fragment]
+    links = run.links
     is_as_returned = member.join.versions[fragment : fragment + 1] == (held,)
     is_kept = fragment in links.part(member).kept and not links.is_stale(member, fragment)
     return is_as_returned and is_kept and held < run.versions[fragment]
@@ -93,7 +101,8 @@ def _skips(run: RunState, member: Member, fragment: int, number: int, now: float
         return False
     if run.links.is_stale(member, fragment):
         return True
-    applied, newest = member.versions[fragment], run.versions[fragment]
-    if any(applied < one < newest for one in member.outbox.versions(fragment)):
+    applied = member.versions[fragment]
+    newest = run.versions[fragment]
+    if any(applied < version < newest for version in member.outbox.versions(fragment)):
         return True  # it would hear of two merges in the wrong order
     return now < link.rests_until_s or not link.up.allowance.has_turn(number, len(run.versions))

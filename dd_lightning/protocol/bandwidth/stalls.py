@@ -43,11 +43,14 @@ class Stalls:
         if now < self._due_s or not self.run.started:  # that wait has a bound of its own
             return
         self._due_s = now + CHECK_EVERY_S
-        run, lease_s = self.run, self.run.config.timeouts.lease
+        run = self.run
+        lease_s = self.run.config.timeouts.lease
         recovers = any(map(run.survivors.carries_any, run.live))
         for learner, member in run.members.items():
-            key, merged = f"stalled {learner}", sum(member.account.merged)
-            since, incarnation = self._since.get(learner), member.join.incarnation
+            key = f"stalled {learner}"
+            merged = sum(member.account.merged)
+            since = self._since.get(learner)
+            incarnation = member.join.incarnation
             if since is None or (since.incarnation, since.merged) != (incarnation, merged):
                 self._since[learner] = _SinceMerge(incarnation, merged, member.step, now)
                 member.stalled = ""
@@ -79,13 +82,16 @@ class Stalls:
         return since.trained_s >= patience_s and steps >= STALL_H * config.algorithm.sync_every
 
     def _cause(self, member: Member, since: _SinceMerge, now: float) -> str:
-        run, config = self.run, self.run.config
+        run = self.run
+        config = self.run.config
         if config.algorithm.on_lost_quorum == "wait" and len(run.training) < config.quorum:
             return (
                 f"{len(run.training)} learners train, fewer than algorithm.quorum="
                 f"{config.quorum}, and algorithm.on_lost_quorum is wait"
             )
-        closed = [one.closed_s for one in run.book.merging.values() if one.closed_s is not None]
+        closed = [
+            round_.closed_s for round_ in run.book.merging.values() if round_.closed_s is not None
+        ]
         if closed and now - min(closed) > config.timeouts.round / 2:
             return f"the syncer has been at one merge for {now - min(closed):.0f} s"
         is_refused = member.last_error.startswith(("contribution refused", "round "))

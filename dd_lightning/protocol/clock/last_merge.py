@@ -17,7 +17,8 @@ class LastMerge(SyncerPlugin):
     """Decides whom the last rounds wait for. `ending.py` asks for the work and opens them."""
 
     def __init__(self, run: RunState, progress: RunProgress) -> None:
-        self.run, self.progress = run, progress
+        self.run = run
+        self.progress = progress
         self._roster: set[str] | None = None  # its processes, once it has begun
         self._now = 0.0
 
@@ -35,18 +36,21 @@ class LastMerge(SyncerPlugin):
 
     def _waits_until(self) -> list[float]:
         """Return a deadline for each learner that may still contribute, connected or not."""
-        run, timeouts, end = self.run, self.run.config.timeouts, self.progress.end
+        run = self.run
+        timeouts = self.run.config.timeouts
+        end = self.progress.end
         if end is None:
             return []
         busy = run.in_state(TRAINING, PAUSED)
-        busy += [one for one in run.in_state(JOINING) if one.join.continues]
+        busy += [member for member in run.in_state(JOINING) if member.join.continues]
         times = [
-            max(end.tell_s, one.stepped_s) + max(timeouts.round, PATIENCE * (one.steps.value or 0))
-            for one in busy
+            max(end.tell_s, member.stepped_s)
+            + max(timeouts.round, PATIENCE * (member.steps.value or 0))
+            for member in busy
         ]
         # a run of very few steps can end while some of its first learners load their weights
-        first = [one for one in run.in_state(JOINING) if not one.start_step]
-        times += [one.joined_s + timeouts.round for one in first]
+        first = [member for member in run.in_state(JOINING) if not member.start_step]
+        times += [member.joined_s + timeouts.round for member in first]
         return times + [
             at_s + min(timeouts.rejoin, timeouts.lease) for at_s in run.lost_at.values()
         ]
@@ -54,7 +58,7 @@ class LastMerge(SyncerPlugin):
     def begin(self) -> None:
         """Make the finished learners the last merge's roster, when its first round opens."""
         if self._roster is None and self.is_due:
-            self._roster = {one.join.incarnation for one in self.run.in_state(FINISHING)}
+            self._roster = {member.join.incarnation for member in self.run.in_state(FINISHING)}
 
     def was_missed_by(self, member: Member) -> bool:
         """Return whether the last merge began without this learner."""
@@ -62,28 +66,31 @@ class LastMerge(SyncerPlugin):
 
     def goes_without(self, member: Member) -> bool:
         """Whether the learner's link is so thin that the last merge does not wait for it."""
-        run, links = self.run, self.run.links
+        run = self.run
+        links = self.run.links
         if run.config.algorithm.wait != "never" or not links.is_overloaded(member):
             return False
         if not (self.is_due or run.quiet(self._now)):
             return False
-        members = [one for one in run.in_state(TRAINING, FINISHING) if not one.released]
-        link, thin = links.of(member), sum(links.part(one).takes_turns for one in members)
+        members = [member for member in run.in_state(TRAINING, FINISHING) if not member.released]
+        link = links.of(member)
+        thin = sum(links.part(member).takes_turns for member in members)
         if 2 * thin > len(members) and link.up.allowance.share == link.down.allowance.share == 1:
             return False  # most of the last work is worth a wait of less than H steps
         if any(
-            run.survivors.is_needed(member, one, members) for one in holding.withheld_from(member)
+            run.survivors.is_needed(member, fragment, members)
+            for fragment in holding.withheld_from(member)
         ):
             return False
         # a link that has brought nothing yet is not known to be faster
-        return links.holds_up(member, [one for one in members if any(one.account.merged)])
+        return links.holds_up(member, [member for member in members if any(member.account.merged)])
 
     def is_complete(self, now: float) -> bool:
         """Whether the global weights are the run's final ones."""
         run = self.run
         if not self.is_due or self.waits(now) or run.book.in_flight:
             return False
-        return all(one.has_handed_in or one.released for one in run.in_state(FINISHING))
+        return all(member.has_handed_in or member.released for member in run.in_state(FINISHING))
 
     def holds_back(self, round_: Round) -> bool:
         """Return whether a regular round must stay open for pending answers at the run's end.
@@ -95,7 +102,10 @@ class LastMerge(SyncerPlugin):
             return False
         if round_.unanswered and self.is_due:
             return True
-        return any(self._owes(one, round_) and self._now < self._answer_s(one) for one in finishing)
+        return any(
+            self._owes(member, round_) and self._now < self._answer_s(member)
+            for member in finishing
+        )
 
     @staticmethod
     def _owes(member: Member, round_: Round) -> bool:
@@ -122,6 +132,6 @@ class LastMerge(SyncerPlugin):
 
     def deadlines(self) -> list[float]:
         """Return the times at which the waits for learners' last steps and uploads end."""
-        times = [self._answer_s(one) for one in self.run.in_state(FINISHING)]
+        times = [self._answer_s(member) for member in self.run.in_state(FINISHING)]
         end = self.progress.end
         return times + self._waits_until() + ([] if end is None else [end.tell_s])

@@ -105,7 +105,8 @@ class RunProgress:
 
     def target(self, member: Member) -> int:
         """Return the position at which the learner's schedule should be."""
-        budget, length = self.run.config.budget_tokens, member.join.max_steps
+        budget = self.run.config.budget_tokens
+        length = member.join.max_steps
         if budget is None or length is None:
             return self.run.progress
         first = self.run.first_step
@@ -113,11 +114,14 @@ class RunProgress:
 
     def begin_anew(self, position: int) -> None:
         """Reset the run's progress to `position`, as the syncer begins another training."""
-        self.run.progress, self.run.is_at_its_end, self.end = position, False, None
+        self.run.progress = position
+        self.run.is_at_its_end = False
+        self.end = None
 
     def place(self, member: Member) -> int | None:
         """Return where a new process begins its schedule, or None to leave that to the process."""
-        run, join = self.run, member.join
+        run = self.run
+        join = member.join
         if member.reload:
             self._undone[member.learner] = None
         if not self.follows(member):
@@ -130,7 +134,8 @@ class RunProgress:
             return max(0, own)
         if not run.initialized or (run.start.rebuilt_ms and not run.started):  # only learners know
             run.progress = max(run.progress, own)
-        target, length = self.target(member), join.max_steps or math.inf
+        target = self.target(member)
+        length = join.max_steps or math.inf
         if target >= length and not own and run.joins[member.learner] == 1:
             run.warn_once(
                 f"after the end {member.learner}",
@@ -144,8 +149,11 @@ class RunProgress:
         return own if is_near else int(min(target, length))
 
     def _compare_length(self, member: Member) -> None:
-        run, own = self.run, member.join.max_steps
-        others = (one.join.max_steps for one in run.live if one is not member and self.follows(one))
+        run = self.run
+        own = member.join.max_steps
+        others = (
+            peer.join.max_steps for peer in run.live if peer is not member and self.follows(peer)
+        )
         length = next(others, run.config.max_steps)
         if length not in (None, own) and run.config.budget_tokens is None:
             run.warn_once(
@@ -158,7 +166,8 @@ class RunProgress:
 
     def reported(self, member: Member, message: Progress, steps: int, now: float) -> None:
         """Take a report of `steps` new steps: advance the run, and correct the learner."""
-        run, pace = self.run, member.pace
+        run = self.run
+        pace = member.pace
         member.bound = message.bound or member.bound
         # not its first step, which may compile for minutes or find its batch ready
         durations = list(member.steps.recent)[1:][-RECENT_STEPS:]
@@ -176,7 +185,7 @@ class RunProgress:
         if member.learner in self._undone and self._is_going_back(member, message, now):
             return
         if pace.lead is None:
-            others = (one for one in self._voters(now) if one is not member)
+            others = (peer for peer in self._voters(now) if peer is not member)
             pace.lead = self._catch_up(member, is_alone=not any(others))
         else:
             pace.lead += steps * self._worth
@@ -199,9 +208,12 @@ class RunProgress:
         Else the run stays at the step of its weights, and the learner's schedule goes back. Several
         syncers could not agree on that, so they always jump.
         """
-        run, position = self.run, member.pace.position
+        run = self.run
+        position = member.pace.position
         is_ahead = run.survivors.carries_any(member)
-        is_usable = any(run.survivors.fits(member, one) for one in range(len(member.versions)))
+        is_usable = any(
+            run.survivors.fits(member, fragment) for fragment in range(len(member.versions))
+        )
         is_outdated = member.join.continues and not (is_ahead or is_usable)
         if is_outdated and self.follows(member) and run.config.part[1] == 1:
             return min(position, run.progress)
@@ -218,11 +230,13 @@ class RunProgress:
 
     def _step_by_tokens(self, member: Member) -> int:
         """Return the step of the run that a small learner's weights are worth."""
-        batch, stated = (
-            self.run.sizes.batch,
-            enumerate(member.join.contents[: len(member.versions)]),
+        batch = self.run.sizes.batch
+        stated = enumerate(member.join.contents[: len(member.versions)])
+        steps = (
+            contents.step + int(member.account.pending(p) / batch)
+            for p, contents in stated
+            if contents
         )
-        steps = (one.step + int(member.account.pending(p) / batch) for p, one in stated if one)
         return max(steps, default=0)
 
     def _jump(self, reached: int, holder: Member | None) -> None:
@@ -240,7 +254,8 @@ class RunProgress:
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""
-        stepped, self._stepped = list(self._stepped.values()), {}
+        stepped = list(self._stepped.values())
+        self._stepped = {}
         if not stepped or self._held_at is not None:
             return
         self._advance([member for member, _, _ in stepped], now)
@@ -289,35 +304,36 @@ class RunProgress:
         """
         since_s = now - self.run.config.timeouts.round
         found = [
-            one
-            for one in self.run.members.values()
-            if one.state == TRAINING or (one.state == PAUSED and one.stepped_s > since_s)
-            if one.pace.lead is not None and one.pace.step_s
+            member
+            for member in self.run.members.values()
+            if member.state == TRAINING or (member.state == PAUSED and member.stepped_s > since_s)
+            if member.pace.lead is not None and member.pace.step_s
         ]
-        return [one for one in found if self.follows(one)] or found
+        return [member for member in found if self.follows(member)] or found
 
     def _advance(self, stepped: Sequence[Member], now: float) -> None:
         """Advance the run to the step reached by the learners that bring most of the tokens."""
         run = self.run
-        if not (voters := [one for one in self._voters(now) if not self.ends(one)]):
+        if not (voters := [voter for voter in self._voters(now) if not self.ends(voter)]):
             return
-        sizes, paces = list(map(size_of, voters)), {one.learner: one.pace for one in voters}
-        self._tokens_per_s = sum(one.tokens_per_s for one in sizes)
-        self._bunch = max(one.pace.bunch for one in voters)
-        self.run.step_s = -reached_by_most(sizes, lambda one: -paces[one.learner].step_s)
+        sizes = list(map(size_of, voters))
+        paces = {voter.learner: voter.pace for voter in voters}
+        self._tokens_per_s = sum(size.tokens_per_s for size in sizes)
+        self._bunch = max(voter.pace.bunch for voter in voters)
+        self.run.step_s = -reached_by_most(sizes, lambda size: -paces[size.learner].step_s)
         run.sizes.measure(sizes, now)
         self._weigh_steps(voters)
         index, count = run.config.part
         if count > 1 and not self.follows(voters[0]):  # a median could differ between syncers
-            run.progress = max(run.progress, *(one.pace.position for one in stepped))
+            run.progress = max(run.progress, *(voter.pace.position for voter in stepped))
             return
         if run.config.budget_tokens is not None and self.follows(voters[0]) and not index:
             awaits_tokens = any(member.is_returning for member in voters)
             run.progress = max(self.target(voters[0]), run.progress if awaits_tokens else 0)
             return
-        reached = int(reached_by_most(sizes, lambda one: paces[one.learner].lead or 0))
+        reached = int(reached_by_most(sizes, lambda size: paces[size.learner].lead or 0))
         if not self.follows(voters[0]):  # a straggler's last steps do not lengthen the run
-            reached = min(reached, max(one.pace.position for one in run.members.values()))
+            reached = min(reached, max(member.pace.position for member in run.members.values()))
         if reached > run.progress and not run.sizes.are_all_present:
             trained = self._tokens_per_s * run.step_s / self._worth
             forgone = max(0.0, run.sizes.step_tokens - trained)
@@ -329,7 +345,8 @@ class RunProgress:
             self._compare_with_first(voters, reached)
             return
         # should it come to set the pace, it goes on from where the run is
-        least, most = run.progress - self.slack, run.progress + self.slack + self._bunch
+        least = run.progress - self.slack
+        most = run.progress + self.slack + self._bunch
         for member in stepped:
             member.pace.lead = min(max(member.pace.lead or 0, least), most)
 
@@ -351,7 +368,8 @@ class RunProgress:
 
     def _weigh_steps(self, voters: Sequence[Member]) -> None:
         """While only small learners train, let their steps count by their tokens, and say so."""
-        run, before = self.run, self._worth
+        run = self.run
+        before = self._worth
         worth = run.sizes.worth(self._tokens_per_s * run.step_s)
         away = run.sizes.missing(voters, math.inf) if worth < 1 else []
         self._worth = worth if away and self._counts_steps(voters[0]) else 1.0
@@ -373,8 +391,9 @@ class RunProgress:
 
     def _compare_with_first(self, voters: Sequence[Member], reached: int) -> None:
         """Warn if all learners are new, and the first syncer has put them far behind this one."""
-        run, every = self.run, max(self.run.config.algorithm.sync_every, self.slack)
-        made = max(one.step - one.join.step for one in voters)
+        run = self.run
+        every = max(self.run.config.algorithm.sync_every, self.slack)
+        made = max(voter.step - voter.join.step for voter in voters)
         if every < made <= 2 * every and reached < run.progress - 2 * every:
             run.warn_once(
                 f"first part lost {run.progress}",
@@ -389,13 +408,15 @@ class RunProgress:
         return self.follows(member) and 1.5 * step_s < self.run.step_s
 
     def _correct(self, member: Member, message: Progress, now: float) -> None:
-        run, pace = self.run, member.pace
+        run = self.run
+        pace = member.pace
         if self.ends(member) or run.has_met_budget or run.config.part[0]:
             return
         is_on_its_way = pace.sent is not None and pace.sent != message.clock
         if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
             return
-        ratio, (scale, overtime) = self._slowness(member), self._budget_terms(member)
+        ratio = self._slowness(member)
+        scale, overtime = self._budget_terms(member)
         target = self.target(member)
         error = pace.position - target
         slack = self._tolerance(member)
@@ -420,7 +441,8 @@ class RunProgress:
         The first number is the schedule positions per step of the run. The second is how far beyond
         `max_steps` the learner trains if the syncer does not tell it to end.
         """
-        config, length = self.run.config, member.join.max_steps
+        config = self.run.config
+        length = member.join.max_steps
         if not config.budget_tokens or not length:
             return 1.0, 0
         tokens = self._tokens_per_s * self.run.step_s
@@ -439,7 +461,8 @@ class RunProgress:
     ) -> None:
         run = self.run
         self._clocks += 1
-        member.pace.sent, member.pace.sent_s = (run.epoch, self._clocks), now
+        member.pace.sent = (run.epoch, self._clocks)
+        member.pace.sent_s = now
         if run.config.part[0] == 0:  # of several syncers the first keeps the time
             clock = Clock(
                 generation=member.generation,
@@ -480,7 +503,8 @@ class RunProgress:
 
         The reload discards the steps that it makes until then, so they do not move the run.
         """
-        pace, target = member.pace, self.target(member)
+        pace = member.pace
+        target = self.target(member)
         if not self.follows(member):
             self._name_missing_steps(member, "counts its own steps", "Lengthen its loop")
         elif not member.join.generation:
@@ -503,7 +527,8 @@ class RunProgress:
         return False
 
     def _name_missing_steps(self, member: Member, why: str, remedy: str) -> None:
-        run, join = self.run, member.join
+        run = self.run
+        join = member.join
         if max(join.epoch, join.state_epoch) < run.rollback_epoch:
             run.warn_once(
                 f"not repeated {member.learner}",
@@ -520,7 +545,8 @@ class RunProgress:
 
     def has_run_ahead(self, member: Member) -> bool:
         """Return whether a small learner has used up its schedule alone, long before the run."""
-        run, position = self.run, member.pace.position
+        run = self.run
+        position = member.pace.position
         is_far = position > run.progress + 2 * (self.slack + self._slowness(member))
         if is_far := is_far and self._is_small(member):
             self._name_steps_undone_at_end(member)
@@ -535,7 +561,8 @@ class RunProgress:
     def finished(self, member: Member, now: float) -> None:
         """Record that a learner's loop has ended, and end the run if it has come about as far."""
         self.review(now)
-        run, position = self.run, member.pace.position
+        run = self.run
+        position = member.pace.position
         self._name_steps_undone_at_end(member)
         self._not_back.pop(member.learner, None)
         if not run.config.algorithm.shares_clock or self.ends(member):

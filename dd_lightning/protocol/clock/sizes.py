@@ -36,7 +36,7 @@ def size_of(member: Member) -> Size:
 
 def reached_by_most(sizes: Iterable[Size], value: Callable[[Size], float]) -> float:
     """Return the median of a value, weighted by the learners' tokens per second."""
-    ranked = sorted(((value(one), one.tokens_per_s) for one in sizes), reverse=True)
+    ranked = sorted(((value(size), size.tokens_per_s) for size in sizes), reverse=True)
     missing = MAJORITY * sum(weight for _, weight in ranked)
     for reached, weight in ranked:
         if (missing := missing - weight) <= 0:
@@ -78,27 +78,29 @@ class Sizes:
 
     def measure(self, present: Sequence[Size], now: float) -> None:
         """Take the sizes of the learners that train now. All others are away."""
-        slots, passed_s = {one.slot for one in present}, now - self._measured_s
+        slots = {size.slot for size in present}
+        passed_s = now - self._measured_s
         if slots == self._present and passed_s < MEASURE_EVERY_S:
             return
         # Only time in which the run merges without them counts as away.
         passed_s *= self.run.started and slots == self._present
-        away = [one._replace(away_s=one.away_s + passed_s) for one in self._known.values()]
-        self._present, self._measured_s = slots, now
+        away = [size._replace(away_s=size.away_s + passed_s) for size in self._known.values()]
+        self._present = slots
+        self._measured_s = now
         self._keep([*away, *present])
 
     def learn(self, sizes: Iterable[Sequence[Any]]) -> None:
         """Take sizes from a checkpoint or a learner, except for those measured here."""
-        told = [Size(*one) for one in sizes if one[0] not in self._present]
-        told = [one for one in told if one.learner not in self.run.finished_learners]
+        told = [Size(*fields) for fields in sizes if fields[0] not in self._present]
+        told = [size for size in told if size.learner not in self.run.finished_learners]
         self._keep([*self._known.values(), *told])
 
     def forget(self, learner: str) -> None:
         """Expect no more tokens of this learner."""
-        self._keep([one for one in self._known.values() if one.learner != learner])
+        self._keep([size for size in self._known.values() if size.learner != learner])
 
     def _keep(self, sizes: Sequence[Size]) -> None:
-        newest = {one.learner: one for one in {one.slot: one for one in sizes}.values()}
+        newest = {size.learner: size for size in {size.slot: size for size in sizes}.values()}
         self._known = {size.slot: size for size in newest.values()}
         self.recount()
 
@@ -111,10 +113,10 @@ class Sizes:
             self.step_s = 1 / reached_by_most(expected, lambda size: size.tokens_per_s / size.batch)
         self.step_tokens = self._tokens_per_s * self.step_s
         kept = [size for size in expected if not size.away_s or size.away_s < self.patience_s]
-        self._sizes = {one.slot: one for one in kept}
-        self.batch = -reached_by_most(kept, lambda one: -one.batch) if kept else 0.0
-        self.small = frozenset(one.learner for one in kept if self.worth(one.batch) < 1)
-        self.largest = tuple(sorted(kept, key=lambda one: -one.tokens_per_s)[:MOST_SIZES])
+        self._sizes = {size.slot: size for size in kept}
+        self.batch = -reached_by_most(kept, lambda size: -size.batch) if kept else 0.0
+        self.small = frozenset(size.learner for size in kept if self.worth(size.batch) < 1)
+        self.largest = tuple(sorted(kept, key=lambda size: -size.tokens_per_s)[:MOST_SIZES])
 
     @property
     def patience_s(self) -> float:
@@ -149,15 +151,15 @@ class Sizes:
 
     def away(self, present_slots: set[int], within_s: float) -> list[Size]:
         """Return the sizes of the other slots' learners that have trained within that time."""
-        others = (one for one in self._sizes.values() if one.slot not in present_slots)
-        return [one for one in others if one.away_s <= within_s]
+        others = (size for size in self._sizes.values() if size.slot not in present_slots)
+        return [size for size in others if size.away_s <= within_s]
 
     def missing(self, present: Iterable[Member], within_s: float) -> list[str]:
         """Return those who have trained within that time and are away, the largest first.
 
         The list is empty if the learners that are present bring most of the tokens.
         """
-        slots = {one.data_slot for one in present}
+        slots = {member.data_slot for member in present}
         here = [size for size in self._sizes.values() if size.slot in slots]
         return _absent_majority([*here, *self.away(slots, within_s)], slots)
 
@@ -167,4 +169,4 @@ class Sizes:
 
     def state(self) -> list[list[Any]]:
         """Return plain values for a checkpoint."""
-        return [list(one) for one in self._known.values()]
+        return [list(size) for size in self._known.values()]

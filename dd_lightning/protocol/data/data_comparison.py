@@ -32,8 +32,12 @@ NOT_ONE_WHOLE = (
     'or each site has its own, use data="seed"'
 )
 # Independent orders of one data set share at most half of their first halves, and do not correlate.
-LEAST_COMMON, LEAST_EARLY, LEAST_CORRELATION, LEAST_SIGMAS = 0.6, 0.55, 0.3, 4.5
-LEAST_IN_PARTS, LEAST_COMPARED = 0.3, 16
+LEAST_COMMON = 0.6
+LEAST_EARLY = 0.55
+LEAST_CORRELATION = 0.3
+LEAST_SIGMAS = 4.5
+LEAST_IN_PARTS = 0.3
+LEAST_COMPARED = 16
 SAME_SAMPLES = (
     "learners {0} and {1} train on the same samples ({2:.0%} of their first {3}), so one of them "
     "adds little. Give each its own files, as `files[slot.index :: slot.count]` with `slot = "
@@ -59,7 +63,8 @@ class DataComparison(SyncerPlugin):
         if own.drawn:
             self._compare_streams(member.learner, own)
             return
-        name, by_steps = member.learner, member.bound == BY_STEPS and not own.steps
+        name = member.learner
+        by_steps = member.bound == BY_STEPS and not own.steps
         if by_steps:
             own = replace(own, steps=member.join.max_steps or 0, batches=0)
         for other, other_by_steps, theirs in self._earlier:
@@ -85,10 +90,13 @@ class DataComparison(SyncerPlugin):
     def _compare_lengths(
         self, name: str, own: DataSummary, other: str, theirs: DataSummary
     ) -> None:
-        a, b = own.steps, theirs.steps
+        a = own.steps
+        b = theirs.steps
         words = {"unit": "steps", "steps": max(a, b)}
         if not (a and b):
-            a, b, words = own.batches, theirs.batches, {"unit": "batches an epoch", "steps": "N"}
+            a = own.batches
+            b = theirs.batches
+            words = {"unit": "batches an epoch", "steps": "N"}
         if 0 < MOST_RATIO * min(a, b) < max(a, b):
             self.run.warn_once("unequal lengths", UNEQUAL.format(name, a, other, b, **words))
 

@@ -29,7 +29,8 @@ class DataSlots:
 
         While a slot is about to become free there is no answer, and the learner asks again.
         """
-        run, count = self.run, self.run.config.num_data_slots
+        run = self.run
+        count = self.run.config.num_data_slots
         slot = run.slots.get(join.learner)
         if slot is None:
             self._free_one(range(count), join.learner, now, self._line_up(join, now))
@@ -45,7 +46,8 @@ class DataSlots:
 
     def give(self, join: Join, now: float) -> bool:
         """Give a learner without a slot its slot. Returns False if there is none for it now."""
-        run, count = self.run, self.run.config.num_data_slots
+        run = self.run
+        count = self.run.config.num_data_slots
         self._take_back(join)
         if not _is_reading(join):
             self._free_one(range(count), join.learner, now, self._line_up(join, now))
@@ -83,7 +85,8 @@ class DataSlots:
 
     def _free_from_s(self, learner: str) -> float:
         """Return from when on the learner is no longer expected back; never while it is here."""
-        run, timeouts = self.run, self.run.config.timeouts
+        run = self.run
+        timeouts = self.run.config.timeouts
         if (member := run.members.get(learner)) is None:  # only the checkpoint knows it
             return run.first_join_s + timeouts.reanchor * (learner not in run.finished_learners)
         if member.live:

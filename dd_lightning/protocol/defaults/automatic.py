@@ -9,7 +9,8 @@ from typing import Any
 from dd_lightning.algorithm.checks import MERGE_RULES
 from dd_lightning.algorithm.outer import AUTO_MOMENTUM
 
-LR, MOMENTUM = "outer.lr", "outer.momentum"
+LR = "outer.lr"
+MOMENTUM = "outer.momentum"
 OUTER = (LR, MOMENTUM)
 NAMES = ("fragments", "sync_every", LR, MOMENTUM)  # settings below `algorithm` that may be `auto`
 SHORT_RUN_STEPS = 720  # 30 merges of each fragment, at H = 24

@@ -66,7 +66,8 @@ def rule_of(merge: Merge) -> MergeRule:
 
 def expected_s(cost: MergeCost, merge: Merge) -> float:
     """Return how long this merge takes according to `cost`. The simulator charges that time."""
-    count, choice = len(merge.contributions), Choice.parse(merge.rule)
+    count = len(merge.contributions)
+    choice = Choice.parse(merge.rule)
     return cost.seconds(count, choice.strips if choice else cost.strips(count, math.inf))
 
 
@@ -79,7 +80,9 @@ class MergeChoice:
         self._strips: int | None = None  # None before the first merge
         self._slowdowns: list[float] = []  # measured over expected time, in this cycle
         self._cosines: list[float] = []
-        self._patience, self._roomy_cycles, self._alike_cycles = 1, 0, 0
+        self._patience = 1
+        self._roomy_cycles = 0
+        self._alike_cycles = 0
 
     def rule(self) -> str:
         """Return the next merge's rule as text; "" for a class of the user's."""
@@ -105,11 +108,14 @@ class MergeChoice:
         if len(self._slowdowns) >= max(LEAST_MERGES, len(self.run.versions)):
             self._follow_speed(median(self._slowdowns))
             self._watch_agreement(median(self._cosines))
-            self._slowdowns, self._cosines = [], []
+            self._slowdowns = []
+            self._cosines = []
 
     def _check_muloco(self) -> None:
         run = self.run
-        if run.config.algorithm.preset == "muloco" and any(one.join.uses_adam for one in run.live):
+        if run.config.algorithm.preset == "muloco" and any(
+            member.join.uses_adam for member in run.live
+        ):
             run.warn_once(
                 "muloco",
                 "algorithm=muloco needs Muon as the learners' optimizer, but a learner trains with "
@@ -132,7 +138,8 @@ class MergeChoice:
         expectation does not make them swing."""
         if not median_step(self.run.training):
             return
-        rank, now = (*STRIPS, 0).index, self._strips or 0
+        rank = (*STRIPS, 0).index
+        now = self._strips or 0
         cost = replace(self._cost, slowdown=slowdown)
         fitting = cost.strips(*self._load)
         with_spare = replace(cost, slowdown=SPARE * slowdown).strips(*self._load)
@@ -145,7 +152,8 @@ class MergeChoice:
 
     def _take(self, strips: int, cost: MergeCost) -> None:
         is_news = self._uses_adam and (self._strips is not None or strips != 1)
-        self._strips, self._roomy_cycles = strips, 0
+        self._strips = strips
+        self._roomy_cycles = 0
         if is_news and strips == 1:
             self.run.note("merges are whitened: the syncer now has time for whole matrices")
         elif is_news:

@@ -55,11 +55,12 @@ class MergeCost:
     @classmethod
     def of_layout(cls, config: SyncerConfig, layout: Layout, syncers: int = 1) -> MergeCost:
         """Return the cost for the fragments of a layout, which so many syncers share."""
-        names, count = {name for names in layout.fragments for name in names}, layout.num_fragments
-        trained = [one for one in layout.tensors if one.is_trained and one.name in names]
+        names = {name for names in layout.fragments for name in names}
+        count = layout.num_fragments
+        trained = [info for info in layout.tensors if info.is_trained and info.name in names]
         shapes: Counter[tuple[int, int]] = Counter()
-        for one in trained:
-            if one.name not in layout.averaged and (shape := matrix_shape(one.name, one.shape)):
+        for info in trained:
+            if info.name not in layout.averaged and (shape := matrix_shape(info.name, info.shape)):
                 shapes[shape[1:]] += shape[0]
         matrices = {shape: number / count for shape, number in shapes.items()}
         elements = sum(layout.elements()) / count
@@ -94,7 +95,8 @@ class MergeCost:
         """Return the CPU seconds of whitening."""
         if not strips:
             return 0.0
-        tile, matrices = self.tile(strips), self.matrices.items()
+        tile = self.tile(strips)
+        matrices = self.matrices.items()
         work = sum(count * operations(*shape, tile) for shape, count in matrices)
         gigabytes = sum(count * math.prod(shape) for shape, count in matrices) * 4 / 1e9
         return self.slowdown * (work / OPERATIONS_PER_S + gigabytes * WHITENING_S)
@@ -128,10 +130,15 @@ class MergeCost:
 
     def strips(self, contributions: int, step_s: float) -> int:
         """Return the strips that the run's merge rule takes at this step time."""
-        merge, threads = self.config.algorithm.merge, self.config.threads
+        merge = self.config.algorithm.merge
+        threads = self.config.threads
         if merge != AUTO:
             return int(merge in ("whitened", "adaptive", "whitened_average"))
-        fit = (one for one in STRIPS if self.threads_needed(contributions, step_s, one) <= threads)
+        fit = (
+            strip
+            for strip in STRIPS
+            if self.threads_needed(contributions, step_s, strip) <= threads
+        )
         return next(fit, 0)
 
     def describe(self, strips: int) -> str:

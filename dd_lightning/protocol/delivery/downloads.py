@@ -70,7 +70,8 @@ class Downloads:
     """Plans the downloads of one start of the syncer, and times them."""
 
     def __init__(self, run: RunState) -> None:
-        self.run, self.links = run, run.links
+        self.run = run
+        self.links = run.links
         self._fragments: defaultdict[int, _Fragment] = defaultdict(_Fragment)
 
     # ------------------------------------------------------------------ what learners hold
@@ -89,8 +90,9 @@ class Downloads:
         return self.copy_of(member, fragment, max(member.outbox.versions(fragment), default=None))
 
     def _in_memory(self, fragment: int) -> set[CopyId]:
-        plan, newest = self._fragments[fragment].plan, self.run.versions[fragment][1]
-        return {(newest, MAIN), *((newest, one.name) for one in plan.copies), *plan.kept}
+        plan = self._fragments[fragment].plan
+        newest = self.run.versions[fragment][1]
+        return {(newest, MAIN), *((newest, order.name) for order in plan.copies), *plan.kept}
 
     def _reachable(self, fragment: int) -> set[CopyId]:
         """Return the copies from which a change or a keyframe can lead on."""
@@ -120,22 +122,23 @@ class Downloads:
 
     def plan(self, number: int, now: float) -> DownloadPlan:
         """Return what the merge of the round with this number prepares for the learners."""
-        run, fragment = self.run, self.run.book.fragment_of(number)
+        run = self.run
+        fragment = self.run.book.fragment_of(number)
         if not self.links.adapts:
             return DownloadPlan()
         self._fragments[fragment].coming = {}
         live = run.live
         off_main = {m.learner: m for m in live if self._leaves_main(m, fragment, now)}
-        on_main = [one for one in live if one.learner not in off_main]
+        on_main = [member for member in live if member.learner not in off_main]
         for member in off_main.values():
             member.outbox.withdraw(fragment)
             self.links.part(member).kept.add(fragment)
         copies, kept = self._coarse_copies(list(off_main.values()), number, now)
         copies = self._main_keyframe(on_main, fragment) + copies
         sizes = {
-            learner: self.links.size(fragment, one.bits or FULL_BITS)
-            for one in copies
-            for learner in one.learners
+            learner: self.links.size(fragment, order.bits or FULL_BITS)
+            for order in copies
+            for learner in order.learners
         }
         self._fragments[fragment].coming = sizes
         traced = self._in_memory(fragment) | self._in_use(fragment) & self._reachable(fragment)
@@ -144,7 +147,7 @@ class Downloads:
             tuple(sorted(kept)),
             tuple(sorted(traced)),
             tuple(learner for learner in off_main if learner not in sizes),
-            tuple(one.learner for one in live if self._keeps_work(one, fragment)),
+            tuple(member.learner for member in live if self._keeps_work(member, fragment)),
             self._floor(fragment, copies),
         )
 
@@ -153,7 +156,7 @@ class Downloads:
 
         The next upload would pass the keyframe's rounding error off as work.
         """
-        if any(one.name == MAIN for one in copies):
+        if any(order.name == MAIN for order in copies):
             return self.run.versions[fragment][1] + 1
         keyframe = self._fragments[fragment].chain_from
         return keyframe + 1 if keyframe else 0
@@ -178,17 +181,19 @@ class Downloads:
         for member in filter(self._is_thin, off_main):
             if not (member.state == JOINING or member.outbox.needed or member.finals):
                 groups[group_of(self.links.of(member).down.allowance)].append(member)
-        copies, kept, in_memory = [], set(), self._in_memory(fragment)
+        copies = []
+        kept = set()
+        in_memory = self._in_memory(fragment)
         for name, members in sorted(groups.items()):
-            members = [one for one in members if not self._is_stuck(one, now)] or members
-            sources = sorted({held for one in members if (held := self._held(one, fragment))})
+            members = [member for member in members if not self._is_stuck(member, now)] or members
+            sources = sorted({held for member in members if (held := self._held(member, fragment))})
             is_shared = len(sources) == 1 and sources[0] in in_memory
-            allowance = min(self.links.of(one).down.allowance for one in members)
-            is_busy = any(self._is_busy(one, fragment, now) for one in members)
+            allowance = min(self.links.of(member).down.allowance for member in members)
+            is_busy = any(self._is_busy(member, fragment, now) for member in members)
             # a fragment that has fallen behind does not wait for its turn
             is_due = allowance.has_turn(number, len(self.run.versions)) or not is_shared
             if is_due and not is_busy:
-                learners = tuple(one.learner for one in members)
+                learners = tuple(member.learner for member in members)
                 bits = allowance.bits if is_shared else 0
                 copies.append(CoarseCopy(name, bits, tuple(sources), learners))
             elif is_shared:
@@ -198,7 +203,8 @@ class Downloads:
     def _main_keyframe(self, on_main: Sequence[Member], fragment: int) -> list[CoarseCopy]:
         """Return a keyframe of the main copy, if it lets one of these learners catch up."""
         newest = self.run.versions[fragment][1]
-        sources, behind = {(newest, MAIN)}, []
+        sources = {(newest, MAIN)}
+        behind = []
         for member in on_main:
             held = self._held(member, fragment)
             if held and newest - held[0] <= MOST_KEYFRAME_AGE and self.can_follow(member, fragment):
@@ -223,7 +229,8 @@ class Downloads:
 
     def _is_quick(self, member: Member, size: float) -> bool:
         """Whether the downlink can carry every fragment in that size without falling behind."""
-        down, elements = self.links.of(member).down, self.run.elements
+        down = self.links.of(member).down
+        elements = self.run.elements
         if down.full_s is None:
             return sum(elements) <= SMALL_MODEL
         return down.seconds(size * len(elements)) <= max(self.links.cycle_s, QUICK_S)
@@ -232,15 +239,16 @@ class Downloads:
         """Whether one more download would have to queue. The whole group then skips its turn."""
         if member.outbox.waiting or fragment in member.outbox.under_way:
             return True
-        closed = (one.closed_s or now for one in self.run.book.merging.values())
+        closed = (round_.closed_s or now for round_ in self.run.book.merging.values())
         merging_s = now - min(closed, default=now)  # the link works while this merge waits, too
         return self._backlog_s(member, now) > self.links.interval_s + self.links.step_s + merging_s
 
     def _backlog_s(self, member: Member, now: float) -> float:
         """Return for how long the downlink is still busy, with the merges under way. Only the
         oldest download counts as advancing: that the others have arrived has to be heard."""
-        outbox, link = member.outbox, self.links.of(member)
-        sizes = [outbox.sizes[one] for one in outbox.under_way]
+        outbox = member.outbox
+        link = self.links.of(member)
+        sizes = [outbox.sizes[sent] for sent in outbox.under_way]
         oldest_s = link.down.seconds(sum(sizes[:1])) + min(member.rtt_s, link.least_rtt_s)
         for round_ in self.run.book.merging.values():
             sizes.append(self._fragments[round_.fragment].coming.get(member.learner, 0.0))
@@ -248,7 +256,7 @@ class Downloads:
 
     def _is_stuck(self, member: Member, now: float) -> bool:
         """Whether a download is so long overdue that the learner's group goes on without it."""
-        size = sum(member.outbox.sizes[one] for one in member.outbox.under_way)
+        size = sum(member.outbox.sizes[sent] for sent in member.outbox.under_way)
         expected_s = self.links.of(member).down.seconds(size)
         return self._waited_s(member, now) > expected_s + self.links.cycle_s
 
@@ -272,14 +280,17 @@ class Downloads:
 
     def merged(self, fragment: int, plan: DownloadPlan, contributors: Sequence[Member]) -> None:
         """Record the plan by which the fragment's newest version was made."""
-        own, newest = self._fragments[fragment], self.run.versions[fragment][1]
+        own = self._fragments[fragment]
+        newest = self.run.versions[fragment][1]
         own.plan = plan
         own.receivers = {
             copy: who for copy, who in own.receivers.items() if _traced_as(copy) in plan.traced
         }
-        own.receivers |= {(newest, one.name): one.learners for one in plan.copies if one.name}
+        own.receivers |= {
+            (newest, order.name): order.learners for order in plan.copies if order.name
+        }
         starts_afresh = self.links.adapts and not plan.traced
-        if starts_afresh or any(one.name == MAIN for one in plan.copies):
+        if starts_afresh or any(order.name == MAIN for order in plan.copies):
             own.chain_from = newest
         for member in contributors:
             if not self.links.part(member).bits and not self.is_coarse(member, fragment):
@@ -303,20 +314,24 @@ class Downloads:
         last_s = down.samples[-1] if down.samples else 0.0
         if down.allowance == FULL and last_s > max(CLEAR_S, self.links.interval_s):
             return True
-        size = sum(outbox.sizes[one] for one in outbox.under_way)
+        size = sum(outbox.sizes[sent] for sent in outbox.under_way)
         return self._waited_s(member, now) > down.seconds(size) + member.rtt_s + CLEAR_S
 
     def send(self, member: Member, fragment: int, now: float, is_held: bool = False) -> None:
         """Send the newest version. A downlink that has become thin meanwhile waits for its turn."""
-        run, outbox = self.run, member.outbox
-        version, since = run.versions[fragment], outbox.arrived.get(fragment)
+        run = self.run
+        outbox = member.outbox
+        version = run.versions[fragment]
+        since = outbox.arrived.get(fragment)
         _, name = self.copy_of(member, fragment, version) or (0, MAIN)
         if self._is_thin(member) and name == MAIN and fragment not in outbox.needed:
             outbox.withdraw(fragment)
             return
         size = 0.0 if is_held else self._change_size(member, fragment, name)
         if name == ROUNDED or self._gets_rounded(member, fragment, size):
-            name, since, size = ROUNDED, None, self.links.size(fragment, ROUNDED_BITS)
+            name = ROUNDED
+            since = None
+            size = self.links.size(fragment, ROUNDED_BITS)
             self._record_rounded(member, fragment)
         elif size == math.inf:
             size = self.links.size(fragment, WHOLE_BITS)
@@ -346,9 +361,9 @@ class Downloads:
         if since == self.run.versions[fragment]:
             return 0.0
         held = self.copy_of(member, fragment, since)
-        for one in self._fragments[fragment].plan.copies:
-            if one.name == name and held in one.sources:
-                return self.links.size(fragment, one.bits or FULL_BITS)
+        for order in self._fragments[fragment].plan.copies:
+            if order.name == name and held in order.sources:
+                return self.links.size(fragment, order.bits or FULL_BITS)
         changes = self._changes_behind(held, fragment)
         is_kept = name == MAIN and changes <= KEPT_CHANGES
         return changes * self.links.size(fragment, FULL_BITS) if is_kept else math.inf
@@ -369,7 +384,8 @@ class Downloads:
 
     def _record_rounded(self, member: Member, fragment: int) -> None:
         """Note that the learner gets the newest version rounded, also whenever it is sent again."""
-        version, receivers = self.run.versions[fragment], self._fragments[fragment].receivers
+        version = self.run.versions[fragment]
+        receivers = self._fragments[fragment].receivers
         copy = (version[1], ROUNDED)
         receivers[copy] = tuple({*receivers.get(copy, ()), member.learner})
         self.links.part(member).kept.add(fragment)
@@ -384,7 +400,8 @@ class Downloads:
     def received(self, member: Member, fragment: int, version: Version, now: float) -> bool:
         """Time a download that has arrived. Returns whether it was the one under way."""
         outbox = member.outbox
-        order, (_, sent_s) = list(outbox.under_way), outbox.under_way.get(fragment, (None, now))
+        order = list(outbox.under_way)
+        _, sent_s = outbox.under_way.get(fragment, (None, now))
         if not outbox.received(fragment, version):
             return False
         self.links.timed(member, self.links.of(member).down, outbox.sizes[fragment], sent_s, now)

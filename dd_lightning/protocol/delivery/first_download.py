@@ -25,7 +25,8 @@ class FirstDownload(SyncerPlugin):
 
     def admitted(self, member: Member) -> dict[str, Any]:
         """Ask a new process for its checksums, if they could save it a download."""
-        run, join = self.run, member.join
+        run = self.run
+        join = member.join
         is_new = join.can_compare and not (join.generation or join.continues)
         is_worth_it = sum(run.elements) >= LEAST_ELEMENTS and self._has_unmerged
         member.owes_digests = (is_new or member.owes_digests) and is_worth_it
@@ -34,7 +35,8 @@ class FirstDownload(SyncerPlugin):
     def reported(self, member: Member, digests: Sequence[str]) -> None:
         """Take the checksums from a learner's report, which repeats them until it has loaded."""
         if member.owes_digests and digests:
-            member.owes_digests, member.own_digests = False, dict(enumerate(digests))
+            member.owes_digests = False
+            member.own_digests = dict(enumerate(digests))
 
     def uploaded(self, fragment: int, digest: str) -> None:
         """Record a fragment of version 0, which its uploader holds."""
@@ -51,7 +53,8 @@ class FirstDownload(SyncerPlugin):
 
         Its checksums are then forgotten, so a fragment that has to be sent again is sent in full.
         """
-        own, member.own_digests = member.own_digests, {}
+        own = member.own_digests
+        member.own_digests = {}
         return [
             fragment
             for fragment, digest in own.items()
@@ -64,4 +67,6 @@ class FirstDownload(SyncerPlugin):
     @property
     def _has_unmerged(self) -> bool:
         run = self.run
-        return not run.initialized or any(not run.versions[one][1] for one in self._digests)
+        return not run.initialized or any(
+            not run.versions[fragment][1] for fragment in self._digests
+        )

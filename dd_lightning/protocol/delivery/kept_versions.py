@@ -15,7 +15,8 @@ class KeptVersions:
     """Keeps `RunState.kept_from`, and tells the driver what it may forget."""
 
     def __init__(self, run: RunState, downloads: Downloads) -> None:
-        self.run, self.downloads = run, downloads
+        self.run = run
+        self.downloads = downloads
 
     def will_keep(self, fragment: int, base: Version) -> bool:
         """Whether the next round of the fragment can merge a difference from that version."""
@@ -31,11 +32,13 @@ class KeptVersions:
         """Keep of a fragment what the learners have, and what accepted contributions begin at. One
         that is still to come may begin earlier: it is then asked for as values."""
         run = self.run
-        held = [one for member in run.members.values() for one in self._needed(member, fragment)]
-        uploads = [one for given in run.early.values() for one in given.values()]
+        held = [
+            version for member in run.members.values() for version in self._needed(member, fragment)
+        ]
+        uploads = [upload for given in run.early.values() for upload in given.values()]
         uploads += run.final_inbox.get(fragment, {}).values()
-        uploads += [one for round_ in run.book.of(fragment) for one in round_.ordered()]
-        for header in (one.header for one in uploads):
+        uploads += [upload for round_ in run.book.of(fragment) for upload in round_.ordered()]
+        for header in (upload.header for upload in uploads):
             if isinstance(header, ContributionHeader) and header.fragment == fragment:
                 held.append(header.base)
         oldest = min((version for version in held if version[0] == run.epoch), default=None)
@@ -46,12 +49,15 @@ class KeptVersions:
     def _needed(self, member: Member, fragment: int) -> list[Version]:
         """Where the learner's next contribution begins, and the next changes that it gets."""
         epoch, newest = self.run.versions[fragment]
-        applied, oldest_base = member.versions[fragment], (epoch, newest - KEPT_VERSIONS + 1)
+        applied = member.versions[fragment]
+        oldest_base = (epoch, newest - KEPT_VERSIONS + 1)
         if self.downloads.is_coarse(member, fragment):
             return []
         if not member.live:
             return [applied] if member.state == LOST and applied >= oldest_base else []
         needed = [
-            one for one in member.outbox.versions(fragment) if newest - one[1] <= KEPT_CHANGES
+            version
+            for version in member.outbox.versions(fragment)
+            if newest - version[1] <= KEPT_CHANGES
         ]
         return [*needed, max(applied, oldest_base)] if applied[0] == epoch else needed

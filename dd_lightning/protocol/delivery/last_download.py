@@ -25,10 +25,12 @@ class LastDownloads(SyncerPlugin):
         self.handlers = {FragmentWanted: self._send}
 
     def _send(self, member: Member, message: FragmentWanted, _: Any, now: float) -> None:
-        run, fragment = self.run, message.fragment
+        run = self.run
+        fragment = message.fragment
         if member.released and member.sent_whole < fragment < len(run.versions):
             member.sent_whole = fragment  # the learner asks in order, and repeats its question
-            version, upto = run.versions[fragment], member.account.merged_upto[fragment]
+            version = run.versions[fragment]
+            upto = member.account.merged_upto[fragment]
             to = member.session, member.generation
             run.actions.append(SendFragment(*to, fragment, version, run.made_by[fragment], upto))
 
@@ -46,7 +48,8 @@ class DownloadingLink(LearnerLink):
         if is_current and isinstance(message, Released) and lacks:
             self._heard_s = now
             if self._lacking is None:  # the syncer repeats the release
-                self._lacking, self._missing = dict(enumerate(message.lacks)), None
+                self._lacking = dict(enumerate(message.lacks))
+                self._missing = None
                 self.is_released = True
                 self._uploads.clear()
                 self._actions.append(Deliver(message))

@@ -19,7 +19,8 @@ class Offers:
     """Causes every change of a fragment's `holding.State`."""
 
     def __init__(self, run: RunState, downloads: Downloads) -> None:
-        self.run, self.downloads = run, downloads
+        self.run = run
+        self.downloads = downloads
 
     def returned(self, member: Member) -> None:
         """Take the versions with which a learner has joined again."""
@@ -95,7 +96,8 @@ class Offers:
 
     def merged(self, round_: Round) -> None:
         """Offer the round's result to every learner that is not to upload its own weights first."""
-        run, fragment = self.run, round_.fragment
+        run = self.run
+        fragment = round_.fragment
         never_waits = run.config.algorithm.wait == "never"
         for member in run.live:
             is_in = round_.holds(member.learner, member.generation)

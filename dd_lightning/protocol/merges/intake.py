@@ -21,11 +21,14 @@ class Intake:
     """Sorts the contributions of one start of the syncer."""
 
     def __init__(self, run: RunState, rounds: Rounds) -> None:
-        self.run, self.rounds = run, rounds
+        self.run = run
+        self.rounds = rounds
 
     def contribute(self, member: Member, contribution: Contribution, now: float) -> None:
         """Take a contribution of a current generation: for its round, ahead of it, or too late."""
-        run, book, header = self.run, self.run.book, contribution.header
+        run = self.run
+        book = self.run.book
+        header = contribution.header
         assert isinstance(header, ContributionHeader)
         member.account.saw(header.odometer)
         reason = self._objection(member, header) or run.health.quarantine(member, header)
@@ -68,7 +71,9 @@ class Intake:
     def contributed(self, member: Member, message: Contributed) -> None:
         """The member has sent a contribution before this word, on the same connection: if it is not
         here, it was lost. It is asked for again, or told that the round does not wait for it."""
-        run, fragment, key = self.run, message.fragment, (message.epoch, message.round)
+        run = self.run
+        fragment = message.fragment
+        key = (message.epoch, message.round)
         if message.epoch != run.epoch or not 0 <= fragment < len(run.versions):
             return
         round_ = run.book.open.get(fragment)
@@ -116,7 +121,8 @@ class Intake:
     def _came_late(self, member: Member, held: Contribution) -> None:
         """Its round has closed. It is not merged, and the learner is told: it may offer the work
         again until it applies the fragment's next version, which normally overwrites it."""
-        header, now = held.work, held.arrived_s
+        header = held.work
+        now = held.arrived_s
         quorum_s = self.rounds.quorum_times.get(header.key)
         if quorum_s is not None:
             member.lateness.add(max(0.0, now - quorum_s), is_late=True)

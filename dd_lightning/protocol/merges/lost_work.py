@@ -19,7 +19,8 @@ class LostWork:
         self, member: Member, fragment: int, odometer: int, tokens: int, cut: str = ""
     ) -> None:
         """Note the learner's unmerged tokens of a fragment. All earlier ones are merged or lost."""
-        account, settled = member.account, odometer - tokens
+        account = member.account
+        settled = odometer - tokens
         account.saw(odometer)
         if settled > account.settled(fragment):
             self.waiting_applies[account.incarnation, fragment, settled] = (member, cut)
@@ -28,7 +29,9 @@ class LostWork:
         """Return whether a round may still merge the learner's work, or book a loss of it."""
         run = self.run
         return (
-            any(one.was_asked(learner) or learner in one.awaiting for one in run.book.all())
+            any(
+                round_.was_asked(learner) or learner in round_.awaiting for round_ in run.book.all()
+            )
             or any(learner in inbox for inbox in run.final_inbox.values())
             or any(member.learner == learner for member, _ in self.waiting_applies.values())
         )

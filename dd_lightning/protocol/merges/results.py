@@ -25,7 +25,9 @@ class Results:
     """Keeps the run's versions and accounts up to date with the merges of one start."""
 
     def __init__(self, run: RunState, rounds: Rounds, intake: Intake) -> None:
-        self.run, self.rounds, self.intake = run, rounds, intake
+        self.run = run
+        self.rounds = rounds
+        self.intake = intake
         self.overshoot = Overshoot(run)
         self.lone_merges = 0  # in a row, of one learner after others have finished
         self.deliveries: dict[int, tuple[int, float, int]] = {}  # fragment: version, when, arrivals
@@ -35,9 +37,11 @@ class Results:
         """The driver has merged: book the new version, the tokens, and who gets the fragment."""
         run = self.run
         self.rounds.merges_out -= 1
-        fragment, key = merge.fragment, (merge.epoch, merge.round)
+        fragment = merge.fragment
+        key = (merge.epoch, merge.round)
         round_ = run.book.merging.pop(key)
-        rejected, staleness = dict(result.rejected), dict(result.staleness)
+        rejected = dict(result.rejected)
+        staleness = dict(result.staleness)
         used = [held for held in merge.contributions if held.learner not in rejected]
         for held in merge.contributions:
             if held.learner in rejected:
@@ -57,8 +61,12 @@ class Results:
             self.rounds.deferred.discard(fragment)
             run.merges += 1
             self.rounds.merged_at[fragment] = round_.clock
-            age = min(run.members[one.learner].step - one.work.step for one in used)
-            before, source = run.lineage.contents(fragment), round_.source
+            age = min(
+                run.members[contribution.learner].step - contribution.work.step
+                for contribution in used
+            )
+            before = run.lineage.contents(fragment)
+            source = round_.source
             run.lineage.merged(merge, used, max(before.step, run.progress - max(0, age)))
             run.shortfalls.merged(fragment, before.tokens, source)
             run.versions[fragment] = merge.version
@@ -85,7 +93,8 @@ class Results:
     def _count_lone_merges(self, used: Sequence[Contribution]) -> None:
         """A merge of one contribution moves the global weights to that learner's. Many of them at
         the end undo the averaging, most where learners' data differ or repeat."""
-        run, learner = self.run, used[0].learner
+        run = self.run
+        learner = used[0].learner
         is_lone = len(used) == 1 and len(run.training) == 1 and run.finished_learners - {learner}
         self.lone_merges = self.lone_merges + 1 if is_lone else 0
         if self.lone_merges == LONE_MERGES * len(run.versions):
@@ -96,7 +105,8 @@ class Results:
             )
 
     def _refuse_at_close(self, held: Contribution, reason: str, evidence: str, now: float) -> None:
-        member, header = self.run.members[held.learner], held.work
+        member = self.run.members[held.learner]
+        header = held.work
         if member.generation == header.generation and member.live:
             self.intake.refuse(member, header, reason, now, evidence)
         else:

@@ -72,21 +72,26 @@ class FateReport(SyncerPlugin):
 
     def heard(self, extra: Sequence[Extra]) -> None:
         """Report the fates in an upload's records that have not been reported yet."""
-        for one in extra:
-            is_plain = one.fate == Fate.MERGED and not one.why
-            if is_plain or one.fate not in _HAPPENS or (one.name, one.fate, one.why) in self._known:
+        for record in extra:
+            is_plain = record.fate == Fate.MERGED and not record.why
+            if (
+                is_plain
+                or record.fate not in _HAPPENS
+                or (record.name, record.fate, record.why) in self._known
+            ):
                 continue
             if not self._unsaid:
                 self._say_at_merge = self.run.merges + len(self.run.versions) + 1
-            self._known.add((one.name, one.fate, one.why))
-            self._unsaid[one.fate, one.why].append(one.name)
+            self._known.add((record.name, record.fate, record.why))
+            self._unsaid[record.fate, record.why].append(record.name)
 
     def after_event(self, now: float) -> None:
         if self._unsaid and self.run.merges >= self._say_at_merge:
             self.close()
 
     def close(self) -> None:
-        unsaid, self._unsaid = self._unsaid, defaultdict(list)
+        unsaid = self._unsaid
+        self._unsaid = defaultdict(list)
         for (fate, why), names in unsaid.items():  # a tensor's last fate is written last
             self.run.write_row("fate", fate=fate, why=why, tensors=sorted(names))
             if fate == Fate.CONSTANT or why == Why.COUNTER:

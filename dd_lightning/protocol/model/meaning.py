@@ -12,7 +12,8 @@ from fnmatch import fnmatchcase
 
 from dd_lightning.protocol.messages import Join
 
-MOST_FIELDS, MOST_NAMED = 4096, 6
+MOST_FIELDS = 4096
+MOST_NAMED = 6
 HARMLESS = ("*dropout*", "*pdrop", "*layerdrop", "*drop_path*")  # they change only the training
 
 

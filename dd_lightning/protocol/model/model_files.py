@@ -13,7 +13,8 @@ from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import FilesPart, FilesWanted, Message, Welcome
 from dd_lightning.protocol.run_state import SyncerPlugin
 
-PART_BYTES, MOST_FILES_BYTES = 256 << 10, 64 << 20
+PART_BYTES = 256 << 10
+MOST_FILES_BYTES = 64 << 20
 
 
 class FilesLink(LinkPlugin):
@@ -56,13 +57,15 @@ class FilesCollector(SyncerPlugin):
             self._able[member.learner] = member
 
     def after_event(self, now: float) -> None:
-        self._able = {name: one for name, one in self._able.items() if one.live}
-        before, self._sender = self._sender, next(iter(self._able.values()), None)
+        self._able = {name: member for name, member in self._able.items() if member.live}
+        before = self._sender
+        self._sender = next(iter(self._able.values()), None)
         sender = self._sender
         if sender is None or (sender is before and now < self._ask_again_s):
             return
         if sender.join.incarnation != self._incarnation:
-            self._incarnation, self._received = sender.join.incarnation, bytearray()
+            self._incarnation = sender.join.incarnation
+            self._received = bytearray()
         self._ask_again_s = now + self.run.config.timeouts.lease
         wanted = FilesWanted(generation=sender.generation, offset=len(self._received))
         self.run.say(sender.session, wanted)
@@ -80,4 +83,5 @@ class FilesCollector(SyncerPlugin):
         self._ask_again_s = now
         if len(self._received) == part.total:
             self.run.meaning.files = base64.b64encode(self._received).decode()
-            self._able, self._received = {}, bytearray()
+            self._able = {}
+            self._received = bytearray()

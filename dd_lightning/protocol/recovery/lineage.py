@@ -84,8 +84,9 @@ class Lineage:
     """Knows the line of versions of each fragment, in one start of the syncer."""
 
     def __init__(self, epoch: int, sync_every: int, versions: Sequence[Version]) -> None:
-        self._epoch, self._sync_every = epoch, sync_every
-        self._lines = [_Line(one, (0, max(0, one[1] - MOST_LAG))) for one in versions]
+        self._epoch = epoch
+        self._sync_every = sync_every
+        self._lines = [_Line(version, (0, max(0, version[1] - MOST_LAG))) for version in versions]
 
     def begin_at(self, step: int) -> None:
         """Note the step of the run's first weights."""
@@ -110,14 +111,16 @@ class Lineage:
 
     def held_by(self, member: Member, fragment: int) -> Weights:
         """Measure the weights that a learner holds, as far as it has reported."""
-        version, (steps, _) = member.versions[fragment], member.work(fragment)
+        version = member.versions[fragment]
+        steps, _ = member.work(fragment)
         stated = member.join.contents_of(fragment, version)
         return self.weights(fragment, version, stated, steps, member.account.pending(fragment))
 
     def _uploaded(self, upload: Contribution) -> Weights:
         """Measure a contribution. One in `bits` is the learner's own work on the newest version."""
         header = upload.work
-        line, work = self._lines[header.fragment], (header.steps, header.tokens)
+        line = self._lines[header.fragment]
+        work = (header.steps, header.tokens)
         if header.bits and header.base[0] == self._epoch:
             return Weights((self._epoch, line.newest[1]), line.tokens, *work)
         return self.weights(header.fragment, header.base, upload.contents, *work)
@@ -164,18 +167,20 @@ class Lineage:
 
     def may_enter(self, upload: Contribution) -> bool:
         """Return whether a contribution can be merged."""
-        fragment, weights = upload.header.fragment, self._uploaded(upload)
+        fragment = upload.header.fragment
+        weights = self._uploaded(upload)
         return self.admits(fragment, weights) or self.leads(fragment, weights)
 
     def next(self, fragment: int, uploads: Sequence[Contribution]) -> Next:
         """Decide the merge of these contributions, so that it contains the most tokens."""
-        line, given = self._lines[fragment], list(map(self._uploaded, uploads))
-        admitted = tuple(self.admits(fragment, one) for one in given)
-        leaders = [one for one in given if self.leads(fragment, one)]
-        if best := max(leaders, key=lambda one: (one.tokens, one.version), default=None):
+        line = self._lines[fragment]
+        given = list(map(self._uploaded, uploads))
+        admitted = tuple(self.admits(fragment, held) for held in given)
+        leaders = [held for held in given if self.leads(fragment, held)]
+        if best := max(leaders, key=lambda held: (held.tokens, held.version), default=None):
             epoch, number = best.version
             takes = tuple(e == epoch and abs(n - number) <= MOST_LAG for (e, n), *_ in given)
-            own = list(zip((one.own for one in given), takes, admitted, strict=True))
+            own = list(zip((held.own for held in given), takes, admitted, strict=True))
             brought = sum(tokens for tokens, is_taken, _ in own if is_taken)
             dropped = sum(tokens for tokens, is_taken, fits in own if fits and not is_taken)
             if best.inherited + brought > line.tokens + dropped:
@@ -186,15 +191,21 @@ class Lineage:
 
     def merged(self, merge: Merge, used: Sequence[Contribution], step: int) -> None:
         """Add the version that was made of these contributions, which are of the run's `step`."""
-        line, given = self._lines[merge.fragment], list(map(self._uploaded, used))
-        inherited, usual = max(one.inherited for one in given), self._sync_every * merge.stretch
-        long = max(int(one.own * (1 - FAR * usual / one.steps)) for one in given)
+        line = self._lines[merge.fragment]
+        given = list(map(self._uploaded, used))
+        inherited = max(held.inherited for held in given)
+        usual = self._sync_every * merge.stretch
+        long = max(int(held.own * (1 - FAR * usual / held.steps)) for held in given)
         line.before, line.least = line.tokens, line.tokens + max(0, long)
-        line.tokens = max(line.least, inherited + sum(one.own for one in given))
-        line.oldest, line.newest = line.newest, merge.version
-        line.step, line.is_as_restored = step, False
+        line.tokens = max(line.least, inherited + sum(held.own for held in given))
+        line.oldest = line.newest
+        line.newest = merge.version
+        line.step = step
+        line.is_as_restored = False
         if merge.version[1] > line.oldest[1] + 1:  # leading weights have taken the line's place
-            line.oldest, line.shared, line.rivals = merge.version, inherited, set()
+            line.oldest = merge.version
+            line.shared = inherited
+            line.rivals = set()
 
     # ------------------------------------------------------------------ checkpoints
 

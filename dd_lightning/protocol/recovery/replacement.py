@@ -17,7 +17,8 @@ class Replacement(SyncerPlugin):
     """Holds such a merge back until the checkpoint is on disk, or has failed for long."""
 
     def __init__(self, run: RunState, checkpoints: Checkpoints) -> None:
-        self.run, self.checkpoints = run, checkpoints
+        self.run = run
+        self.checkpoints = checkpoints
         self._since_s: float | None = None  # when the checkpoint was requested
         self._text = ""
 
@@ -28,7 +29,8 @@ class Replacement(SyncerPlugin):
         return run.lineage.next(round_.fragment, round_.ordered()).replaces
 
     def after_event(self, now: float) -> None:
-        run, checkpoints = self.run, self.checkpoints
+        run = self.run
+        checkpoints = self.checkpoints
         if self._since_s is None:
             if round_ := next(filter(self.holds_back, run.book.open.values()), None):
                 self._begin(round_, now)
@@ -43,7 +45,8 @@ class Replacement(SyncerPlugin):
         source = lineage.next(round_.fragment, round_.ordered()).source
         assert source is not None  # it replaces merged work
         old = lineage.contents(round_.fragment).tokens
-        self._since_s, self._text = now, REPLACED.format(new=source.tokens, old=old)
+        self._since_s = now
+        self._text = REPLACED.format(new=source.tokens, old=old)
         self.checkpoints.keep_replaced(True)
         self.run.survivors.is_keeping = True
 

@@ -62,7 +62,9 @@ def rolled_back(
     state |= {"rollbacks": number, "is_rollback": True}
     if step is not None:
         state["progress"] = step
-    undone, lost, zeros = _merged(newest), [], [0] * len(state["versions"])
+    undone = _merged(newest)
+    lost = []
+    zeros = [0] * len(state["versions"])
     known = state["generations"]
     for (learner, fragment), tokens in _merged(target).items():
         undone[learner if learner in known else FORGOTTEN, fragment] -= tokens

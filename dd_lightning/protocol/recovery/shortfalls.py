@@ -78,13 +78,16 @@ class Shortfalls:
 
     def _compare(self, member: Member, fragments: Iterable[int]) -> list[int]:
         """Claim and return the fragments of which the learner holds clearly more than the model."""
-        lineage, slack, found = self.run.lineage, NEAR * round_tokens(self.run, member), []
+        lineage = self.run.lineage
+        slack = NEAR * round_tokens(self.run, member)
+        found = []
         for fragment in fragments:
             tokens = lineage.held_by(member, fragment).tokens
             if tokens > lineage.contents(fragment).tokens + slack:
                 found.append(fragment)
                 if tokens > (claim := self._claim(fragment)).tokens:
-                    claim.tokens, claim.learner = tokens, member.learner
+                    claim.tokens = tokens
+                    claim.learner = member.learner
         return found
 
     def joined(self, member: Member) -> None:
@@ -92,7 +95,8 @@ class Shortfalls:
 
         Of a checkpoint that does not state its tokens, the step tells them roughly.
         """
-        run, join = self.run, member.join
+        run = self.run
+        join = member.join
         if join.continues:
             self._compare(member, range(len(member.versions)))
         elif join.run_id and run.initialized and not (join.generation or join.saved):
@@ -121,8 +125,12 @@ class Shortfalls:
 
     def knows_rollback(self, join: Join) -> None:
         """Report a learner's later rollback, unless the model is from before its step."""
-        run, (tokens, step) = self.run, join.rolled_back_to or (0, 0)
-        undone = max(run.lineage.contents(one).tokens for one in range(len(run.versions))) - tokens
+        run = self.run
+        tokens, step = join.rolled_back_to or (0, 0)
+        undone = (
+            max(run.lineage.contents(fragment).tokens for fragment in range(len(run.versions)))
+            - tokens
+        )
         if undone > 0 and run.progress > step:
             text = ROLLBACK_MISSING.format(learner=join.learner, step=step, tokens=undone)
             run.report_problem(UNDONE, text)
@@ -135,7 +143,8 @@ class Shortfalls:
 
     def jumped(self, reached: int, holder: Member | None) -> None:
         """Note that the run moves on to this step. `holder` has those steps, if a learner has."""
-        run, fragments = self.run, range(len(self.run.versions))
+        run = self.run
+        fragments = range(len(self.run.versions))
         if holder is not None:
             self._count_on(self._compare(holder, fragments), reached, True)
         elif (run.merges or run.resumed) and reached - run.progress >= self._usual_steps:
@@ -188,7 +197,8 @@ class Shortfalls:
             self._repeating.clear()
 
     def _missing(self, fragment: int) -> int:
-        run, claim = self.run, self._claims[fragment]
+        run = self.run
+        claim = self._claims[fragment]
         uncovered = round((claim.reached - claim.covered) * run.sizes.batch)
         return claim.tokens + uncovered - run.lineage.contents(fragment).tokens
 
@@ -198,9 +208,10 @@ class Shortfalls:
             self._count_on(self._compare(member, list(self._claims)), self.run.progress, True)
         if (claim := self._claims.get(fragment)) is None:
             return
-        run, missing = self.run, self._missing(fragment)
+        run = self.run
+        missing = self._missing(fragment)
         if missing > (NEAR + 1) * round_tokens(run, run.members.get(claim.learner)):
-            if not is_final and any(self._compare(one, [fragment]) for one in run.live):
+            if not is_final and any(self._compare(member, [fragment]) for member in run.live):
                 return
             self._name(fragment, claim, missing)
         del self._claims[fragment]
@@ -214,7 +225,8 @@ class Shortfalls:
         first, _, earlier = self._lost.get(fragment, (claim.step, 0, 0))
         self._lost[fragment] = (first, claim.reached, max(earlier, missing))
         alike = {p: one.step for p, one in self._claims.items() if one.reached == claim.reached}
-        step, tokens = min(first, *alike.values()), max(map(self._missing, alike))
+        step = min(first, *alike.values())
+        tokens = max(map(self._missing, alike))
         text = LACKS.format(step=step, reached=claim.reached, tokens=tokens)
         run.warn_once(f"lacks {claim.reached}", text)
 
@@ -223,14 +235,16 @@ class Shortfalls:
         """Whether some fragment still waits for steps: of the outage, or of a slow recovery."""
         run = self.run
         oldest = run.progress - (NEAR + 1) * run.config.algorithm.sync_every
-        is_slow = any(run.lineage.contents(one).step < oldest for one in self._recovered)
-        return is_slow or any(one.reached > one.step for one in self._claims.values())
+        is_slow = any(run.lineage.contents(fragment).step < oldest for fragment in self._recovered)
+        return is_slow or any(claim.reached > claim.step for claim in self._claims.values())
 
     def label(self) -> dict[str, Any]:
         """Return what a checkpoint says of its weights if they are not all of the run's step."""
         if not self.is_recovering:
             return {}
-        steps = [self.run.lineage.contents(one).step for one in range(len(self.run.versions))]
+        steps = [
+            self.run.lineage.contents(fragment).step for fragment in range(len(self.run.versions))
+        ]
         for fragment, claim in self._claims.items():
             steps[fragment] = claim.step if claim.reached > claim.step else steps[fragment]
         is_mixed = max(steps) - min(steps) >= self._usual_steps

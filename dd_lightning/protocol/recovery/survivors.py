@@ -80,7 +80,7 @@ class Survivors:
         return self.run.lineage.leads(fragment, self.run.lineage.held_by(member, fragment))
 
     def carries_any(self, member: Member) -> bool:
-        return any(self.carries(member, one) for one in holding.withheld_from(member))
+        return any(self.carries(member, fragment) for fragment in holding.withheld_from(member))
 
     def fits(self, member: Member, fragment: int, merges_first: int = 0) -> bool:
         """Return whether the learner's weights may enter an outer step, after so many merges."""
@@ -89,10 +89,11 @@ class Survivors:
 
     def equals(self, member: Member, fragment: int, members: Sequence[Member]) -> list[Member]:
         """Return those of these learners whose weights add about as many tokens, or more."""
-        lineage, newest = self.run.lineage, self.run.lineage.contents(fragment).tokens
+        lineage = self.run.lineage
+        newest = self.run.lineage.contents(fragment).tokens
         least = newest + (lineage.held_by(member, fragment).tokens - newest) / MARGIN
         least -= FAR * round_tokens(self.run, member)
-        return [one for one in members if lineage.held_by(one, fragment).tokens >= least]
+        return [member for member in members if lineage.held_by(member, fragment).tokens >= least]
 
     def is_needed(self, member: Member, fragment: int, members: Sequence[Member]) -> bool:
         """Return whether the learner carries training that no much faster links could upload."""
@@ -105,12 +106,13 @@ class Survivors:
 
         Without a restart, that takes a run whose clock has waited for the learner's tokens.
         """
-        run, by_start = self.run, defaultdict[int, dict[int, Weights]](dict)
+        run = self.run
+        by_start = defaultdict[int, dict[int, Weights]](dict)
         for fragment in holding.withheld_from(member):
             weights = run.lineage.held_by(member, fragment)
             if member.join.versions[fragment : fragment + 1] == (weights.version,):
                 by_start[weights.version[0]][fragment] = weights
-        is_late = not all(self.fits(member, one) for one in by_start[run.epoch])
+        is_late = not all(self.fits(member, fragment) for fragment in by_start[run.epoch])
         if not (is_late and run.config.algorithm.shares_clock):
             del by_start[run.epoch]
         for held in by_start.values():
@@ -118,7 +120,8 @@ class Survivors:
 
     def is_worth_resuming(self, saved: Join) -> bool:
         """Return whether a checkpoint's weights hold clearly more tokens than the global ones."""
-        lineage, (steps, tokens) = self.run.lineage, max(saved.pending)
+        lineage = self.run.lineage
+        steps, tokens = max(saved.pending)
         least = (
             round_tokens(self.run) or tokens / max(1, steps) * self.run.config.algorithm.sync_every
         )
@@ -165,13 +168,17 @@ class Survivors:
 
     def review_wait(self, now: float) -> None:
         """Bring `awaited` up to date, and tell the operator once the wait is not a short one."""
-        run, timeouts, before = self.run, self.run.config.timeouts, self.awaited
+        run = self.run
+        timeouts = self.run.config.timeouts
+        before = self.awaited
         is_early = run.resumed and not run.started
         self.awaited = self._find_awaited(now) if self.may_wait and is_early else []
         if self.awaited != before:
             run.end_problem(AWAITED)
         absent = [
-            one for one in self.awaited if one not in run.members or not run.members[one].live
+            learner
+            for learner in self.awaited
+            if learner not in run.members or not run.members[learner].live
         ]
         if absent and now >= self._all_are_back_by_s:
             text = WAITS.format(names=some_names(self.awaited, 8), seconds=timeouts.recovery_s)

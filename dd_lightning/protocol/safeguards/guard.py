@@ -107,13 +107,13 @@ class Guard:
                 is a pass over them, so it is called only in doubt.
             can_defer: another learner could take part in a later round.
         """
-        found = {one.learner: NOT_FINITE for one in round_ if not math.isfinite(one.size)}
-        finite = [one for one in round_ if one.learner not in found]
-        for one in finite if self.ratio is not None else ():
-            peers = [other for other in finite if other.learner != one.learner]
-            case = (fragment, one, peers, global_size, can_defer)
+        found = {update.learner: NOT_FINITE for update in round_ if not math.isfinite(update.size)}
+        finite = [update for update in round_ if update.learner not in found]
+        for update in finite if self.ratio is not None else ():
+            peers = [other for other in finite if other.learner != update.learner]
+            case = (fragment, update, peers, global_size, can_defer)
             if finding := self._judge_update(*case) or self._judge_buffers(*case):
-                found[one.learner] = finding
+                found[update.learner] = finding
         return found
 
     def judge_weights(
@@ -132,15 +132,15 @@ class Guard:
         history = self._history[fragment]
         # Of two the smaller counts, so that one which diverges slowly does not raise its own bound.
         median = median_low if self.knows(fragment) else median_high
-        if size := median([one.typical for one in merged]):
+        if size := median([update.typical for update in merged]):
             history.recent = [*history.recent, size][-RECENT:]
             history.peak = max(history.peak, size)
         if size := median(_at_full_rate(merged)):
             history.at_full_rate = [*history.at_full_rate, size][-RECENT:]
-        for one in merged:
-            if one.buffers and one.learner not in history.senders:
-                history.senders.append(one.learner)
-            for name, size in one.buffers.items():
+        for update in merged:
+            if update.buffers and update.learner not in history.senders:
+                history.senders.append(update.learner)
+            for name, size in update.buffers.items():
                 history.buffers[name] = max(size, history.buffers.get(name, 0.0))
 
     def state_dict(self) -> dict[int, dict[str, Any]]:
@@ -154,35 +154,36 @@ class Guard:
     def _usual(self, fragment: int, peers: Sequence[Measured]) -> float:
         """Return the size to expect. It is at least the model's mean, since a fragment may rest
         until some learner's data needs it, as an expert or a task's head does."""
-        model = [one.recent[-1] for one in self._history.values() if one.recent]
-        of_peers = median_high([one.typical for one in peers] or [0.0])
+        model = [history.recent[-1] for history in self._history.values() if history.recent]
+        of_peers = median_high([peer.typical for peer in peers] or [0.0])
         return max(of_peers, fmean(model or [0.0]), *self._history[fragment].recent)
 
-    def _fits_its_rate(self, fragment: int, one: Measured, peers: Sequence[Measured]) -> bool:
+    def _fits_its_rate(self, fragment: int, update: Measured, peers: Sequence[Measured]) -> bool:
         """Return whether the others' updates would be about as large at this learner's rate."""
         assert self.ratio is not None
         model = [each.at_full_rate[-1] for each in self._history.values() if each.at_full_rate]
         own = self._history[fragment].at_full_rate
         usual = max(median_high(_at_full_rate(peers)), fmean(model or [0.0]), *own)
-        return one.least <= self.ratio * usual * one.rate_factor
+        return update.least <= self.ratio * usual * update.rate_factor
 
     def _judge_update(
         self,
         fragment: int,
-        one: Measured,
+        update: Measured,
         peers: Sequence[Measured],
         global_size: Callable[[str | None], float],
         can_defer: bool,
     ) -> Finding | None:
         assert self.ratio is not None
-        usual, is_known = self._usual(fragment, peers), self.knows(fragment)
+        usual = self._usual(fragment, peers)
+        is_known = self.knows(fragment)
         peak = max(self._history[fragment].peak, fmean(h.peak for h in self._history.values()))
-        if one.least <= max(self.ratio * usual, ABOVE_PEAK * peak):
+        if update.least <= max(self.ratio * usual, ABOVE_PEAK * peak):
             return None
-        of_weights = one.size / max(global_size(None), LEAST_WEIGHTS)
-        if of_weights <= ABOVE_WEIGHTS and self._fits_its_rate(fragment, one, peers):
+        of_weights = update.size / max(global_size(None), LEAST_WEIGHTS)
+        if of_weights <= ABOVE_WEIGHTS and self._fits_its_rate(fragment, update, peers):
             return None
-        finding = _outlier("its update is", one.least, usual)
+        finding = _outlier("its update is", update.least, usual)
         if peers:  # in a run's first steps their rates may still be near zero
             return finding if is_known or of_weights > 1 / ABOVE_WEIGHTS else None
         if of_weights > (ABOVE_WEIGHTS if is_known else ABSURD):
@@ -193,7 +194,7 @@ class Guard:
     def _judge_buffers(
         self,
         fragment: int,
-        one: Measured,
+        update: Measured,
         peers: Sequence[Measured],
         global_size: Callable[[str | None], float],
         can_defer: bool,
@@ -204,8 +205,8 @@ class Guard:
         """
         assert self.ratio is not None
         history = self._history[fragment]
-        is_known = self.knows(fragment) and one.learner in history.senders
-        for name, size in one.buffers.items():
+        is_known = self.knows(fragment) and update.learner in history.senders
+        for name, size in update.buffers.items():
             others = [other.buffers[name] for other in peers if name in other.buffers]
             before = history.buffers.get(name, 0.0)
             usual = max(before, median_high(others or [0.0]))
@@ -221,7 +222,9 @@ class Guard:
 
 def _at_full_rate(updates: Sequence[Measured]) -> list[float]:
     """Return each update's typical size at a `rate_factor` of 1, or [0] if all rates are zero."""
-    return [one.typical / one.rate_factor for one in updates if one.rate_factor] or [0.0]
+    return [update.typical / update.rate_factor for update in updates if update.rate_factor] or [
+        0.0
+    ]
 
 
 def _outlier(subject: str, size: float, usual: float) -> Finding:

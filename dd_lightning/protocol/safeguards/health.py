@@ -71,17 +71,22 @@ class Health:
         """Count a fault and warn of the learner, unless this fault is already known."""
         if self.quarantine(member, header):
             return
-        run, learner = self.run, member.learner
+        run = self.run
+        learner = member.learner
         record = self._records.setdefault(learner, _Record())
-        record.incarnation, record.reloads = member.join.incarnation, header.reloads
-        record.reason, record.merged_since, record.kept_out = finding.reason, 0, ""
+        record.incarnation = member.join.incarnation
+        record.reloads = header.reloads
+        record.reason = finding.reason
+        record.merged_since = 0
+        record.kept_out = ""
         record.total += 1
         if not record.in_a_row:
             record.first_step = header.step
         # Until a rebuilt run has re-anchored, a reload may bring the faulty weights back.
         is_relapse = abs(header.step - record.counted_step) >= EPISODE and not run.reanchor
         if counts := is_relapse or not record.in_a_row:
-            record.in_a_row, record.counted_step = record.in_a_row + 1, header.step
+            record.in_a_row = record.in_a_row + 1
+            record.counted_step = header.step
         text = (
             f"learner {learner} is refused at its step {header.step}: {finding.evidence}. It "
             "reloads the global weights and resets its optimizer"
@@ -102,8 +107,10 @@ class Health:
     def _others_may_follow(self, record: _Record) -> bool:
         """Return whether no sound learner has passed the step at which these large updates began.
         The script may raise its rate there, and the others will then do the same."""
-        training = (one for one in self.run.members.values() if one.state in (TRAINING, PAUSED))
-        steps = [one.step for one in training if self.is_sound(one.learner)]
+        training = (
+            member for member in self.run.members.values() if member.state in (TRAINING, PAUSED)
+        )
+        steps = [member.step for member in training if self.is_sound(member.learner)]
         return record.reason == NORM and bool(steps) and max(steps) < record.first_step + EPISODE
 
     def merged(self, learner: str) -> None:
@@ -126,7 +133,7 @@ class Health:
     def are_all_kept_out(self) -> bool:
         """Whether learners have joined, and all of them are kept out."""
         members = self.run.members.values()
-        return bool(members) and all(self.kept_out(one.join) for one in members)
+        return bool(members) and all(self.kept_out(member.join) for member in members)
 
     def is_sound(self, learner: str) -> bool:
         """Return whether the learner has had no fault, or has recovered."""

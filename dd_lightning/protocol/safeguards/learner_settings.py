@@ -17,16 +17,20 @@ class LearnerSettings:
     """Compares `Join.settings` with those of the learner's previous join, which `known` holds."""
 
     def __init__(self, run: WatchedRun, loss_watch: LossWatch) -> None:
-        self._run, self._loss_watch = run, loss_watch
+        self._run = run
+        self._loss_watch = loss_watch
         self.known: dict[str, dict[str, str]] = run.by_learner({})
         self._unconfirmed: dict[str, None] = run.by_learner({})  # changed, and without a step since
 
     def joined(self, member: Member) -> None:
         """Record what has changed for a learner that has been placed in its schedule."""
-        run, learner, join = self._run, member.learner, member.join
+        run = self._run
+        learner = member.learner
+        join = member.join
         if not (new := join.settings):
             return
-        old, self.known[learner] = self.known.get(learner, new), new
+        old = self.known.get(learner, new)
+        self.known[learner] = new
         keys = sorted(key for key in {*old, *new} if old.get(key) != new.get(key))
         if OF_SAMPLES.intersection(keys):
             self._loss_watch.has_new_data(member)

@@ -56,7 +56,7 @@ class LossWatch:
             self._first = member.losses[0]
         if not member.losses or abs(member.step - curve.step) < WINDOW:
             return
-        losses = sorted(one if math.isfinite(one) else math.inf for one in member.losses)
+        losses = sorted(loss if math.isfinite(loss) else math.inf for loss in member.losses)
         low, curve.last, high = (losses[len(losses) * quarter // 4] for quarter in (1, 2, 3))
         if self._is_far_above(curve):
             curve.high += 1
@@ -64,13 +64,17 @@ class LossWatch:
             curve.high, curve.best, curve.sound_at = 0, min(curve.best, curve.last), curve.clock
             spread = min(high - low, 4 * (curve.last - low))  # the window may end in a jump
             curve.spread += (spread - curve.spread) * (0.25 if curve.spread else 1.0)
-        curve.step, curve.clock = member.step, min(self.run.progress, member.pace.position)
+        curve.step = member.step
+        curve.clock = min(self.run.progress, member.pace.position)
         self._judge(member.learner)
 
     def has_new_data(self, member: Member) -> None:
         """Forget the learner's past losses, unless they had risen before its data changed."""
         if (curve := self._curves.get(member.learner)) and not self.is_high(member.learner):
-            curve.step, curve.best, curve.spread, curve.high = member.step, math.inf, 0.0, 0
+            curve.step = member.step
+            curve.best = math.inf
+            curve.spread = 0.0
+            curve.high = 0
 
     def is_high(self, learner: str) -> bool:
         """Return whether the learner's loss stays far above its past."""
@@ -111,16 +115,18 @@ class LossWatch:
         return curve.last - curve.best > max(allowed, abs(curve.best), NOISE * curve.spread)
 
     def _judge(self, learner: str) -> None:
-        run, curve, key = self.run, self._curves[learner], f"loss {learner}"
+        run = self.run
+        curve = self._curves[learner]
+        key = f"loss {learner}"
         if not curve.high:
             run.end_problem(key)
             self.declare("")
         if curve.high < STAYS:
             return
-        known = (self._curves.get(name) for name, one in run.members.items() if one.live)
+        known = (self._curves.get(name) for name, peer in run.members.items() if peer.live)
         others = [other for other in known if other and other is not curve and other.step]
         if all(other.high for other in others):
-            step = min(one.sound_at for one in (curve, *others))
+            step = min(watched.sound_at for watched in (curve, *others))
             self.declare(
                 f"the model looks ruined: the training loss {curve}, and no learner's is sound. "
                 f"`dd-lightning rollback RUN --to-step {step}` goes back to before that"

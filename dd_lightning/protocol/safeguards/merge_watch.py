@@ -58,7 +58,8 @@ class MergeWatch:
 
     def check(self, now: float) -> Alarm | None:
         """Return the alarm that is due, if any."""
-        link, round_s = self._link, self._link.config.timeouts.round
+        link = self._link
+        round_s = self._link.config.timeouts.round
         if link.phase == ATTACHED:
             self._attached = (now, link.held.step)
         else:

@@ -34,7 +34,8 @@ class Overshoot:
 
     def merged(self, cosine: float, length: float) -> None:
         """Count one merge; the arguments are what `algorithm.measure_step` returns."""
-        run, recent = self.run, self._recent
+        run = self.run
+        recent = self._recent
         outer = run.config.algorithm.outer
         if outer.get("momentum") == AUTO and outer["lr"] <= 1:
             return
@@ -50,7 +51,8 @@ class Overshoot:
     def _warning(self, cosine: float, length: float) -> str:
         config = self.run.config
         outer = config.algorithm.outer
-        momentum, lr = outer["momentum"], outer["lr"] / length
+        momentum = outer["momentum"]
+        lr = outer["lr"] / length
         if momentum != AUTO:
             learners = config.learners or automatic.ASSUMED_LEARNERS
             lr = min(lr, automatic.gain_for(momentum, learners) * (1 - momentum))

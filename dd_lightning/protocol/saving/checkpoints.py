@@ -57,16 +57,21 @@ class Job:
 
     def begin(self, now: float) -> None:
         """Record that the job was handed to the driver."""
-        self.wanted, self.in_flight, self.began_s = False, True, now
+        self.wanted = False
+        self.in_flight = True
+        self.began_s = now
 
     def succeeded(self, now: float) -> None:
         """Record that the driver has done the job, and reset the back-off."""
-        self.in_flight, self.failures, self.retry_s = False, 0, 0.0
+        self.in_flight = False
+        self.failures = 0
+        self.retry_s = 0.0
         self.longest_s = max(self.longest_s, now - self.began_s)
 
     def failed(self, now: float) -> None:
         """Record a failure, and schedule another try after a pause."""
-        self.in_flight, self.wanted = False, True
+        self.in_flight = False
+        self.wanted = True
         self.retry_s = now + min(RETRY_S[0] * 2.0 ** min(self.failures, 16), RETRY_S[1])
         self.failures += 1
 
@@ -80,7 +85,9 @@ class Checkpoints:
     """
 
     def __init__(self, run: RunState, rounds: Rounds, common: CommonSteps | None = None) -> None:
-        self.run, self.rounds, self._common = run, rounds, common
+        self.run = run
+        self.rounds = rounds
+        self._common = common
         self._common_step: int | None = None  # of the checkpoint that is wanted
         self._is_snapshot_wanted = False
         self._last_step: int | None = None  # at which this start stopped merging
@@ -112,7 +119,8 @@ class Checkpoints:
 
     def keep_replaced(self, is_wanted: bool) -> None:
         """Request a checkpoint that is kept because its weights are replaced, or end that wish."""
-        self._keeps_replaced, self.replaced = is_wanted, None
+        self._keeps_replaced = is_wanted
+        self.replaced = None
         self.write.wanted |= is_wanted
 
     def request_copy(self) -> None:
@@ -121,7 +129,8 @@ class Checkpoints:
 
     def request_if_due(self, now: float) -> None:
         """Request a checkpoint if there are new merges, and the interval or a snapshot is due."""
-        run, common = self.run, self._common
+        run = self.run
+        common = self._common
         is_due = now >= self._due_s and run.merges >= self._due_merges and self._has_news
         common_step = None
         if common is not None:
@@ -148,14 +157,17 @@ class Checkpoints:
 
     def _interval_s(self) -> float:
         """Return the interval for the model's size. All syncers of a run get the same."""
-        config, layout = self.run.config, self.run.layout
-        trained = [one for one in (layout.tensors if layout else ()) if one.is_trained]
-        parameters = config.stands_for or sum(math.prod(one.shape) for one in trained)
+        config = self.run.config
+        layout = self.run.layout
+        trained = [info for info in (layout.tensors if layout else ()) if info.is_trained]
+        parameters = config.stands_for or sum(math.prod(info.shape) for info in trained)
         return checkpoint_interval_s(config, parameters / config.part[1])
 
     def _plan_next(self, now: float) -> None:
         """Set the time of the checkpoint after the one just written; a slow disk delays it."""
-        run, write, every_s = self.run, self.write, self._interval_s()
+        run = self.run
+        write = self.write
+        every_s = self._interval_s()
         if run.config.checkpoint_every_s == AUTO:
             took_s = min(now - write.began_s, HUNG * run.whole_state_s)
             every_s = max(every_s, took_s / MOST_SHARE)
@@ -171,7 +183,9 @@ class Checkpoints:
 
     def _is_snapshot_due(self, is_last: bool = False) -> bool:
         """Return whether to save a snapshot now. Several syncers first agree on its step."""
-        run, common, every = self.run, self._common, self.run.config.keep_every_tokens
+        run = self.run
+        common = self._common
+        every = self.run.config.keep_every_tokens
         has_tokens = every is not None and run.tokens_merged // every > self._saved_tokens // every
         if common is None:
             return has_tokens
@@ -193,25 +207,30 @@ class Checkpoints:
 
     def _state(self) -> dict[str, Any]:
         """Return the run's state, with the mean loss and the snapshot mark for the history."""
-        run, state = self.run, self.run.state()
-        means = [sum(one.losses) / len(one.losses) for one in run.live if one.losses]
+        run = self.run
+        state = self.run.state()
+        means = [sum(member.losses) / len(member.losses) for member in run.live if member.losses]
         if means and math.isfinite(sum(means)):
             state["loss"] = sum(means) / len(means)
         if not self._is_snapshot_wanted and self._is_snapshot_due(self._last_step is not None):
             self._want_snapshot()
         if self._is_snapshot_wanted or self._snapshot_merges == run.merges:  # the same file again
-            self._snapshot_merges, state["snapshot"] = run.merges, True
+            self._snapshot_merges = run.merges
+            state["snapshot"] = True
         if self._keeps_replaced or self._replaced_merges == run.merges:
-            self._replaced_merges, state["replaced"] = run.merges, True
+            self._replaced_merges = run.merges
+            state["replaced"] = True
         if self._common is not None:
-            common_step, self._common_step = self._common_step, None
+            common_step = self._common_step
+            self._common_step = None
             step = self._last_step or common_step or run.progress
             state |= self._common.label(step, step == common_step and "snapshot" not in state)
         return state | run.shortfalls.label()
 
     def request_last(self) -> bool:
         """Request a checkpoint of all merges, and return whether one is still to be written."""
-        run, write = self.run, self.write
+        run = self.run
+        write = self.write
         self._last_step = self._last_step or run.progress
         unsaved = run.initialized and self.saved_merges < run.merges
         if unsaved and not (write.in_flight and self._asked_merges >= run.merges):
@@ -294,8 +313,8 @@ class Checkpoints:
             self.replaced = {key: state[key] for key in ("progress", "epoch", "merges")}
         self._is_snapshot_wanted &= "snapshot" not in state
         self._is_mirror_behind = True
-        live = {one.learner for one in run.live}
-        self._awaited = {name: one for name, one in self._awaited.items() if name in live}
+        live = {member.learner for member in run.live}
+        self._awaited = {name: awaited for name, awaited in self._awaited.items() if name in live}
         if "snapshot" in state or self._is_mirrored_by_all(state):
             self.request_copy()
         self._plan_next(now)

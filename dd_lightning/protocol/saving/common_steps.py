@@ -86,7 +86,8 @@ class CommonSteps(SyncerPlugin):
 
     def passed(self, every_s: float, now: float) -> int | None:
         """Return the common step that the run has passed since the last call, if it has."""
-        before, self._looked_at = self._looked_at, self._step
+        before = self._looked_at
+        self._looked_at = self._step
         common = self._step - self._step % self.stride(every_s)
         if common <= before or not self._steps_per_s:
             return None
@@ -113,7 +114,9 @@ class CommonSteps(SyncerPlugin):
 
     def begin_snapshot(self) -> int:
         """Return the step under which the snapshot is saved now; warn if that is not its own."""
-        step, saved, self.snapshot_at = self.snapshot_at or 0, self.run.progress, None
+        step = self.snapshot_at or 0
+        saved = self.run.progress
+        self.snapshot_at = None
         if abs(saved - step) <= self.tolerance:
             return min(step, saved)
         if saved > step or self.run.training:  # else the run has ended before, at all syncers
