@@ -57,7 +57,8 @@ def round_rows(
     left[:] = (error.view(uint32) + HALF_UP) >> 16
     grids[:] = np.where(broken, NOT_FINITE, grid[:, 0])
     whole[broken] = 0
-    codes[:], width = 0, codes.shape[1]
+    codes[:] = 0
+    width = codes.shape[1]
     for plane in range(8 // bits):
         part = whole[:, plane * width : (plane + 1) * width]
         codes[:, : part.shape[1]] |= part << plane * bits

@@ -123,7 +123,8 @@ class Adapter:
         """Return the functions that inject the faults of `dd-lightning run` after each step."""
         if RUN_CONFIG not in os.environ:
             return []
-        if not (points := entry_points(group=OBSERVERS)):
+        points = entry_points(group=OBSERVERS)
+        if not points:
             log.warning("the run's faults do not reach this loop: install dd_lightning again")
         return [observer for point in points for observer in point.load()(learner)]
 

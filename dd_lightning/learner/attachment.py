@@ -49,7 +49,7 @@ from dd_lightning.protocol import (
     record_cut,
     restore_cut,
 )
-from dd_lightning.protocol.clock.progress import Follower
+from dd_lightning.protocol.clock.follower import Follower
 from dd_lightning.protocol.delivery.last_download import DownloadingLink, take_exact
 from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST, Clock, ClockTaken, Version
 from dd_lightning.transport import encode_values

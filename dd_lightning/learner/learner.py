@@ -2,6 +2,9 @@
 
 A loop of one's own uses it directly. Lightning's Trainer (`hooks.py`), Fabric (`fabric.py`) and
 Hugging Face's Trainer (`huggingface.py`) call it from their hooks, as `Adapter` describes.
+
+This file has the order of events: join, start, step, finish, leave. The work is done by the session
+(`session.py`), `Pacing` (`clock/`), `LearnerData` (`data/`) and `TrainingWatch` (`checks/`).
 """
 
 from __future__ import annotations
@@ -13,7 +16,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
@@ -21,45 +23,41 @@ from torch.utils.hooks import RemovableHandle
 from dd_lightning.errors import SettingError
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import Adapter
-from dd_lightning.learner.announcement import Announcement, log_remark, tell
-from dd_lightning.learner.checks.base import Check, Closure, Training
-from dd_lightning.learner.checks.first_pass import FirstPass
-from dd_lightning.learner.checks.first_weights import replacement_remark, sample_weights
+from dd_lightning.learner.announcement import Announcement, tell
+from dd_lightning.learner.checks.base import Closure, Training
 from dd_lightning.learner.checks.foreign_weights import require_reachable_weights
-from dd_lightning.learner.checks.guard import guarded
-from dd_lightning.learner.checks.last_weights import SWAPPED, Trail, Uploaded
-from dd_lightning.learner.checks.outsiders import Outsiders
+from dd_lightning.learner.checks.last_weights import SWAPPED, Trail
 from dd_lightning.learner.checks.ranks import RanksAgree
-from dd_lightning.learner.checks.refits import FINISHED, NEW_MODEL, Finished
+from dd_lightning.learner.checks.refits import FINISHED, Finished, remember_weights
 from dd_lightning.learner.checks.steps import StepWatch
-from dd_lightning.learner.checks.unsaved import Unsaved
+from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
 from dd_lightning.learner.counting import StepCounter, TokenCounter
-from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed
+from dd_lightning.learner.data.learner_data import LearnerData
+from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.report import DataReport
-from dd_lightning.learner.data.sharding import DataSlot, is_shard, shuffles
+from dd_lightning.learner.data.sharding import DataSlot
 from dd_lightning.learner.data.slots import as_on_rank_zero, told
-from dd_lightning.learner.errors import CannotTakePart
 from dd_lightning.learner.exchange import saved_weights
+from dd_lightning.learner.exchange.first_download import load_weights, origin_of_weights
 from dd_lightning.learner.exchange.joining import Joining, Session
 from dd_lightning.learner.exchange.last_download import LastDownload
 from dd_lightning.learner.exchange.logged import LoggedValues
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.inner_state import GroupInnerState, InnerState
-from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.optimizers import members_of, share_muon
 from dd_lightning.learner.options import Options
 from dd_lightning.learner.process import interrupts
 from dd_lightning.learner.process.stopping import (
     LEFT_CODE,
-    MOVED_CODE,
     Terminated,
+    goodbye_after,
     quiet_on_sigterm,
 )
 from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.copies import following
-from dd_lightning.learner.state.entries import stepped_by, stepping
+from dd_lightning.learner.state.entries import stepping
 from dd_lightning.learner.state.global_weights import load_shared
 from dd_lightning.learner.wrappers import unwrapped
 from dd_lightning.protocol import (
@@ -68,18 +66,14 @@ from dd_lightning.protocol import (
     Remark,
     Welcome,
 )
-from dd_lightning.scheduler import is_started_again
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)
 
-CHECKS: Sequence[Any] = (Outsiders, Unsaved, FirstPass, Uploaded)  # on rank 0
 IDLE = (
     "the run has ended, but this learner's loop goes on, since it counts its own steps. These "
     "change nothing: end the loop when `learner.done`."
 )
-FIRST_WEIGHTS = "the first weights"
-SAME_MODEL = "whether a second training has the same model"
 A_COPY = "this is a copy of a learner. Only the original takes part in the run."
 NOT_REPEATED = (
     "its loop has ended at step {position} of {length} after a rollback, so the other steps are "
@@ -175,15 +169,12 @@ class Learner(Pacing):
         self.logged = LoggedValues()
         self.announcement = Announcement()
         self.counter: StepCounter | None = None  # from `start` to `leave`
-        self.streams, self.data_report = RandomStreams(), DataReport(self.adapter)
-        self.trail = Trail(())  # of the trained weights, from `start` on
-        self.has_own_part: bool | None = None  # of the data; None: no training loader was seen
+        self._data = LearnerData(self.adapter, is_plain_loop=adapter is None)
+        self._watch = TrainingWatch()
         self._module = self._named(self._bare)
         self._block = contextlib.ExitStack()
         self._earlier: Finished | None = None  # a training of this process in the same run
         self._step_watch = StepWatch(self._module, self._warn)
-        self._checks: list[Check] = []  # from `start` to `leave`
-        self._ranks: RanksAgree | None = None  # likewise, in a group
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._is_plain = adapter is None
@@ -191,7 +182,6 @@ class Learner(Pacing):
         self._generation = 0  # of its connection, at the last step
         self._inner: InnerState | None = None  # from `start` on
         self._global: LastDownload | None = None  # from `finish` on
-        self._repeats_data = False  # it has drawn batches before, and cannot skip them
         self._batch_size = 0  # of all ranks together
         self._last_state: dict[str, Any] = {}
         self._last_welcome: Welcome | None = None
@@ -361,19 +351,9 @@ class Learner(Pacing):
         """Give this learner an order of its own in a loader whose sampler has its own seed or
         generator, as `DistributedSampler` has. Call it before iterating."""
         self.join()
-        self.streams.make_own()
-        if length_of(loader) > length_of(self.data_report.training):  # others are for validation
-            self.data_report.training = loader
-        self.has_own_part = self.has_own_part or guarded("the loader", False, is_shard, loader)
-        if self._is_plain and self.adapter.options.data == "shard":
-            self.has_own_part = self.has_own_part or None  # `prepare` may have been forgotten
-        if self.adapter.options.data == "seed":
-            guarded("the seeds of the loader", None, self._give_own_order, loader)
-
-    def _give_own_order(self, loader: Any) -> None:
         ranks = 1 if self.group is None else self.group.size
         learners = self._joined.config.learners or self.num_data_slots
-        self.data_report.order.apply(loader, self.streams, self._slot, learners, ranks)
+        self._data.take_loader(loader, self._slot, learners, ranks)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that this learner needs to resume. Save it with model and optimizer.
@@ -406,7 +386,8 @@ class Learner(Pacing):
         if self.adapter.is_group:
             self.restored.pop("rng", None)
         checkpoints.begin_rng(self.restored, 0, 1)
-        if (former := self.session) is not None:  # a join says where the learner goes on
+        former = self.session
+        if former is not None:  # a join says where the learner goes on
             self.session = None
             try:
                 self.join(takeover=True)
@@ -435,9 +416,8 @@ class Learner(Pacing):
             )
         target = self._module if module is None else self._named(unwrapped(module))
         load_shared(target, self._global.weights(), self.group)
-        self._remember(target)
-        for check in self._checks:
-            check.run(check.after_finish)
+        remember_weights(self.adapter.options.identity, target, self.group)
+        self._watch.after_finish()
 
     # ------------------------------------------------------------------ beginning
 
@@ -465,11 +445,8 @@ class Learner(Pacing):
             self.start_step = int(self.restored.get("continued_at", 0))
         elif self.start_step:
             self.has_checkpoint = True
-        earlier = (
-            None
-            if self.has_checkpoint and not self.was_interrupted
-            else FINISHED.get(options.identity)
-        )
+        is_from_checkpoint = self.has_checkpoint and not self.was_interrupted
+        earlier = None if is_from_checkpoint else FINISHED.get(options.identity)
         trains_on = earlier is not None and earlier.module() is self._bare
         joining = Joining(
             self._module,
@@ -497,15 +474,11 @@ class Learner(Pacing):
         Places.of(options).joined(self.welcome.run_id)
         self._place(session, earlier)
         self._batch_size = joining.batch_size
-        session.data_position = checkpoints.position_of(
-            options, session.data_position, self.welcome.data_position
-        )
-        has_drawn = bool(session.data_position or self.welcome.data_position)
-        self._repeats_data = has_drawn and not checkpoints.can_skip(options)
+        session.data_position = self._data.place(session.data_position, self.welcome.data_position)
         name = options.identity.learner
         steps = self.first_step - self.start_step, session.steps - self.start_step
         is_first = self._slot.index == 0 and (name == "0" or session.config.learners == 1)
-        self.streams = RandomStreams.of_learner(
+        self._data.streams = RandomStreams.of_learner(
             name, is_first, steps, "rng" in self.restored, options.own_randomness
         )
         if self._is_plain:
@@ -522,7 +495,8 @@ class Learner(Pacing):
             former = None
         if former is not None:
             interrupts.keep_state(former.optimizers, former.position())
-        if not self.has_checkpoint and (state := interrupts.kept_state(self.optimizers)):
+        state = None if self.has_checkpoint else interrupts.kept_state(self.optimizers)
+        if state:
             self.restored = state
             self.has_checkpoint = True
             self.was_interrupted = True
@@ -545,7 +519,8 @@ class Learner(Pacing):
         if self.own_steps:
             self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
         is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
-        if is_new and welcome.generation > 1 and not welcome.is_new_id and welcome.initialized:
+        was_here_before = welcome.generation > 1 and not welcome.is_new_id
+        if is_new and was_here_before and welcome.initialized:
             tell(
                 f"this learner was in run {welcome.run_id} before, and takes over that run's "
                 "weights. To train a new model from its own weights, start a new run"
@@ -588,22 +563,34 @@ class Learner(Pacing):
         module = self._module
         if self.group is not None:  # a validation may have left whole parameters, which FSDP frees
             reshard(adapter.root or module)
-        self._refuse_new_model()
+        if self._earlier is not None and not self.was_interrupted:
+            self._earlier.require_same_model(module, self.group, adapter.options.identity.learner)
         optimizers = [stepping(optimizer) for optimizer in self.optimizers]
         adapter.stop.listen()
+        algorithm = session.config.algorithm
         if self.group is not None:
             root = adapter.root
-            algorithm = session.config.algorithm
-            self._ranks = RanksAgree(module, root, optimizers, algorithm, self.group, self._warn)
+            self._watch.ranks = RanksAgree(
+                module, root, optimizers, algorithm, self.group, self._warn
+            )
         others = () if self.has_checkpoint else adapter.companions
         with following(self._bare, others, session.syncers, self.group, self._warn):
-            self._load(optimizers)
+            remark = load_weights(session, module, optimizers, is_resumed=bool(self.restored))
+            if remark is not None:
+                self._remark(remark)
+        self.announcement.step = session.steps
+        self.announcement.weights = origin_of_weights(self.welcome)
         if self.group is None:
             self._inner = InnerState(module, optimizers)
         else:
             self._inner = GroupInnerState(module, optimizers, self.group)
         session.exchange(self._inner)
-        self._begin_checks(optimizers)
+        self._watch.begin(module, optimizers)
+        if session.syncers:  # only rank 0 has any
+            tensors = session.syncers[0].join.tensors
+            is_first = self._earlier is None
+            training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
+            self._watch.add_checks(training)
         self.counter = StepCounter(
             TokenCounter(self._bare, adapter.options.tokens),
             optimizers,
@@ -617,36 +604,13 @@ class Learner(Pacing):
         self.streams.make_own()
         session.clock.begin(session.now())
 
-    def _load(self, optimizers: Sequence[Optimizer]) -> None:
-        """Take over the global weights, and say so if the run's first ones replace others."""
-        session = self._joined
-        own: dict[str, Tensor] = {}
-        if session.syncers and not self.restored:
-            own = guarded(FIRST_WEIGHTS, own, sample_weights, self._module)
-        session.load(optimizers)
-        self.announcement.step = session.steps
-        self.announcement.weights = self._origin_of_weights()
-        if not own or any(
-            f.version[1] for syncer in session.syncers for f in syncer.core.fragments
-        ):
-            return  # after a merge, all weights differ
-        loaded: dict[str, Tensor] = guarded(FIRST_WEIGHTS, {}, sample_weights, self._module)
-        if remark := guarded(FIRST_WEIGHTS, None, replacement_remark, own, loaded):
-            log_remark(remark)
-            self._say(remark)
-
-    def _origin_of_weights(self) -> str:
-        if self.welcome.send_initial:
-            return "its own, which it offers as the run's first"
-        return "the run's global ones" if self.welcome.initialized else "the first learner's"
-
     def _announce(self) -> None:
         """Say how this learner has begun. Only after a step has every loop shown its loader."""
         self.announcement.is_made = True
         options = self.adapter.options
-        if self._repeats_data and self._earlier is None and not self.was_interrupted:
-            self._say_data_begins_anew()
-        data = self.data_report.order.description(self._slot, bool(self.has_own_part))
+        if self._data.begins_anew and self._earlier is None and not self.was_interrupted:
+            self._remark(self._data.repetition_remark(self.has_checkpoint))
+        data = self._data.description(self._slot)
         files = Places.of(options).used
         for line in self.announcement.lines(options.identity.learner, data, files):
             if self.adapter.runtime is None:
@@ -654,42 +618,11 @@ class Learner(Pacing):
             else:  # simulated learners share the launcher's terminal
                 log.debug("%s", line)
 
-    def _say_data_begins_anew(self) -> None:
-        """Warn, unless the loader draws a new order, or a Trainer's checkpoint has its place."""
-        loader = self.data_report.training
-        is_new_order = shuffles(getattr(loader, "sampler", None)) and not has_own_seed(loader)
-        is_restored = self.has_checkpoint and self.adapter.restores_data
-        remark = Remark(0, checkpoints.DATA_BEGINS_ANEW, is_note=is_new_order or is_restored)
-        log_remark(remark)
-        self._say(remark)
-
-    def _refuse_new_model(self) -> None:
-        if self._earlier is None or self.was_interrupted:
-            return
-        is_same = guarded(SAME_MODEL, True, self._earlier.has_left, self._module)
-        if self.group is not None:
-            is_same = all(row[0] for row in self.group.all_gather([is_same]))
-        if not is_same:
-            name = self.adapter.options.identity.learner
-            raise CannotTakePart(NEW_MODEL.format(learner=name, run=self.welcome.run_id))
-
     def _hook_into(self, optimizers: Sequence[Optimizer]) -> None:
         self._hooks = self.adapter.hook_steps(optimizers, self.before_step)
         if self.group is not None and self.group.size > 1:
             local_tensors = self._joined.config.algorithm.local_tensors
             self._hooks += share_muon(self._module, optimizers, local_tensors)
-
-    def _begin_checks(self, optimizers: Sequence[Optimizer]) -> None:
-        session = self._joined
-        module = self._module
-        self.trail = guarded(Trail.subject, self.trail, Trail, stepped_by(optimizers, module))
-        self._checks = [self.trail]
-        if session.syncers:
-            tensors = session.syncers[0].join.tensors
-            algorithm = session.config.algorithm
-            is_first = self._earlier is None
-            training = Training(module, optimizers, tensors, algorithm, is_first, self._say)
-            self._checks += [guarded(check.subject, Check(), check, training) for check in CHECKS]
 
     # ------------------------------------------------------------------ training
 
@@ -712,9 +645,7 @@ class Learner(Pacing):
             The closure that the step is to use.
         """
         self._joined.copies.settle()
-        for check in self._checks:
-            closure = check.run(check.before_step, closure) or closure
-        return closure
+        return self._watch.before_step(closure)
 
     @torch.compiler.disable
     def boundary(self) -> None:
@@ -723,11 +654,8 @@ class Learner(Pacing):
         If the optimizer has made no step, the session is only polled.
         """
         session = self._joined
-        counter = self.counter
-        adapter = self.adapter
-        assert counter is not None  # started
-        has_stepped = counter.has_stepped()
-        assert self._rates is not None  # started
+        assert self.counter is not None  # started
+        has_stepped = self.counter.has_stepped()
         if self.has_finished and self.spare_steps > 0:
             if has_stepped and not self._idle_steps:
                 log.warning(IDLE)
@@ -735,51 +663,50 @@ class Learner(Pacing):
         elif self.has_finished:
             raise RuntimeError("training goes on after this learner has made its last upload.")
         elif has_stepped:
-            has_batch = adapter.sees_every_batch or counter.in_the_middle
-            self._step_watch.stepped(has_batch)
-            if not has_batch:  # work without tokens would never be merged
-                self.saw(None, tokens=1)
-            is_last = self.is_done_at(session.steps + 1)
-            tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
-            if self._ranks is not None:
-                self._ranks.after_step()
-            for check in self._checks:
-                check.run(check.after_step)
-            session.rate = self._rates.rate
-            self.own_steps = self.own_steps + 1
-            for syncer in session.syncers:
-                syncer.core.rate_factor = self._rates.factor
-            session.step(tokens if adapter.counts_tokens else 0, loss)
+            self._count_and_exchange(session, self.counter)
             self._after_step(session)
         else:
             session.poll()
             self._step_watch.look_for_replays(self.trail)
-            self._step_watch.skipped(adapter.most_skipped, self._scaler is not None)
+            self._step_watch.skipped(self.adapter.most_skipped, self._scaler is not None)
         self._reset_after_reload()
-        if adapter.must_exit():
+        if self.adapter.must_exit():
             error = Terminated(LEFT_CODE)
             self.leave(error)
             raise error
 
+    def _count_and_exchange(self, session: Session, counter: StepCounter) -> None:
+        has_batch = self.adapter.sees_every_batch or counter.in_the_middle
+        self._step_watch.stepped(has_batch)
+        if not has_batch:  # work without tokens would never be merged
+            self.saw(None, tokens=1)
+        # Reading a count from a GPU would stall it, so tokens may be booked with a later step.
+        # The last step has no later one, and a distributed checkpoint needs the exact count.
+        is_last = self.is_done_at(session.steps + 1)
+        tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
+        self._watch.after_step()  # while the weights are still the optimizer's own result
+        self.own_steps += 1
+        session.rate = self.rates.rate
+        for syncer in session.syncers:
+            syncer.core.rate_factor = self.rates.factor
+        session.step(tokens if self.adapter.counts_tokens else 0, loss)
+
     def _after_step(self, session: Session) -> None:
         if session.syncers and not self.announcement.is_made:
             self._announce()
-        report = self.data_report
-        config = session.config
-        for message in report.news(self.adapter.options.data, self.has_own_part, config):
+        is_compared = session.syncers and session.config.learners != 1 and self._earlier is None
+        for message in self._data.news(session.config, bool(is_compared)):
             self._say(message)
-        is_compared = session.syncers and config.learners != 1 and self._earlier is None
-        if is_compared and (summary := report.take_summary()):
-            self._say(summary)
-        for check in self._checks:
-            check.run(check.after_merges)
+        self._watch.after_merges()
         self.streams.make_own()
         if session.cut_is_ordered:
             self.adapter.answer_cut(session.syncers)
         for observer in self._observers:
             observer()
         for syncer in session.syncers[:1]:
-            if self._generation not in (0, generation := syncer.link.generation):
+            generation = syncer.link.generation
+            has_reconnected = self._generation not in (0, generation)
+            if has_reconnected:
                 for text in self.rates.schedules.said:  # they may have met no connection
                     syncer.say(Remark(generation=0, text=text[:MOST_REMARK_CHARACTERS]))
             self._generation = generation
@@ -821,7 +748,8 @@ class Learner(Pacing):
             self._step_watch.ends_without_step(lambda: self.trail.has_moved, leads)
         if is_early and self.extra_steps and any(syncer.rollbacks for syncer in session.syncers):
             self._warn(NOT_REPEATED.format(position=session.steps, length=self.max_steps))
-        if (withholds := self.holds_other_weights()) and leads:
+        withholds = self.holds_other_weights()
+        if withholds and leads:
             self._warn(SWAPPED)
         session.finish(session.finish_reason or (STOPPED_EARLY if is_early else "done"), withholds)
         self._global = LastDownload(session, self.group, self.adapter.options.identity)
@@ -829,9 +757,8 @@ class Learner(Pacing):
         if self._rates is not None:
             self._rates.is_idle = self.spare_steps > 0
         FINISHED[self.adapter.options.identity] = Finished(self.welcome, weakref.ref(self._bare))
-        self._remember(self._module)
-        for check in self._checks:
-            check.run(check.after_finish)
+        remember_weights(self.adapter.options.identity, self._module, self.group)
+        self._watch.after_finish()
 
     def holds_other_weights(self) -> bool:
         """Return whether the weights were replaced since the last step. All ranks call it."""
@@ -856,26 +783,16 @@ class Learner(Pacing):
 
         A `Terminated` gets the exit code that tells a scheduler whether the learner is moved.
         """
-        if (session := self.session) is None:
+        session = self.session
+        if session is None:
             return
         reason = "finished" if self.has_finished else "teardown"
         if error is not None:
-            # One that comes back says no goodbye, so that the syncer expects it: it is moved by its
-            # scheduler, or has crashed. (When one rank dies, the others get a RuntimeError.)
-            has_died = self.group is not None and isinstance(error, RuntimeError)
-            returns = not isinstance(error, KeyboardInterrupt) and is_started_again(default=False)
-            reason = "" if has_died or returns else f"{type(error).__name__}: {error}"[:200]
-            if returns and isinstance(error, SystemExit) and error.code == LEFT_CODE:
-                error.code = MOVED_CODE
+            reason = goodbye_after(error, is_group=self.group is not None)
         elif self.has_finished:
-            self._remember(self._module)
-            for check in self._checks:
-                check.run(check.before_leave)
-        if self._ranks is not None:
-            self._ranks.close()
-        self.trail = Trail(())
-        self._checks = []
-        self._ranks = None
+            remember_weights(self.adapter.options.identity, self._module, self.group)
+            self._watch.before_leave()
+        self._watch.close()
         self._last_state = self.position()
         if error is not None and not self.has_finished and self.own_steps:
             interrupts.keep_state(self.optimizers, self._last_state)
@@ -884,23 +801,17 @@ class Learner(Pacing):
             del interrupts.JOINED.learners[self.adapter.options.identity]
         for hook in self._hooks:
             hook.remove()
-        self.data_report.close()
+        self._data.close()
         if self.counter is not None:
             self.counter.close()
         if self._rates is not None:
             self._rates.watch(())
         self._last_welcome = session.welcome
-        self.session, self.counter, self.data_report = None, None, DataReport(self.adapter)
+        self.session = None
+        self.counter = None
         self.adapter.stop.release()
         if self._global is None or not self._global.goes_on:
             session.close(reason if says_goodbye else "")
-
-    def _remember(self, module: nn.Module) -> None:
-        """Remember a sample of the weights, which a later training in this process may reuse."""
-        if (finished := FINISHED.get(self.adapter.options.identity)) is not None:
-            if self.group is not None and dist.is_initialized():
-                reshard(module)
-            guarded(SAME_MODEL, None, finished.add, module)
 
     # ------------------------------------------------------------------ pieces
 
@@ -914,6 +825,30 @@ class Learner(Pacing):
         return self._joined.welcome
 
     @property
+    def streams(self) -> RandomStreams:
+        """The state of the global random generators: common to all learners, or this one's own."""
+        return self._data.streams
+
+    @property
+    def data_report(self) -> DataReport:
+        """What the loop has shown of its data."""
+        return self._data.report
+
+    @property
+    def has_own_part(self) -> bool | None:
+        """Whether the training loader has only this learner's part; None if none was seen."""
+        return self._data.has_own_part
+
+    @has_own_part.setter
+    def has_own_part(self, value: bool | None) -> None:
+        self._data.has_own_part = value
+
+    @property
+    def trail(self) -> Trail:
+        """Samples of the trained weights, which show if others have replaced them."""
+        return self._watch.trail
+
+    @property
     def has_left(self) -> bool:
         """Whether this learner was in a run, and is not now."""
         return self.session is None and self._last_welcome is not None
@@ -925,7 +860,8 @@ class Learner(Pacing):
 
     def position(self) -> dict[str, Any]:
         """Return `state_dict` without the random states, which leaves only numbers and strings."""
-        if (session := self.session) is None and self._last_state:
+        session = self.session
+        if session is None and self._last_state:
             return dict(self._last_state)
         state = {"run_id": "", "step": 0, "start_step": self.start_step, "data_position": 0}
         state["batch_size"] = 0
@@ -939,7 +875,8 @@ class Learner(Pacing):
             # A checkpoint from before a rollback loses its optimizer's state when it is loaded.
             # The ranks of a group know only the syncer's start at which they have joined.
             state["epoch"] = self.welcome.epoch
-            if self.group is None and not (core := session.syncers[0].core).reloading:
+            core = session.syncers[0].core if self.group is None else None
+            if core is not None and not core.reloading:
                 state |= {"epoch": core.epoch} | saved_weights.record(session.syncers)
         name = self.adapter.options.identity.learner
         return state | {

@@ -79,7 +79,8 @@ def reset_state(optimizer: Optimizer) -> None:
     them to be loadable and a captured CUDA graph keeps reading them. Otherwise the state is
     cleared, and the optimizer creates it again.
     """
-    if isinstance(local := getattr(optimizer, "optim", None), Optimizer):
+    local = getattr(optimizer, "optim", None)
+    if isinstance(local, Optimizer):
         reset_state(local)  # ZeroRedundancyOptimizer keeps this rank's state there
     entries = [(state, name) for state in optimizer.state.values() for name in _names(state)]
     if all(name in BEGIN_AT_ZERO and _is_plain(state[name]) for state, name in entries):

@@ -14,7 +14,6 @@ from dd_lightning.protocol.config import FIXED
 from dd_lightning.protocol.data.slots import DataSlots
 from dd_lightning.protocol.delivery.first_upload import FirstUpload
 from dd_lightning.protocol.layout import Layout, build_layout
-from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import FINISHING, GONE, LOST, FragmentOffers, Member
 from dd_lightning.protocol.messages import (
     PROTOCOL_VERSION,
@@ -475,15 +474,13 @@ class Admission:
             if run.initial_from == member.learner:
                 run.initial_heard_s = member.joined_s
         if not continues:
-            member.versions = [NOTHING_HELD] * len(run.versions)
-            for fragment in fragments if run.initialized else ():
-                member.outbox.offer(fragment)
+            self.rounds.offers.holds_nothing(member)
             return
         if run.merges == 0 and not run.started:
             # Resumed before the first checkpoint: what the last epoch merged lives on in those who
             # continue, and their average is nearer to it than version 0, one learner's values.
             run.reanchor = set(fragments)
-        member.versions = [tuple(version) for version in join.versions]  # type: ignore[misc]
+        self.rounds.offers.holds(member, join.versions)
         member.account.saw(join.odometer)
         cause = "rollback" if any(version[0] < run.epoch for version in member.versions) else ""
         if join.started < run.start.rebuilt_ms:

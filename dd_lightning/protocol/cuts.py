@@ -629,7 +629,7 @@ class CutRestore(SyncerPlugin):
 
     def _take_back(self, member: Member, row: Mapping[str, Any]) -> None:
         run, join = self.run, member.join
-        member.versions = [self._moved(version) for version in join.versions]
+        self._rounds.offers.holds(member, map(self._moved, join.versions))
         member.clock_base = row["clock_base"]
         member.counts_at_once = True
         member.welcome["cut"] = join.cut
@@ -638,7 +638,7 @@ class CutRestore(SyncerPlugin):
         for fragment, (_, tokens) in enumerate(join.pending):
             self._rounds.lost_work.holds(member, fragment, join.odometer, tokens)
             if member.versions[fragment] < run.versions[fragment]:
-                member.outbox.offer(fragment)
+                self._rounds.downloads.require(member, fragment)
         self._back[join.learner] = join.incarnation
 
     def joined(self, member: Member, now: float) -> None:

@@ -79,7 +79,7 @@ class RunEnding:
         """Return whether the learner's schedule is shorter than that of a resumed run, as if it
         were from before an extension. Its last step is then not the run's."""
         run, config = self.run, self.run.config
-        if not run.resumed or config.budget_tokens or not self.progress.follows(member):
+        if not run.resumed or config.budget_tokens or not self.progress.speed.follows(member):
             return False
         return 0 < (member.join.max_steps or 0) < (config.max_steps or 0)
 
@@ -377,7 +377,7 @@ class RunEnding:
     def _can_get_final_weights(self, member: Member) -> bool:
         downloads = self.rounds.downloads
         return self.run.links.of(member).down.allowance == FULL and not any(
-            final.was_dropped or downloads.is_coarse(member, fragment)
+            final.was_dropped or downloads.copies.is_coarse(member, fragment)
             for fragment, final in member.finals.items()
         )
 
@@ -404,7 +404,7 @@ class RunEnding:
         if end is None or end.max_steps is None:
             return False
         planned = self.run.config.max_steps or self.run.steps_planned
-        if self.progress.follows(member) and member.join.max_steps == planned:
+        if self.progress.speed.follows(member) and member.join.max_steps == planned:
             return False  # the others had fewer steps than the run
         return member.bound != BY_ITSELF and not self.progress.ends(member)
 
@@ -447,7 +447,7 @@ class RunEnding:
         run, config = self.run, self.run.config
         if config.budget_tokens is None or config.algorithm.on_lost_quorum != "wait":
             return ""
-        count, follows = len(run.live), any(map(self.progress.follows, run.live))
+        count, follows = len(run.live), any(map(self.progress.speed.follows, run.live))
         if count >= config.quorum or not follows or run.has_met_budget:
             self.short_s = None
             return ""

@@ -46,7 +46,8 @@ def state_of(member: Member, fragment: int) -> State:
 
 def change(member: Member, fragment: int, event: Event) -> None:
     """Make the transition that this event causes, if there is one."""
-    if (state := TRANSITIONS.get((state_of(member, fragment), event))) is not None:
+    state = TRANSITIONS.get((state_of(member, fragment), event))
+    if state is not None:
         (member.withheld.add if state is State.WITHHELD else member.withheld.discard)(fragment)
         (member.held_pull.discard if state is State.FOLLOWING else member.held_pull.add)(fragment)
 
@@ -71,3 +72,9 @@ def to_plain(member: Member) -> dict[str, list[int]]:
 def restore(member: Member, stored: Mapping[str, Any]) -> None:
     member.held_pull = set(stored["held_pull"])
     member.withheld = set(stored["withheld"])
+
+
+def is_as_joined(member: Member, fragment: int) -> bool:
+    """Whether the learner still trains on the version with which it has joined."""
+    stated = member.join.versions
+    return fragment < len(stated) and stated[fragment] == member.versions[fragment]

@@ -158,9 +158,9 @@ class Member:
     last_error: str = ""
     stalled: str = ""  # why none of its work has been merged for long, if so
     # what it holds and gets
-    versions: list[Version] = field(default_factory=list)  # applied, as far as we know
+    versions: list[Version] = field(default_factory=list)  # applied; `offers.py` owns it
     on_tape: dict[int, Version] = field(default_factory=dict)  # newest apply on the tape
-    outbox: FragmentOffers = field(default_factory=FragmentOffers)
+    outbox: FragmentOffers = field(default_factory=FragmentOffers)  # `downloads.py` owns it
     held_pull: set[int] = field(default_factory=set)  # `holding.py` owns these two
     withheld: set[int] = field(default_factory=set)
     room_upto: int = 0  # `wait: overlap`: it may send unasked up to this round

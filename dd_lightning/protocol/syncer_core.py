@@ -126,7 +126,7 @@ class SyncerCore:
             FirstBatches: self._first_batches,
             Finish: self._finish,
             TakeSnapshot: lambda *_: None,  # only one of several syncers follows it
-            ClockTaken: self.progress.taken,
+            ClockTaken: self.progress.corrections.taken,
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
         self.fates = FateReport()
@@ -263,7 +263,7 @@ class SyncerCore:
         for member in run.live:  # whoever handed it in loads it like everyone else
             for p in range(len(run.versions)):
                 if not holding.is_withheld(member, p):
-                    member.outbox.offer(p)
+                    self.rounds.downloads.require(member, p)
         self.checkpoints.request()
         self.settle(now)
 
@@ -315,7 +315,7 @@ class SyncerCore:
             elif self._paused_from(member) <= now:
                 self._move(member, PAUSED, now)
             if member.outbox.under_way:
-                member.outbox.expire(now, self._download_patience_s(member))
+                self.rounds.downloads.repeat_overdue(member, self._download_patience_s(member), now)
         self.admission.repeat_initial(now)
         self.admission.refused.tick(now)
         self.ending.last.after_event(now)
@@ -364,7 +364,7 @@ class SyncerCore:
         """For the live table, `status.json` and operators."""
         return run_status(
             self.run, self.schedule, self.advice, self.ending.decided is not None, now
-        ) | {"step_worth": self.progress.step_worth}
+        ) | {"step_worth": self.progress.speed.worth}
 
     # ------------------------------------------------------------------ messages
 
@@ -391,8 +391,7 @@ class SyncerCore:
             self.results.delivered(message.fragment, message.version[1], now)
 
     def _applied(self, member: Member, message: Applied, _: Any, now: float) -> None:
-        if message.fragment in member.outbox.under_way:  # word of its arrival may have been lost
-            member.outbox.received(message.fragment, message.version)
+        self.rounds.downloads.applied(member, message.fragment, message.version)
         self.advice.applied(member, message)
         self.results.applied(member, message)
 
@@ -480,7 +479,7 @@ class SyncerCore:
             self.progress.reported(member, message, steps, now)
             if steps:
                 run.clock.furthest = max(run.clock.furthest, member.own_steps)
-                self.advice.compare_rate(member, message.rate, self.progress.slack)
+                self.advice.compare_rate(member, message.rate, self.progress.speed.slack)
                 run.loss_watch.reported(member)
                 run.learner_settings.stepped(member)
         if message.reloading:
@@ -560,7 +559,7 @@ class SyncerCore:
         self.progress.review(now)
         self.results.review_applies()
         run.survivors.review_wait(now)
-        run.clock.update(one for one in run.training if not self.progress.is_ahead(one))
+        run.clock.update(one for one in run.training if not self.progress.speed.is_ahead(one))
         if self.ending.decided is None:
             if not self.ending.last.is_due:
                 self.schedule.open_due(now)
@@ -593,10 +592,4 @@ class SyncerCore:
                 continue
             for held in self.first_download.take_held(member):
                 self.rounds.downloads.send(member, held, now, is_held=True)
-            while (fragment := member.outbox.next(most)) is not None:
-                if self.rounds.downloads.is_clogged(member, now):
-                    break
-                if holding.is_withheld(member, fragment) or member.released:
-                    member.outbox.withdraw(fragment)
-                else:
-                    self.rounds.downloads.send(member, fragment, now)
+            self.rounds.downloads.send_waiting(member, most, now)

@@ -98,8 +98,7 @@ def screen(
             for update in measured
         ]
     found |= guard.judge(job.fragment, measured, global_size, job.can_defer)
-    if not job.reanchor and (
-        sound := [update for update in measured if update.learner not in found]
-    ):
+    sound = [update for update in measured if update.learner not in found]
+    if sound and not job.reanchor:
         guard.remember(job.fragment, sound)
     return found

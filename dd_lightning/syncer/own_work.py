@@ -1,5 +1,4 @@
-"""Makes the uploads of learners that need help (`protocol/bandwidth/links.py`) comparable with the
-others'.
+"""Makes the uploads of slow, distant and thinly linked learners comparable with the others'.
 
 Such an upload may hold the work of several rounds, and few bits make it shorter and noisier. It is
 scaled to the length of one round's work, and weighs no more than that.
@@ -33,11 +32,11 @@ class _Halfway:
     def __init__(self, first: Tensor, other: Tensor) -> None:
         self.shape = first.shape
         self.dtype = first.dtype
-        self._one = pieces(first)
+        self._first = pieces(first)
         self._other = pieces(other)
 
     def put(self, index: int, out: Tensor) -> None:
-        torch.lerp(self._one[index], self._other[index], 0.5, out=out)
+        torch.lerp(self._first[index], self._other[index], 0.5, out=out)
 
 
 def start_of_work(
@@ -79,12 +78,14 @@ def fit_own_work(
     fitted = list(candidates)
     factors = torch.ones(len(candidates), dtype=torch.float64)
     for index, candidate in enumerate(candidates):
-        if not (header := candidate.header).bits:
+        header = candidate.header
+        if not header.bits:
             continue
         steps = min(header.steps, usual_steps)
         kept = KEPT_SQUARE[header.bits]
         factor = math.sqrt(steps / header.steps / kept)  # a random walk grows with the root
-        factors[index] = factor = min(factor, most_norm / candidate.norm) if candidate.norm else 1.0
+        factor = min(factor, most_norm / candidate.norm) if candidate.norm else 1.0
+        factors[index] = factor
         tokens = max(1, header.tokens * steps // header.steps)
         weight = contribution_weight(tokens, steps, algorithm.sync_every, algorithm.weights)
         if candidate.learner in job.warm_up.learners:

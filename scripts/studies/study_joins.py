@@ -86,7 +86,7 @@ ARMS = {
     "warm_up": Arm(settings=WARM_UP),
     "weights_in_8_bits": Arm(
         settings=WARM_UP,
-        patches={"dd_lightning.protocol.delivery.downloads.Downloads._is_quick": lambda *_: False},
+        patches={"dd_lightning.protocol.delivery.downlinks.Downlinks.is_quick": lambda *_: False},
     ),
     **{str(mbit_s): Arm(mbit_s, range(60, 660, 150)) for mbit_s in (100, 250)},
 }

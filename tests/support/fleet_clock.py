@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dd_lightning.protocol import messages as msg
-from dd_lightning.protocol.clock.progress import Follower
+from dd_lightning.protocol.clock.follower import Follower
 from tests.fleet import Fleet
 from tests.fleet_learner import BOUNDARY, Life
 

@@ -64,9 +64,8 @@ class FirstPass(Check):
         if not self._before:
             return closure
         parameters = self._entries.module.parameters()
-        if closure is None or any(
-            parameter.is_leaf and parameter.grad is not None for parameter in parameters
-        ):
+        with_gradient = (weight.is_leaf and weight.grad is not None for weight in parameters)
+        if closure is None or any(with_gradient):
             self._compare()
             return closure
 

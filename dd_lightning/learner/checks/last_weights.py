@@ -107,7 +107,8 @@ class Trail(Check):
             local_part(parameter) if is_dtensor(parameter) else parameter
             for parameter in self._parameters
         ]
-        if (addresses := [part.data_ptr() for part in parts]) != self._addresses:
+        addresses = [part.data_ptr() for part in parts]
+        if addresses != self._addresses:
             self._addresses = addresses
             self._views = [sample_of(part) for part in parts]
         return torch.cat(self._views) if self._views else torch.zeros(0, device="cpu")

@@ -11,14 +11,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from dd_lightning.algorithm import canonical_name
+from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.group import Group
 from dd_lightning.learner.options import Identity
+from dd_lightning.learner.shards import reshard
 from dd_lightning.learner.state.sample import rounded_sample, spread
 from dd_lightning.protocol import Welcome
 
 TENSORS = 16  # that are compared
+SAME_MODEL = "whether a second training has the same model"
 NEW_MODEL = (
     "learner {learner!r} has finished a training in run {run}, and now begins another with other "
     "weights, which the run's would replace: give each model (fold, trial, stage) a run of its "
@@ -51,6 +57,14 @@ class Finished:
             for one in self.samples
         )
 
+    def require_same_model(self, module: nn.Module, group: Group | None, learner: str) -> None:
+        """Raise CannotTakePart on every rank if the module holds other weights on any."""
+        is_same = guarded(SAME_MODEL, True, self.has_left, module)
+        if group is not None:
+            is_same = all(row[0] for row in group.all_gather([is_same]))
+        if not is_same:
+            raise CannotTakePart(NEW_MODEL.format(learner=learner, run=self.welcome.run_id))
+
     def is_before(self, welcome: Welcome) -> bool:
         """Return whether the finished training was part of the run that sent this welcome.
 
@@ -63,3 +77,12 @@ class Finished:
 
 
 FINISHED: dict[Identity, Finished] = {}  # the last of each learner of this process
+
+
+def remember_weights(identity: Identity, module: nn.Module, group: Group | None) -> None:
+    """Remember a sample of a finished learner's weights, with which a later training may begin."""
+    if identity not in FINISHED:
+        return
+    if group is not None and dist.is_initialized():
+        reshard(module)
+    guarded(SAME_MODEL, None, FINISHED[identity].add, module)

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.adapter import Adapter
+from dd_lightning.learner.announcement import log_remark
 from dd_lightning.learner.checks.base import warn
 from dd_lightning.learner.checks.guard import guarded
 from dd_lightning.learner.clock.given_options import compare_options
@@ -20,7 +21,7 @@ from dd_lightning.learner.clock.schedules import Schedules
 from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.group import Group
 from dd_lightning.learner.optimizers import reset_state
-from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS, Message
+from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS, Message, Remark
 
 UNNAMED_START = (
     "its {name} has made {at} steps already, but the learner counts from 0. To continue a "
@@ -93,7 +94,7 @@ class Pacing:
             return 0
         length = self.max_steps or 0
         made = self.start_step + self.own_steps + self._idle_steps
-        return max(0, length - made) * (session.steps >= length)
+        return max(0, length - made) if session.steps >= length else 0
 
     @property
     def extra_steps(self) -> int:
@@ -130,8 +131,9 @@ class Pacing:
         schedules = Schedules(self._as_schedules(), optimizers, self._warn, has_peers, sets_rates)
         schedules.start_step = self.start_step
         saved_at = self.own_steps + int(self.restored.get("start_step", self.start_step))
-        for schedule in () if saved_at or self.bound == BY_ITSELF else schedules.all:
-            if schedule.is_stepped_by_script and schedule.at > 1:
+        counts_from_zero = not saved_at and self.bound != BY_ITSELF
+        for schedule in schedules.all:
+            if counts_from_zero and schedule.is_stepped_by_script and schedule.at > 1:
                 self._warn(UNNAMED_START.format(name=schedule.name, at=schedule.at))
         are_new = self.was_interrupted and not self.has_checkpoint  # `fit` has made them anew
         if are_new and not any(schedule.is_stepped_by_script for schedule in schedules.all):
@@ -146,11 +148,8 @@ class Pacing:
             self._rates.before_first_step = self._compare_options
         self.follow_schedules()
         self._reset_after_reload()
-        if (
-            session.steps
-            and not self.has_checkpoint
-            and not any(optimizer.state for optimizer in optimizers)
-        ):
+        is_newcomer = session.steps > 0 and not self.has_checkpoint
+        if is_newcomer and not any(optimizer.state for optimizer in optimizers):
             self._warm_up()
 
     def _compare_options(self) -> None:
@@ -214,6 +213,11 @@ class Pacing:
         """Send a message to the first syncer. In a group, only rank 0 sends it."""
         for syncer in self._joined.syncers[:1]:
             syncer.say(message)
+
+    def _remark(self, remark: Remark) -> None:
+        """Log a note or warning, and send it to the syncer."""
+        log_remark(remark)
+        self._say(remark)
 
     def _warn(self, text: str) -> None:
         """Log a warning, and add it to the run's warnings."""

@@ -135,7 +135,8 @@ class StepRates:
         """
         shares = []
         for place, rate in self._rates.items():
-            if rate > 0 and (configured := self._configured_rate(place)):
+            configured = self._configured_rate(place) if rate > 0 else 0.0
+            if configured:
                 most = 1.0 if self.schedules.is_set_by_hand(place) else MOST_FACTOR
                 shares.append(min(most, rate / configured))
         if not shares:

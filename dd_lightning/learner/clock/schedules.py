@@ -85,7 +85,8 @@ class Schedules:
         state = json.loads(saved or "{}")
         if state.get("names") != [schedule.name for schedule in self.all]:
             state = {}
-        if not (made or state) and self.all and all(schedule.is_unused for schedule in self.all):
+        is_first_start = not (made or state)
+        if is_first_start and self.all and all(schedule.is_unused for schedule in self.all):
             position = 0  # the script has not restored them, so they are replayed
         for index, schedule in enumerate(self.all):
             if made or state:
@@ -132,7 +133,8 @@ class Schedules:
             for optimizer in optimizers
             if optimizer not in self._optimizers
         ]
-        if (names := names + [schedule.name for schedule in new]) and begins_at is None:
+        names = names + [schedule.name for schedule in new]
+        if names and begins_at is None:
             self._name(f"makes a new optimizer or scheduler ({', '.join(names)})", made)
         self.all = list(schedules)
         self._optimizers = list(optimizers)
@@ -249,9 +251,10 @@ class Schedules:
     def _go_back(self, targets: dict[Schedule, int]) -> int:
         """Restore a state in which no scheduler is beyond its target, and return its position."""
         for snapshot in (self._newest, self._first):
-            if all(
-                snapshot.schedules[schedule][0] <= target for schedule, target in targets.items()
-            ):
+            are_before = (
+                snapshot.schedules[schedule][0] <= targets[schedule] for schedule in targets
+            )
+            if all(are_before):
                 for schedule in targets:
                     schedule.restore(*snapshot.schedules[schedule])
                 for place, options in snapshot.groups.items():

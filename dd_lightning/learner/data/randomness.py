@@ -70,7 +70,8 @@ class RandomStreams:
     def make_own(self) -> None:
         """Mix this learner's salt into the global seeds, unless that is done. It is called at every
         step, because a script may set its seed again at any time."""
-        if not self._salt or (seed := torch.initial_seed()) == self.seed:
+        seed = torch.initial_seed()
+        if not self._salt or seed == self.seed:
             return
         if seed == self._kept_seed:
             self.seed = seed
@@ -141,7 +142,8 @@ class RandomStreams:
             own = getattr(part, "__dict__", {})
             if has_generator := isinstance(getattr(part, "generator", None), torch.Generator):
                 generators.add(part.generator)
-            if isinstance(seed := getattr(part, "initial_seed", None), int):  # of accelerate
+            seed = getattr(part, "initial_seed", None)
+            if isinstance(seed, int):  # of accelerate
                 part.initial_seed = mixed(seed, self._loader_salt)
             replicas = own.get("num_replicas", own.get("world_size", 0 if "rank" in own else ranks))
             if isinstance(own.get("seed"), int) and replicas == ranks:

@@ -92,7 +92,8 @@ class DataReport:
                 yield from self._check_division()
             if config.learners != 1:
                 yield from self._check_order()
-        if not self._digest.is_over and (digest := self._digest.take()):
+        digest = "" if self._digest.is_over else self._digest.take()
+        if digest:
             yield FirstBatches(generation=0, digest=digest)
         if not self._drawn.is_over:
             is_stream = self.training is None and parts_read(self.order.staggered) <= COMPARED_PARTS
@@ -106,9 +107,8 @@ class DataReport:
         """Warn of an undivided stream, and have the syncer compare the parts of own samplers."""
         order = self.order
         counts_streams = self._knows_training_loaders or self.training is None
-        if warning := guarded(
-            "the stream", "", order.warning, self._has_seen_batch, counts_streams
-        ):
+        warning = guarded("the stream", "", order.warning, self._has_seen_batch, counts_streams)
+        if warning:
             log.warning(warning)
             yield Remark(generation=0, text=warning)
         if order.division is not None and order.division.indices:

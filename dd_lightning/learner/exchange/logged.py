@@ -29,7 +29,8 @@ class LoggedValues:
 
     def after_batch(self, trainer: Trainer, syncer: Attachment) -> None:
         """Call this on rank 0 after `training_step`, where reading metrics needs no other rank."""
-        if not self._coming and (now := syncer.comm.now()) >= self._taken_s + EVERY_S:
+        now = syncer.comm.now()
+        if not self._coming and now >= self._taken_s + EVERY_S:
             self._coming = _sample(trainer)
             self._taken_s = now
         if self._coming and all(pending.has_come for pending in self._coming.values()):

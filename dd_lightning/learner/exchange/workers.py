@@ -58,7 +58,8 @@ class WorkerThread(Worker):
             pass
 
     def _do_next(self) -> bool:
-        if (given := self._jobs.get()) is None:
+        given = self._jobs.get()
+        if given is None:
             return False
         job, then = given
         try:

@@ -136,7 +136,8 @@ class TrainerLoops:
         trainer = self._trainer
         learner = self._learner
         each = 1.0  # under manual optimization `global_step` counts the steps of all optimizers
-        if not self._is_automatic and (made := learner.start_step + learner.own_steps):
+        made = learner.start_step + learner.own_steps
+        if not self._is_automatic and made:
             each = (trainer.global_step - self.first_step) / made
             each = min(each, len(trainer.optimizers))
         return bool(0 < trainer.max_steps <= trainer.global_step + learner.skipped_steps * each)
@@ -148,7 +149,9 @@ class TrainerLoops:
 
     def end(self) -> None:
         """Stop training before the next step, regardless of `min_steps` and `min_epochs`."""
-        self._has_ended, trainer, learner = True, self._trainer, self._learner
+        self._has_ended = True
+        trainer = self._trainer
+        learner = self._learner
         is_told = learner.session is not None and learner.session.finish_reason
         if is_told or learner.max_steps != trainer.max_steps:  # `max_steps` is no early stop
             trainer.should_stop = True

@@ -90,7 +90,8 @@ class EpochPlan:
             batches = loop.batch_idx + 1
         elif math.isinf(batches):
             batches = expected.batches
-        if (epoch := Epoch(batches, trainer.accumulate_grad_batches)) != expected:
+        epoch = Epoch(batches, trainer.accumulate_grad_batches)
+        if epoch != expected:
             is_first_end = expected.batches == ENDLESS
             self._changes[0 if is_first_end else number] = epoch
             self._totals.clear()

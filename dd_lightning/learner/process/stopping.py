@@ -121,3 +121,16 @@ def at_end_of_script(end: Callable[[BaseException | None], None]) -> None:
 
 def _in_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
+
+
+def goodbye_after(error: BaseException, is_group: bool) -> str:
+    """Return what a learner that this error ends tells the syncer, and settle its exit code.
+
+    A learner that comes back says nothing, so that the syncer goes on expecting it.
+    """
+    has_lost_a_rank = is_group and isinstance(error, RuntimeError)  # as collectives then raise
+    is_restarted = not isinstance(error, KeyboardInterrupt) and is_started_again(default=False)
+    reason = f"{type(error).__name__}: {error}"[:200]
+    if is_restarted and isinstance(error, SystemExit) and error.code == LEFT_CODE:
+        error.code = MOVED_CODE
+    return "" if has_lost_a_rank or is_restarted else reason

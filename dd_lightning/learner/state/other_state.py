@@ -104,7 +104,8 @@ class OtherState:
                 name = f"{prefix}(description)"
                 shape = (len(text),)
                 found.append(Extra(name, Fate.DESCRIBED, "", "uint8", shape, text, same_as=prefix))
-        if (inner := self._entries.module._modules.get("module")) is not None:
+        inner = self._entries.module._modules.get("module")
+        if inner is not None:
             names = dict(inner.named_parameters(remove_duplicate=False)).keys()
             buffers = dict(inner.named_buffers(remove_duplicate=False)).keys()
             members = {

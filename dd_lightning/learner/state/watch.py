@@ -134,7 +134,8 @@ class Watch:
         digest = digest_of(tensor)
         self._asked.append((name, Late(digest != self._digests[name].to(digest.device))))
         for samples in self._samples:
-            if (old := samples.views.get(name)) is None:
+            old = samples.views.get(name)
+            if old is None:
                 continue
             new = _bits(tensor) if is_plain(tensor) else None
             if new is not None and _kind(new) == _kind(old):

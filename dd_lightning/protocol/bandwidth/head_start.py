@@ -25,13 +25,14 @@ def slow_ones(run: RunState, members: Sequence[Member]) -> list[Member]:
     least_s = SLOW * min(filter(None, map(_step_s, members)), default=0.0)
     most_s = run.step_s * max(SLOW, algorithm.sync_every / LEAST_STEPS)
     waits_for_steps = algorithm.shares_clock and algorithm.grace_rule == "lateness"
-    return [
-        member
-        for member in members
-        if _step_s(member) <= most_s
-        if (waits_for_steps and least_s < _step_s(member) and not links.part(member).bits)
-        or (links.part(member).bits and _lead_s(run, member) <= MOST_LEAD * links.cycle_s)
-    ]
+
+    def gains_by_head_start(member: Member) -> bool:
+        if links.part(member).bits:
+            return _lead_s(run, member) <= MOST_LEAD * links.cycle_s
+        return bool(waits_for_steps) and least_s < _step_s(member)
+
+    candidates = (member for member in members if _step_s(member) <= most_s)
+    return list(filter(gains_by_head_start, candidates))
 
 
 def head_start_s(run: RunState, members: Sequence[Member]) -> float:

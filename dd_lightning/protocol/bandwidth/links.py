@@ -269,7 +269,8 @@ class Links:
 
     def least_interval_s(self, members: Sequence[Member]) -> float:
         """Return the time that these learners' links need between rounds; 0: what is planned."""
-        if not self.adapts or not (planned_s := self.planned_s):
+        planned_s = self.planned_s if self.adapts else 0.0
+        if not planned_s:
             return 0.0
         links_s = [self.of(member).full_s for member in members]
         needed_s = round_interval_s(planned_s, links_s, self.run.config.quorum)

@@ -80,7 +80,7 @@ def has_late_work(run: RunState, member: Member, fragment: int) -> bool:
     """Whether the learner has returned with work that is to be added to a version it lacks."""
     held = member.versions[fragment]
     links = run.links
-    is_as_returned = member.join.versions[fragment : fragment + 1] == (held,)
+    is_as_returned = holding.is_as_joined(member, fragment)
     is_kept = fragment in links.part(member).kept and not links.is_stale(member, fragment)
     return is_as_returned and is_kept and held < run.versions[fragment]
 
@@ -91,7 +91,7 @@ def upload_bits(run: RunState, member: Member, fragment: int) -> int:
     if is_whole or holding.is_pulled_as_held(member, fragment):
         return 0
     part = run.links.part(member)
-    bits = part.bits or FULL.bits * (fragment in part.kept)
+    bits = part.bits or (FULL.bits if fragment in part.kept else 0)
     return bits if member.versions[fragment][0] == run.epoch else 0
 
 

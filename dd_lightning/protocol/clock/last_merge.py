@@ -77,10 +77,8 @@ class LastMerge(SyncerPlugin):
         thin = sum(links.part(member).takes_turns for member in members)
         if 2 * thin > len(members) and link.up.allowance.share == link.down.allowance.share == 1:
             return False  # most of the last work is worth a wait of less than H steps
-        if any(
-            run.survivors.is_needed(member, fragment, members)
-            for fragment in holding.withheld_from(member)
-        ):
+        withheld = holding.withheld_from(member)
+        if any(run.survivors.is_needed(member, fragment, members) for fragment in withheld):
             return False
         # a link that has brought nothing yet is not known to be faster
         return links.holds_up(member, [member for member in members if any(member.account.merged)])
@@ -98,7 +96,8 @@ class LastMerge(SyncerPlugin):
         Otherwise some learners' last steps would be merged apart from the other learners'.
         """
         finishing = self.run.in_state(FINISHING)
-        if round_.last or not finishing or (self.run.training and not self.is_due):
+        others_train_on = self.run.training and not self.is_due
+        if round_.last or not finishing or others_train_on:
             return False
         if round_.unanswered and self.is_due:
             return True

@@ -39,7 +39,8 @@ def reached_by_most(sizes: Iterable[Size], value: Callable[[Size], float]) -> fl
     ranked = sorted(((value(size), size.tokens_per_s) for size in sizes), reverse=True)
     missing = MAJORITY * sum(weight for _, weight in ranked)
     for reached, weight in ranked:
-        if (missing := missing - weight) <= 0:
+        missing -= weight
+        if missing <= 0:
             return reached
     return ranked[-1][0]
 

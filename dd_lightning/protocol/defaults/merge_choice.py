@@ -113,9 +113,8 @@ class MergeChoice:
 
     def _check_muloco(self) -> None:
         run = self.run
-        if run.config.algorithm.preset == "muloco" and any(
-            member.join.uses_adam for member in run.live
-        ):
+        expects_muon = run.config.algorithm.preset == "muloco"
+        if expects_muon and any(member.join.uses_adam for member in run.live):
             run.warn_once(
                 "muloco",
                 "algorithm=muloco needs Muon as the learners' optimizer, but a learner trains with "

@@ -60,7 +60,8 @@ class MergeCost:
         trained = [info for info in layout.tensors if info.is_trained and info.name in names]
         shapes: Counter[tuple[int, int]] = Counter()
         for info in trained:
-            if info.name not in layout.averaged and (shape := matrix_shape(info.name, info.shape)):
+            shape = None if info.name in layout.averaged else matrix_shape(info.name, info.shape)
+            if shape:
                 shapes[shape[1:]] += shape[0]
         matrices = {shape: number / count for shape, number in shapes.items()}
         elements = sum(layout.elements()) / count

@@ -51,7 +51,7 @@ class KeptVersions:
         epoch, newest = self.run.versions[fragment]
         applied = member.versions[fragment]
         oldest_base = (epoch, newest - KEPT_VERSIONS + 1)
-        if self.downloads.is_coarse(member, fragment):
+        if self.downloads.copies.is_coarse(member, fragment):
             return []
         if not member.live:
             return [applied] if member.state == LOST and applied >= oldest_base else []

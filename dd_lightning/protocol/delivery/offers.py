@@ -6,21 +6,41 @@ still take that work. `holding.py` has the states, and `downloads.py` the form o
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.bandwidth.participation import has_late_work
 from dd_lightning.protocol.delivery.downloads import Downloads
 from dd_lightning.protocol.holding import Event
+from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
+from dd_lightning.protocol.messages import Version
 from dd_lightning.protocol.recovery.lineage import NEAR
 from dd_lightning.protocol.run_state import Round, RunState
 
 
 class Offers:
-    """Causes every change of a fragment's `holding.State`."""
+    """Causes every change of a member's `versions`, and of a fragment's `holding.State`."""
 
     def __init__(self, run: RunState, downloads: Downloads) -> None:
         self.run = run
         self.downloads = downloads
+
+    def holds(self, member: Member, versions: Iterable[Version]) -> None:
+        """Record the version of each fragment with which a learner joins."""
+        member.versions = [(epoch, number) for epoch, number in versions]
+
+    def holds_nothing(self, member: Member) -> None:
+        """Send every fragment to a learner that joins without any, if the run has weights."""
+        self.holds(member, [NOTHING_HELD] * len(self.run.versions))
+        if self.run.initialized:
+            for fragment in range(len(self.run.versions)):
+                self.downloads.require(member, fragment)
+
+    def applied(self, member: Member, fragment: int, version: Version) -> None:
+        """Record that the learner has applied a newer version than it was known to hold."""
+        member.versions[fragment] = version
+        self.exchanged(member, fragment)
 
     def returned(self, member: Member) -> None:
         """Take the versions with which a learner has joined again."""
@@ -44,7 +64,8 @@ class Offers:
         self._release_late(member, fragment)
         if run.survivors.carries(member, fragment) or fragment in run.reanchor:
             return
-        if run.links.part(member).takes_turns or self.downloads.holds_rounded(member, fragment):
+        is_thin = run.links.part(member).takes_turns
+        if is_thin or self.downloads.copies.holds_rounded(member, fragment):
             if holding.is_withheld(member, fragment) and run.links.is_stale(member, fragment):
                 self.downloads.offer(member, fragment)
             holding.change(member, fragment, Event.RELEASED)
@@ -58,14 +79,16 @@ class Offers:
         run = self.run
         if not holding.is_withheld(member, fragment) or run.survivors.carries(member, fragment):
             return
-        if run.survivors.fits(member, fragment, len(run.book.of(fragment)) * bool(member.finals)):
+        # A finished learner's weights have to fit after the merges that are under way, too.
+        coming_merges = len(run.book.of(fragment)) if member.finals else 0
+        if run.survivors.fits(member, fragment, coming_merges):
             return
         holding.change(member, fragment, Event.RELEASED)
         is_of_use = run.links.adapts and not run.links.is_stale(member, fragment)
         if is_of_use and member.account.pending(fragment):
             run.links.part(member).kept.add(fragment)
         else:
-            member.outbox.offer(fragment)
+            self.downloads.require(member, fragment)
 
     def keep_returned_work(self, round_: Round, replaces: bool) -> list[str]:
         """Return the learners that add the work of an outage to this closing round's result.
@@ -88,7 +111,7 @@ class Offers:
         """Whether the learner has come back with rounds of work that may be added to a version."""
         run = self.run
         return (
-            member.join.versions[fragment : fragment + 1] == (member.versions[fragment],)
+            holding.is_as_joined(member, fragment)
             and member.unmerged_steps(fragment) >= NEAR * run.config.algorithm.sync_every
             and not (member.finals or run.links.is_stale(member, fragment))
             and not run.survivors.carries(member, fragment)
@@ -105,18 +128,17 @@ class Offers:
             # earlier generation, and it closed before this one could contribute.
             asked = member.learner in round_.roster
             asked = asked and (round_.number >= member.first_round or not never_waits)
-            if never_waits and not (asked or is_in) and self._has_just_returned(member, round_):
+            was_passed_over = never_waits and not (asked or is_in)
+            if was_passed_over and self._has_just_returned(member, round_):
                 holding.change(member, fragment, Event.MISSED)
             if not is_in and holding.is_withheld(member, fragment):
                 run.survivors.weigh(member)
             if not is_in and run.survivors.carries(member, fragment):
                 continue
             self.review(member, fragment)
-            if (
-                self._was_left_out(member, round_)
-                and not self.downloads.keeps(member, fragment)
-                and run.survivors.fits(member, fragment)
-            ):
+            keeps_its_work = self.downloads.copies.keeps(member, fragment)
+            would_lose_work = self._was_left_out(member, round_) and not keeps_its_work
+            if would_lose_work and run.survivors.fits(member, fragment):
                 holding.change(member, fragment, Event.MISSED)
                 continue
             if holding.is_withheld(member, fragment):
@@ -136,19 +158,19 @@ class Offers:
         held = member.versions[fragment]
         skips_versions = round_.source is not None
         return (
-            member.join.versions[fragment : fragment + 1] == (held,)
+            holding.is_as_joined(member, fragment)
             and held[0] == epoch
             and (held[1] == newest - 1 or skips_versions)
             and member.account.pending(fragment) > 0
             and not (member.finals or fragment in member.outbox.needed)
-            and not self.downloads.keeps(member, fragment)
+            and not self.downloads.copies.keeps(member, fragment)
         )
 
     def _overwrites_late_work(self, member: Member, fragment: int) -> bool:
         """Whether the newest version was planned without the work that the learner has brought
         back, as when it joins during the merge. It then waits for the next version."""
         is_late = has_late_work(self.run, member, fragment) and not member.finals
-        return is_late and not self.downloads.keeps(member, fragment)
+        return is_late and not self.downloads.copies.keeps(member, fragment)
 
     @staticmethod
     def _was_left_out(member: Member, round_: Round) -> bool:
@@ -170,7 +192,7 @@ class Offers:
         for fragment in holding.withheld_from(member):
             if not member.account.pending(fragment):
                 holding.change(member, fragment, Event.EMPTIED)
-                member.outbox.offer(fragment)
+                self.downloads.require(member, fragment)
 
     def left_out(self, member: Member) -> None:
         """Withhold nothing from a finished learner whose last work is not waited for."""
@@ -183,4 +205,4 @@ class Offers:
             member.reload_served = member.reload_ordered
             for fragment in range(len(self.run.versions)):
                 holding.change(member, fragment, Event.RELEASED)
-                member.outbox.offer(fragment)
+                self.downloads.require(member, fragment)

@@ -54,6 +54,8 @@ class Intake:
                 return  # a repeat: once per learner
             self.rounds.accept(round_, member, held, now)
         elif header.round >= book.next_round and header.final:
+            # A finished learner's last work waits for a round. A difference is of no use if its
+            # base will be forgotten by then, so the learner is asked for its values instead.
             is_kept = self.rounds.kept.will_keep(fragment, header.base)
             if is_kept or header.bits or header.payload.kind != "delta":
                 run.final_inbox.setdefault(fragment, {})[member.learner] = held
@@ -64,6 +66,7 @@ class Intake:
             if round_ is not None:  # it is past that round's step and answers no pull of it
                 self.rounds.strike(round_, member.learner, now)
         elif member.account.merged_upto[fragment] != header.key:
+            # Its round has closed. It is late, unless it repeats one that is being merged.
             merging = book.merging.get(header.key)
             if merging is None or not merging.holds(member.learner, member.generation):
                 self._came_late(member, held)
@@ -150,14 +153,16 @@ class Intake:
             Whether the tape has it in full; of many repeats it has the number only.
         """
         run = self.run
-        run.refusals += reason != DEFERRED
+        if reason != DEFERRED:
+            run.refusals += 1
         key = (member.learner, reason)
         in_full = self.rounds.refused.has_row(key, member.learner, f"contribution: {reason}", now)
         if in_full:
             held = Contribution(header, {}, learner=member.learner, arrived_s=now)
             record_contribution(self.run, held, reason)
         member.last_error = f"contribution refused: {reason}"
-        if reload := reason in FAULTS:
+        reload = reason in FAULTS
+        if reload:
             run.health.fault(member, header, Finding(reason, evidence))
             member.reload_ordered = max(member.reload_ordered, header.reloads)
         self.rounds.say_verdict(member, header, reason)

@@ -61,10 +61,8 @@ class Results:
             self.rounds.deferred.discard(fragment)
             run.merges += 1
             self.rounds.merged_at[fragment] = round_.clock
-            age = min(
-                run.members[contribution.learner].step - contribution.work.step
-                for contribution in used
-            )
+            # The version is as old as its freshest contribution: learners have trained on since.
+            age = min(run.members[held.learner].step - held.work.step for held in used)
             before = run.lineage.contents(fragment)
             source = round_.source
             run.lineage.merged(merge, used, max(before.step, run.progress - max(0, age)))
@@ -72,7 +70,7 @@ class Results:
             run.versions[fragment] = merge.version
             run.made_by[fragment] = key
             run.reanchor.discard(fragment)
-            self.rounds.downloads.merged(
+            self.rounds.downloads.copies.merged(
                 fragment, merge.downloads, [run.members[c.learner] for c in used]
             )
             self.rounds.cancelled = 0
@@ -142,8 +140,7 @@ class Results:
                 version=list(message.version),
             )
         if message.version > member.versions[message.fragment]:
-            member.versions[message.fragment] = message.version
-            self.rounds.offers.exchanged(member, message.fragment)
+            self.rounds.offers.applied(member, message.fragment, message.version)
             done = (message.step, message.fragment, message.version)
             run.record_apply(member, member.generation, done)
         self.rounds.lost_work.holds(

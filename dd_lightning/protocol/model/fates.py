@@ -74,11 +74,8 @@ class FateReport(SyncerPlugin):
         """Report the fates in an upload's records that have not been reported yet."""
         for record in extra:
             is_plain = record.fate == Fate.MERGED and not record.why
-            if (
-                is_plain
-                or record.fate not in _HAPPENS
-                or (record.name, record.fate, record.why) in self._known
-            ):
+            is_known = (record.name, record.fate, record.why) in self._known
+            if is_plain or is_known or record.fate not in _HAPPENS:
                 continue
             if not self._unsaid:
                 self._say_at_merge = self.run.merges + len(self.run.versions) + 1

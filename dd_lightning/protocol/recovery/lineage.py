@@ -196,7 +196,8 @@ class Lineage:
         inherited = max(held.inherited for held in given)
         usual = self._sync_every * merge.stretch
         long = max(int(held.own * (1 - FAR * usual / held.steps)) for held in given)
-        line.before, line.least = line.tokens, line.tokens + max(0, long)
+        line.before = line.tokens
+        line.least = line.tokens + max(0, long)
         line.tokens = max(line.least, inherited + sum(held.own for held in given))
         line.oldest = line.newest
         line.newest = merge.version
@@ -223,7 +224,8 @@ class Lineage:
         tokens that the accounts have `merged`.
         """
         for fragment, (line, tokens) in enumerate(zip(self._lines, merged, strict=True)):
-            line.tokens, line.before = tokens, tokens - tokens // max(1, line.newest[1])
+            line.tokens = tokens
+            line.before = tokens - tokens // max(1, line.newest[1])
             if "line_tokens" in state:
                 line.tokens, line.before, line.least = state["line_tokens"][fragment]
             if "lines" in state:

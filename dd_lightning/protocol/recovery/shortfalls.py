@@ -85,7 +85,8 @@ class Shortfalls:
             tokens = lineage.held_by(member, fragment).tokens
             if tokens > lineage.contents(fragment).tokens + slack:
                 found.append(fragment)
-                if tokens > (claim := self._claim(fragment)).tokens:
+                claim = self._claim(fragment)
+                if tokens > claim.tokens:
                     claim.tokens = tokens
                     claim.learner = member.learner
         return found
@@ -206,7 +207,8 @@ class Shortfalls:
         """Drop the fragment's claim if it is met, and warn if no learner can meet it any more."""
         for member in self.run.live if is_final and fragment in self._claims else ():
             self._count_on(self._compare(member, list(self._claims)), self.run.progress, True)
-        if (claim := self._claims.get(fragment)) is None:
+        claim = self._claims.get(fragment)
+        if claim is None:
             return
         run = self.run
         missing = self._missing(fragment)
@@ -224,7 +226,9 @@ class Shortfalls:
             return
         first, _, earlier = self._lost.get(fragment, (claim.step, 0, 0))
         self._lost[fragment] = (first, claim.reached, max(earlier, missing))
-        alike = {p: one.step for p, one in self._claims.items() if one.reached == claim.reached}
+        alike = {
+            p: other.step for p, other in self._claims.items() if other.reached == claim.reached
+        }
         step = min(first, *alike.values())
         tokens = max(map(self._missing, alike))
         text = LACKS.format(step=step, reached=claim.reached, tokens=tokens)

@@ -27,7 +27,8 @@ class LearnerSettings:
         run = self._run
         learner = member.learner
         join = member.join
-        if not (new := join.settings):
+        new = join.settings
+        if not new:
             return
         old = self.known.get(learner, new)
         self.known[learner] = new
@@ -36,7 +37,8 @@ class LearnerSettings:
             self._loss_watch.has_new_data(member)
         # A process that has joined before took them then, and the first syncer speaks for all.
         if keys and not join.generation and not join.first_run:
-            if (step := member.pace.begins_at) is None:
+            step = member.pace.begins_at
+            if step is None:
                 step = max(join.step + join.start_step, member.start_step)
             run.write_row("settings_taken", learner=learner, keys=keys, step=step)
             run.note(f"from step {step} on, learner {learner} has its new {', '.join(keys)}")

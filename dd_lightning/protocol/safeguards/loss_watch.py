@@ -61,7 +61,9 @@ class LossWatch:
         if self._is_far_above(curve):
             curve.high += 1
         else:
-            curve.high, curve.best, curve.sound_at = 0, min(curve.best, curve.last), curve.clock
+            curve.high = 0
+            curve.best = min(curve.best, curve.last)
+            curve.sound_at = curve.clock
             spread = min(high - low, 4 * (curve.last - low))  # the window may end in a jump
             curve.spread += (spread - curve.spread) * (0.25 if curve.spread else 1.0)
         curve.step = member.step
@@ -70,7 +72,8 @@ class LossWatch:
 
     def has_new_data(self, member: Member) -> None:
         """Forget the learner's past losses, unless they had risen before its data changed."""
-        if (curve := self._curves.get(member.learner)) and not self.is_high(member.learner):
+        curve = self._curves.get(member.learner)
+        if curve and (not self.is_high(member.learner)):
             curve.step = member.step
             curve.best = math.inf
             curve.spread = 0.0

@@ -34,7 +34,8 @@ class MergeWatch:
         self._stalled = ""  # the syncer's cause
         self._verdict_s = -math.inf  # when an upload was last known to have arrived
         self._attached: tuple[float, int] | None = None  # when it last was, and at which step
-        self._alarm_s, self._pause = -math.inf, 0  # the last one; rounds until the next
+        self._alarm_s = -math.inf  # of the last alarm
+        self._pause = 0  # rounds until the next
         self._refusals: dict[str, float] = {}  # when each was last told
 
     def heard(self, message: Message, now: float) -> None:

@@ -196,7 +196,8 @@ class Checkpoints:
         return is_last or run.progress >= common.snapshot_at or run.is_at_its_end
 
     def _want_snapshot(self) -> None:
-        self._is_snapshot_wanted, self._saved_tokens = True, self.run.tokens_merged
+        self._is_snapshot_wanted = True
+        self._saved_tokens = self.run.tokens_merged
         if self._common is not None:
             self._common_step = self._common.begin_snapshot()
 

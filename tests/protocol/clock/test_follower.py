@@ -2,7 +2,7 @@
 
 import pytest
 
-from dd_lightning.protocol.clock.progress import Follower
+from dd_lightning.protocol.clock.follower import Follower
 from dd_lightning.protocol.messages import Clock
 
 pytestmark = pytest.mark.unit

@@ -16,7 +16,7 @@ from dd_lightning.protocol import LearnerCore, LearnerLink, SyncerConfig, Syncer
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import learner_link as link_
 from dd_lightning.protocol import messages as msg
-from dd_lightning.protocol.clock.progress import Follower
+from dd_lightning.protocol.clock.follower import Follower
 from tests.fleet_learner import Toy
 from tests.support.token_judge import Judge, union
 

@@ -1,0 +1,120 @@
+"""Decides when a learner has strayed from the run's position, and sends it a `Clock`."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from dd_lightning.protocol.clock.speed import JITTER_S, RunSpeed
+from dd_lightning.protocol.members import Member
+from dd_lightning.protocol.messages import Clock, ClockTaken, Progress
+from dd_lightning.protocol.run_state import RunState
+
+HOLD_S = 3600.0  # a learner that has heard of a rollback waits about this long for its weights
+
+
+class Corrections:
+    """Sends all clocks of one start of the syncer."""
+
+    def __init__(self, run: RunState, speed: RunSpeed) -> None:
+        self.run = run
+        self.speed = speed
+        self._clocks = 0  # sent so far
+
+    def correct(self, member: Member, message: Progress, before: int, now: float) -> None:
+        """Send a clock if the learner has strayed. `before` is its position before this report."""
+        run = self.run
+        pace = member.pace
+        if run.has_met_budget or not self.speed.keeps_time or self._waits(member, before):
+            return
+        is_on_its_way = pace.sent is not None and pace.sent != message.clock
+        if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
+            return
+        ratio = self.speed.slowness(member)
+        scale, overtime = self.speed.budget_terms(member)
+        target = self.speed.target(member)
+        error = pace.position - target
+        slack = self._tolerance(member)
+        needs_overtime = overtime and (message.clock is None or self._is_in_overtime(member))
+        has_strayed = not -slack <= error <= slack + self.speed.bunch
+        if needs_overtime or has_strayed:
+            back = self._has_to_go_back(member)
+            self.send(member, now, target, ratio * scale * self.speed.worth, back, overtime)
+            if ratio == self.speed.worth == 1:
+                pace.lead = run.progress
+
+    def hold(self, member: Member, step: int, now: float) -> None:
+        """Tell a learner to stay at this step of its schedule while it trains on.
+
+        Its position still advances very slowly, so that its loop ends if no syncer comes back.
+        """
+        if (
+            self.speed.follows(member)
+            and now >= member.pace.sent_s + self.run.config.timeouts.pull_least
+        ):
+            left = max(1, (member.join.max_steps or 0) - step)
+            pace = min(1.0, left * (member.pace.step_s or JITTER_S) / HOLD_S)
+            self.send(member, now, step, pace, True, 0)
+
+    def send(
+        self, member: Member, now: float, position: int, pace: float, back: bool, overtime: int
+    ) -> None:
+        """Number and send a `Clock`, whose fields the arguments are."""
+        run = self.run
+        self._clocks += 1
+        member.pace.sent = (run.epoch, self._clocks)
+        member.pace.sent_s = now
+        if self.speed.keeps_time:
+            clock = Clock(
+                generation=member.generation,
+                epoch=run.epoch,
+                number=self._clocks,
+                step=member.step,
+                position=position,
+                pace=pace,
+                back=back,
+                overtime=overtime,
+            )
+            run.say(member.session, clock)
+
+    def taken(self, member: Member, message: ClockTaken, _: Any, now: float) -> None:
+        """Record from which step on the learner follows a clock; a replay does the same."""
+        clock = message.clock
+        self.run.write_row(
+            "clock",
+            learner=member.learner,
+            generation=member.generation,
+            incarnation=member.join.incarnation,
+            step=message.step,
+            clock={name: getattr(clock, name) for name in clock.__struct_fields__},
+        )
+
+    def _waits(self, member: Member, before: int) -> bool:
+        """Return whether the learner stays at its position, as told, until the run is there."""
+        ahead = member.pace.position - self.speed.target(member)
+        if before != member.pace.position or ahead <= 0 or self._is_in_overtime(member):
+            return False
+        return self.run.config.budget_tokens is None or not self._has_to_go_back(member)
+
+    def _tolerance(self, member: Member) -> float:
+        """Return this learner's `slack`. A budget allows more, since tokens are merged in lumps."""
+        scale, overtime = self.speed.budget_terms(member)
+        return self.speed.slack * (max(2.0, scale) if overtime else 1)
+
+    def _has_to_go_back(self, member: Member) -> bool:
+        """Return whether the learner is too far ahead to wait for the run.
+
+        Under a budget, the tokens that a learner brings back move the run only once they are
+        merged. Until then its lead says nothing.
+        """
+        if self.run.config.budget_tokens is not None and member.is_returning:
+            return False
+        return member.pace.position - self.speed.target(member) > 3 * self._tolerance(member)
+
+    def _is_in_overtime(self, member: Member) -> bool:
+        """Return whether the learner is at its last position, and trains on for the budget.
+
+        It then ends by itself unless new clocks keep coming.
+        """
+        last = (member.join.max_steps or math.inf) - 1
+        return self.run.config.budget_tokens is not None and member.pace.position >= last
