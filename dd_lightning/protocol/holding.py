@@ -47,9 +47,16 @@ def state_of(member: Member, fragment: int) -> State:
 def change(member: Member, fragment: int, event: Event) -> None:
     """Make the transition that this event causes, if there is one."""
     state = TRANSITIONS.get((state_of(member, fragment), event))
-    if state is not None:
-        (member.withheld.add if state is State.WITHHELD else member.withheld.discard)(fragment)
-        (member.held_pull.discard if state is State.FOLLOWING else member.held_pull.add)(fragment)
+    if state is None:
+        return
+    if state is State.WITHHELD:
+        member.withheld.add(fragment)
+    else:
+        member.withheld.discard(fragment)
+    if state is State.FOLLOWING:
+        member.held_pull.discard(fragment)
+    else:
+        member.held_pull.add(fragment)
 
 
 def is_withheld(member: Member, fragment: int) -> bool:

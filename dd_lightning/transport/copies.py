@@ -1,8 +1,9 @@
 """The coarse copies of a fragment, which learners with thin downlinks hold.
 
-`protocol/delivery/downloads.py` decides which copies exist. The syncer has the values of one copy
-for each group of learners. Of any other copy that somebody may hold, it has only a bound on each
-row's distance to the main copy, which is enough for a keyframe and takes a 256th of the memory.
+`protocol/delivery/download_plan.py` decides which copies exist. The syncer has the values of one
+copy for each group of learners. Of any other copy that somebody may hold, it has only a bound on
+each row's distance to the main copy, which is enough for a keyframe and takes a 256th of the
+memory.
 """
 
 from __future__ import annotations

@@ -101,16 +101,20 @@ def merge_extra(
 def _average(senders: Sequence[tuple[Extra, float]]) -> Extra | None:
     """Average the records whose values are finite and have the shape of the first."""
     first = senders[0][0]
-    usable = [
-        (values, weight)
-        for record, weight in senders
-        if (record.fate, record.shape) == (first.fate, first.shape) and record.data is not None
-        if dtype_of(record).is_complex == dtype_of(first).is_complex
-        if (values := as_real(tensor_of(record))).isfinite().all()
-    ]
+    usable = []
+    weights = []
+    for record, weight in senders:
+        if record.data is None or (record.fate, record.shape) != (first.fate, first.shape):
+            continue
+        if dtype_of(record).is_complex != dtype_of(first).is_complex:
+            continue
+        values = as_real(tensor_of(record))
+        if values.isfinite().all():
+            usable.append(values)
+            weights.append(weight)
     if not usable:
         return None
-    average = weighted_average([record for record, _ in usable], [weight for _, weight in usable])
+    average = weighted_average(usable, weights)
     return with_values(first, average.to(dtype_of(first).to_real()))
 
 

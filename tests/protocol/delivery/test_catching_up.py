@@ -32,7 +32,7 @@ def codecs_of(fleet, learner, after_s):
 
 @pytest.fixture(autouse=True)
 def no_model_is_small(monkeypatch):
-    monkeypatch.setattr("dd_lightning.protocol.delivery.downloads.SMALL_MODEL", 0)
+    monkeypatch.setattr("dd_lightning.protocol.delivery.downlinks.SMALL_MODEL", 0)
 
 
 @pytest.mark.parametrize("event", EVENTS)
