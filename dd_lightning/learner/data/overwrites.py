@@ -1,13 +1,15 @@
 """Notices the moment before a `prepare_data` destroys a file that another process may be reading.
 
-Python reports its file operations as audit events. `torch.save` opens its file in C++, so it is
-wrapped. Other native writers, such as h5py, are noticed only while they write.
+Python reports its file operations as audit events. `torch.save` and the workers that
+`multiprocessing` spawns raise none, so they are wrapped. Other native writers, such as h5py, are
+noticed only while they write.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import multiprocessing.spawn
 import os
 import sys
 import threading
@@ -19,11 +21,12 @@ import torch.serialization
 from dd_lightning.learner.data.native_writes import on_open_rewrite
 
 TORCH_SAVE = "dd_lightning.torch_save"
+SPAWN = "dd_lightning.spawn"
 # The first argument of these events is the path that is lost. The target of a rename is replaced
 # atomically, which harms no reader.
 DESTROYING = {"os.remove", "os.rename", "os.truncate", "shutil.rmtree", TORCH_SAVE}
 # Another process could write anywhere.
-STARTING = {"os.fork", "os.posix_spawn", "os.system", "subprocess.Popen"}
+STARTING = {"os.fork", "os.posix_spawn", "os.system", "subprocess.Popen", SPAWN}
 _watches: list[_Watch] = []
 
 
@@ -39,7 +42,10 @@ def before_first_overwrite(action: Callable[[], None]) -> Iterator[list[str]]:
     _install_audit_hook()
     names = vars(torch.serialization)
     open_writer = names["_open_zipfile_writer"]
-    names["_open_zipfile_writer"] = functools.partial(_audited, open_writer)
+    names["_open_zipfile_writer"] = functools.partial(_audited, TORCH_SAVE, open_writer)
+    spawning = vars(multiprocessing.spawn)  # the start methods "spawn" and "forkserver" use it
+    prepare_child = spawning["get_preparation_data"]
+    spawning["get_preparation_data"] = functools.partial(_audited, SPAWN, prepare_child)
     watch = _Watch(action)
     _watches.append(watch)
     try:
@@ -48,6 +54,7 @@ def before_first_overwrite(action: Callable[[], None]) -> Iterator[list[str]]:
     finally:
         _watches.remove(watch)
         names["_open_zipfile_writer"] = open_writer
+        spawning["get_preparation_data"] = prepare_child
 
 
 class _Watch:
@@ -100,9 +107,9 @@ class _Watch:
         return size > 0  # an empty file is a lock or a marker
 
 
-def _audited(open_writer: Callable[[Any], Any], file: Any) -> Any:
-    sys.audit(TORCH_SAVE, file)
-    return open_writer(file)
+def _audited(event: str, function: Callable[[Any], Any], argument: Any) -> Any:
+    sys.audit(event, argument)
+    return function(argument)
 
 
 @functools.cache

@@ -25,6 +25,7 @@ import torch
 from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.checkpoints import packed, restore_rng, rng_states, unpacked
 from dd_lightning.learner.data.overwrites import before_first_overwrite
+from dd_lightning.learner.data.randomness import is_same_state
 from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.locks import could_lock, lock, try_lock, unlock
@@ -38,6 +39,10 @@ IN_VAIN = "prepare_data runs while another learner reads its data, after a wait 
 PAUSES = (
     "this learner pauses, because another one's prepare_data may overwrite files that it reads. "
     'To avoid that, let the hook skip files that exist, or pass prepare_data="once"'
+)
+BESIDE_OTHERS = (
+    "prepare_data runs while other learners in this folder train. They cannot pause in time for a "
+    "native library such as h5py: before it rewrites a file, delete that with `Path.unlink`"
 )
 NOTICED_LATE = (
     "its prepare_data began to rewrite {path} through a native library before the other learners "
@@ -209,6 +214,7 @@ def _call(owner: Any, locks: _Locks) -> list[str]:
 
     try:
         _take_from_others(locks.setting_up, "have set up their data")
+        tell(BESIDE_OTHERS)
         with before_first_overwrite(stop_readers) as noticed_late:
             owner.prepare_data()
         return noticed_late
@@ -233,16 +239,10 @@ def _advance_generators(before: dict[str, Any], after: dict[str, Any]) -> None:
     own = rng_states()
     names = ["python", "numpy"]
     has_seeded = before["seed"] != after["seed"]
-    if has_seeded or _are_equal(own["torch"], before["torch"]):  # else its seed is its own
+    if has_seeded or is_same_state(own["torch"], before["torch"]):  # else its seed is its own
         names.append("torch")
-    used = {name: after[name] for name in names if not _are_equal(before[name], after[name])}
+    used = {name: after[name] for name in names if not is_same_state(before[name], after[name])}
     restore_rng(own | used)
-
-
-def _are_equal(first: Any, second: Any) -> bool:
-    if isinstance(first, list):
-        return all(map(_are_equal, first, second))
-    return torch.equal(first, second) if isinstance(first, torch.Tensor) else bool(first == second)
 
 
 @contextlib.contextmanager

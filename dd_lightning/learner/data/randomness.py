@@ -161,3 +161,10 @@ def has_own_seed(loader: Any) -> bool:
         for part in parts_of(loader)
         for name in ("seed", "initial_seed", "generator")
     )
+
+
+def is_same_state(first: Any, second: Any) -> bool:
+    """Return whether two states of one generator, as `rng_states` has them, are equal."""
+    if isinstance(first, list):
+        return all(map(is_same_state, first, second))
+    return torch.equal(first, second) if isinstance(first, torch.Tensor) else bool(first == second)

@@ -7,6 +7,7 @@ disjoint whatever batch size and number of ranks each learner has.
 from __future__ import annotations
 
 import itertools
+import logging
 import random
 import sys
 from collections.abc import Iterator, Mapping, Sized
@@ -25,14 +26,22 @@ from torch.utils.data import (
     Sampler,
     SequentialSampler,
     Subset,
+    get_worker_info,
 )
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner.checkpoints import restore_rng, rng_states
 from dd_lightning.learner.data import tar_shards
-from dd_lightning.learner.data.randomness import mixed, parts_of
+from dd_lightning.learner.data.randomness import is_same_state, mixed, parts_of
 from dd_lightning.learner.wrappers import copy_with
 
+log = logging.getLogger(__name__)
+
+RANDOM_STREAM = (
+    "the stream %s draws global random numbers, which differ between learners. If they choose its "
+    'order, the parts of data="shard" overlap and miss samples. Draw from a generator of its own, '
+    'such as `random.Random(epoch)`, or use data="seed"'
+)
 _MARK = "_dd_lightning_slot"  # attribute of a data set that is a learner's part
 
 
@@ -122,14 +131,25 @@ class StreamShard(IterableDataset[Any]):
     """Every M-th sample of a stream. Attributes are read from the stream and set on it."""
 
     def __init__(self, stream: Any, slot: DataSlot) -> None:
-        vars(self).update(_stream=stream, _slot=slot)
+        vars(self).update(_stream=stream, _slot=slot, _is_checked=False)
 
     def __iter__(self) -> Iterator[Any]:
-        samples = iter(self._stream)
+        samples = iter(self._stream) if self._is_checked else self._checked_samples()
         index = self._slot.index
         # whole rounds, so that a position which the stream saves is that of all learners
         while dealt := list(itertools.islice(samples, self._slot.count)):
             yield from dealt[index : index + 1]
+
+    def _checked_samples(self) -> Iterator[Any]:
+        """Begin the stream, and warn if it needs global random numbers for its first sample."""
+        vars(self)["_is_checked"] = True
+        before = _host_generators()
+        samples = iter(self._stream)
+        first = list(itertools.islice(samples, 1))
+        is_first_worker = getattr(get_worker_info(), "id", 0) == 0
+        if is_first_worker and not is_same_state(before, _host_generators()):
+            log.warning(RANDOM_STREAM, type(self._stream).__name__)
+        return itertools.chain(first, samples)
 
     def __getattr__(self, name: str) -> Any:
         if name == "_stream" or name.startswith("__"):
@@ -138,6 +158,12 @@ class StreamShard(IterableDataset[Any]):
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._stream, name, value)
+
+
+def _host_generators() -> list[Any]:
+    """Return the states of the CPU's generators. A loader's worker must not touch a GPU."""
+    _, words, position, *_ = np.random.get_state(legacy=True)
+    return [random.getstate(), torch.get_rng_state(), np.asarray(words).tobytes(), position]
 
 
 class SizedStreamShard(StreamShard):

@@ -2,6 +2,7 @@
 
 import ctypes
 import dataclasses
+import multiprocessing
 import os
 import shutil
 import subprocess
@@ -107,6 +108,12 @@ def test_blocks_do_not_overlap(loop):
     assert events == ["in", "out"] * 3
 
 
+def in_a_spawned_process():
+    worker = multiprocessing.get_context("spawn").Process(target=os.remove, args=["data/old"])
+    worker.start()
+    worker.join(60)
+
+
 def in_a_thread():
     run_threads(lambda: Path("data/old").write_text("new"))
 
@@ -119,6 +126,7 @@ def in_a_thread():
         (lambda: shutil.rmtree("data"), True),
         (lambda: subprocess.run(["rm", "data/old"], check=True), True),
         (in_a_thread, True),
+        (in_a_spawned_process, True),
         (lambda: Path("data/old").read_text(), False),
         (lambda: os.makedirs("data", exist_ok=True), False),
         (lambda: (torch.save(1, "new"), torch.save(2, "new"), os.rename("new", "data/old")), False),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pickle
+import random
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import (
@@ -118,3 +120,27 @@ def test_a_loader_that_accelerate_has_prepared(seedable):
             )
             rows += drawn(slot.shard(whole))
     assert sorted(rows) == ALL
+
+
+class Shuffled(IterableDataset):
+    def __init__(self, order):
+        self.order = order
+
+    def __iter__(self):
+        yield from map(int, self.order())
+
+
+@pytest.mark.parametrize(
+    ("order", "overlaps"),
+    [
+        (lambda: random.sample(ALL, len(ALL)), True),
+        (lambda: np.random.permutation(ALL), True),
+        (lambda: torch.randperm(len(ALL)), True),
+        (lambda: random.Random(0).sample(ALL, len(ALL)), False),  # as the warning advises
+    ],
+)
+def test_a_stream_whose_parts_overlap_gets_one_warning(order, overlaps, caplog):
+    parts = [slot.shard(Shuffled(order)) for slot in SLOTS]
+    for _ in range(2):
+        assert (sorted(row for part in parts for row in part) != ALL) == overlaps
+    assert caplog.text.count("Shuffled draws global random numbers") == len(SLOTS) * overlaps

@@ -148,7 +148,7 @@ class Run:
                 links[action.session].receive(action.message, None, now)
             case act.SendFragment() if action.session in links:
                 fields = (action.generation, 0, action.version, action.round, action.merged_upto)
-                keep = core.rounds.downloads.keeps(core.run.members[action.session[0]], 0)
+                keep = core.rounds.downloads.copies.keeps(core.run.members[action.session[0]], 0)
                 message = msg.Fragment(*fields, VALUES, contents=action.contents, keep=keep)
                 self.send(action.session, message, self.theta)
             case act.SetInitial():
