@@ -1,5 +1,4 @@
-# One experiment: `dd-lightning launch experiment=smoke`, `-m` for a sweep. The
-# groups are the folders beside this file; every key below can be set on the command line.
+# These settings concern the whole run. Each folder in `conf/` is a group of further settings.
 defaults:
   - _self_
   - task: text
@@ -19,28 +18,50 @@ defaults:
   - condition: null          # of experiment=benchmark
   - override hydra/help: launch
 
-mode: processes  # processes | simulate: a simulated run in virtual time
-learners: 4  # independent learners, each a process or a group of them
-syncers: 1  # that share the model; each needs its part of the memory and of the traffic
-seed: 1  # of the data's order, initial values and all that is drawn
+# With `processes`, the syncer and the learners are real processes. With `simulate`, they share one
+# process, and the clock and the network are simulated.
+mode: processes
+learners: 4  # The number of learners that the run expects. Each is one process or a group of them.
+syncers: 1  # The number of syncers. They divide the model, and so the memory and the traffic.
+# The seed of a task's initial weights, the order of the data, and all other random choices.
+seed: 1
 network:  # beside the settings of the profile
-  rtt_ms: null  # the latency of every link, as its round-trip time; null: as the profile says
-  mbit_s: null  # the bandwidth of every link, in each direction; null: as the profile says
-budget: {tokens: null}  # schedule and end follow the merged share of so many; null: the steps
-syncer: {}  # any setting of `dd-lightning syncer`, as syncer.advertise=HOST
-merge_threads: auto  # threads that share each merge; auto: the cores that the syncer has free
+  # The emulated latency of every link, as its round-trip time. With `null`, the chosen network's
+  # value holds.
+  rtt_ms: null
+  # The emulated bandwidth of every link, in each direction. With `null`, the chosen network's value
+  # holds.
+  mbit_s: null
+# Set `budget.tokens` to end the run after that many merged tokens, summed over all learners. The
+# learning-rate schedule then follows the tokens too. With `null`, the run ends at `max_steps`.
+budget: {tokens: null}
+syncer: {}  # Give any setting of `dd-lightning syncer` here, as in `syncer.advertise=HOST`.
+# The number of threads that compute a merge. `auto` takes the syncer's free cores.
+merge_threads: auto
 evaluate:
-  every_s: 30  # the newest checkpoint's validation loss is measured at most so often
-  accelerator: auto  # auto: on the last GPU of the syncer's machine, if it has any | cpu
-  timeout_s: 3600  # for the last evaluation
-  points: null  # mode=simulate: further evaluations, evenly over the steps; null: 10 in a sweep, else 0
+  every_s: 30  # The evaluator validates the newest checkpoint at most once in this many seconds.
+  # With `auto`, the evaluator uses the last GPU of the syncer's machine, if it has any. With `cpu`,
+  # it never does.
+  accelerator: auto
+  timeout_s: 3600  # The run waits this many seconds for its final evaluation.
+  # A simulation makes this many further evaluations, spread evenly over its steps. `null` means 10
+  # in a sweep, and otherwise 0.
+  points: null
 checkpoint:  # of the syncer
-  every_s: auto  # seconds between two, also a learner's; auto: 30, and more as the model grows
-  keep: 3  # the newest ones that stay
-  history: null  # older ones that stay, further apart with age; null: 12
-  keep_every_tokens: null  # a snapshot that stays for good, whenever so many more are merged
-  mirror_every_s: null  # between two copies to launcher.mirror; null: 600, or 20 times a given every_s
-objective: validation_loss  # what a run returns to a sweeper: a measure, or a list of some
+  # The seconds between two checkpoints of the syncer, and of a task's learners. `auto` is 30 for a
+  # tiny model, and grows with the model.
+  every_s: auto
+  keep: 3  # The syncer keeps this many of its newest checkpoints.
+  # The syncer also keeps this many older checkpoints, further apart the older they are. `null`
+  # means 12.
+  history: null
+  # The syncer keeps a checkpoint for good whenever this many more tokens are merged.
+  keep_every_tokens: null
+  # The seconds between two copies to `launcher.mirror`. `null` means 600, or 20 times
+  # `checkpoint.every_s` if you have set that.
+  mirror_every_s: null
+# The measure, or list of measures, that a run returns to a sweeper such as Optuna.
+objective: validation_loss
 hydra:
   job: {name: launch, chdir: false}
   run: {dir: "outputs/${now:%Y-%m-%d}/${now:%H-%M-%S}"}

@@ -3,7 +3,8 @@
 python scripts/configuration_reference.py [--check]
 
 It lists every key with its default and its meaning, and every choice of every group. The meaning of
-a key is the comment on its line, else the comment above it; those of timeouts are in the code.
+a key is the comment on its line, else the comment above it. Keys that no file sets are explained in
+configuration_meanings.yaml, or else by their class.
 """
 
 from __future__ import annotations
@@ -12,12 +13,11 @@ import argparse
 import re
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import yaml
 from configuration_classes import SYNCER, Key, keys_behind, keys_of_class
-
-from dd_lightning.commands import timeouts
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "configuration.md"
@@ -37,11 +37,33 @@ DETAILED = {  # files whose keys are listed, and what stands before a key when i
     "trainer/default": "trainer.",
     "timeouts/default": "timeouts.",
 }
-HEAD = """# Configuration reference
+TITLES = {
+    "config": "The run",
+    "algorithm/auto": "The algorithm",
+    "algorithm/data_parallel": "The data-parallel baseline",
+    "network/none": "The emulated network",
+    "chaos/none": "Faults",
+    "chaos/poisson": "Random faults",
+    "launcher/local": "The launcher",
+    "launcher/slurm": "Slurm",
+    "launcher/ray": "Ray",
+    "launcher/sites": "Sites",
+    "learner/single": "Learners",
+    "simulate/default": "Simulation",
+    "trainer/default": "The Trainer",
+    "timeouts/default": "Timeouts",
+}
+MEANINGS = Path(__file__).with_name("configuration_meanings.yaml")
+HEAD = """# Settings
 
-Keys are set as `key=value` behind `dd-lightning launch`, groups as `group=choice`;
-`dd-lightning launch --cfg job` prints what a run would take. The default choices are {defaults}.
-A key is explained where it first appears. `scripts/configuration_reference.py` generates this page.
+Give a setting as `key=value` after `dd-lightning launch`, or before the script of
+`dd-lightning run`, as in `checkpoint.every_s=300`. A [group](#choices-of-the-groups) chooses many
+settings at once, as in `network=us_eu`. The default choices are {defaults}.
+`dd-lightning launch --cfg job` prints all settings that a run would take.
+
+[Tune a run](tuning.md) says which ones matter most, and the strategy's own arguments are in the
+[API reference](api.md). A key is explained where it first appears.
+`scripts/configuration_reference.py` generates this page.
 """
 FAMILIES = {  # of files whose common keys are listed once
     "launchers for clusters": ("launcher/slurm", "launcher/ray"),
@@ -92,15 +114,16 @@ def configuration_reference(conf: Path) -> str:
                 parts.append(_section(f"All {family}", f"{members}:", common[family], told))
             own = [key for key in own if key not in common[family]]
             about += f" [More keys](#all-{family.replace(' ', '-')})."
-        parts.append(_section(f"{name}.yaml", about, own, told))
+        parts.append(_section(_title(name), about, own, told))
     about = "Add these with a plus, as `+task.module.optimizer.final_ratio=0`."
     parts.append(_section("Keys that no file sets", about, _unset(keys), told))
     about = (
-        "Set as `key=value`, or in the file of `--config`, beside `algorithm.*` and `timeouts.*`. "
+        "A syncer that you start yourself takes these keys, `algorithm.*` and `timeouts.*`, on its "
+        "command line or in the file of `--config`. "
         "`launch` and `run` take them by the same names, except `shard`, `other_shards` and "
         "`planned`. In an experiment's file they stand below `syncer:`."
     )
-    syncer = list(keys_of_class(SYNCER))
+    syncer = [_reworded(key) for key in keys_of_class(SYNCER)]
     parts.append(_section("dd-lightning syncer", about, syncer, told))
     parts.append("## Choices of the groups\n")
     for group in sorted({path.parent for path in conf.glob("*/*.yaml")}):
@@ -109,24 +132,39 @@ def configuration_reference(conf: Path) -> str:
         rows, listed = [], []
         for path in sorted(group.glob("*.yaml")):
             if f"{group.name}/{path.stem}" in keys:
-                listed.append(f"[`{path.stem}`](#{group.name}{path.stem}yaml)")
+                anchor = _title(f"{group.name}/{path.stem}").lower().replace(" ", "-")
+                listed.append(f"[`{path.stem}`](#{anchor})")
             else:
                 rows.append(f"- `{path.stem}`: {_choice(path)}")
-        rows += [f"- above: {', '.join(listed)}"] if listed else []
+        rows += [f"- Described above: {', '.join(listed)}"] if listed else []
         parts.append("\n".join([f"### {group.name}\n", *rows]) + "\n")
-    return "\n".join(parts).rstrip() + "\n"
+    page = "\n".join(parts).rstrip() + "\n"
+    return re.sub(r"\bdocs/([\w/]+\.md)", r"[\1](\1)", page)
+
+
+def _title(name: str) -> str:
+    return TITLES.get(name, name.replace("task/", "The task "))
+
+
+def _reworded(key: Key) -> Key:
+    return Key(key.name, key.default, written_meanings().get(key.name, key.meaning))
+
+
+@cache
+def written_meanings() -> dict[str, str]:
+    """Return the descriptions of keys that have no line in conf/ to stand beside."""
+    return yaml.safe_load(MEANINGS.read_text())
 
 
 def _explained(conf: Path, name: str, prefix: str) -> list[Key]:
     """The keys of a file, by the names with which they are set."""
-    meanings = {f"timeouts.{key}": about["meaning"] for key, about in timeouts().items()}
     inherited = _explained(conf, BASES[name], prefix) if name in BASES else []
     keys = {key.name: key for key in inherited}
     for key in keys_of(conf / f"{name}.yaml"):
         dotted = prefix + key.name
-        meaning = meanings.get(dotted, key.meaning)
+        meaning = key.meaning
         if dotted in keys:
-            meaning = keys[dotted].meaning + (f". Default: {meaning}" if meaning else "")
+            meaning = f"{keys[dotted].meaning} {meaning}".strip()
         keys[dotted] = Key(dotted, key.default, meaning)
     return list(keys.values())
 
@@ -145,18 +183,18 @@ def _unset(keys: dict[str, list[Key]]) -> list[Key]:
         }
         for key in keys_behind(file, given):
             if not any(f"{name}.".startswith(f"{key.name}.") for name in given):
-                users.setdefault(key, []).extend(re.findall(r"^task/(.*)", file))
+                users.setdefault(_reworded(key), []).extend(re.findall(r"^task/(.*)", file))
     found = []
     for key, tasks in users.items():
         is_of_some = tasks and key.meaning and ".optimizer." not in key.name
-        only = f" ({', '.join(tasks)})" if is_of_some else ""
+        only = f" (Tasks: {', '.join(tasks)}.)" if is_of_some else ""
         found.append(Key(key.name, key.default, key.meaning + only))
     return sorted(found, key=lambda key: key.name)
 
 
 def _section(title: str, about: str, keys: list[Key], told: set[tuple[str, str]]) -> str:
     """A table of the keys whose explanation is not in `told` yet, and a line of the others."""
-    rows = [f"## {title}\n\n{about}\n", "| key | default | |", "|---|---|---|"]
+    rows = [f"## {title}\n\n{about}\n", "| key | default | meaning |", "|---|---|---|"]
     plain = []
     for key in keys:
         if key.meaning and (key.name, key.meaning) not in told:
@@ -165,7 +203,7 @@ def _section(title: str, about: str, keys: list[Key], told: set[tuple[str, str]]
         else:
             plain.append(f"`{key.name}={key.default}`")
     if plain:
-        rows.append(f"\nAlso {', '.join(plain)}.")
+        rows.append(f"\nFurther defaults: {', '.join(plain)}.")
     return "\n".join(rows) + "\n"
 
 

@@ -1,4 +1,4 @@
-"""Write what `dd-lightning estimate` prints into docs/estimate.md: a plan, and rank 0's table.
+"""Write what `dd-lightning estimate` prints into the pages: a plan, and two tables of sizes.
 
 python scripts/estimate_examples.py
 """
@@ -16,6 +16,8 @@ from dd_lightning import cli
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "estimate.md"
+PAGES = (ROOT / "README.md", PAGE, ROOT / "docs" / "reference" / "resources.md")
+SIZES = (("100M", 1e8, 0.25), ("1B", 1e9, 1.0), ("8B", 8e9, 4.0))  # with the seconds of a step
 LLAMAS = {"1B": 1_235_814_400, "8B": 8_030_261_248, "70B": 70_553_706_496}
 NODES = (("1B", 1), ("8B", 1), ("8B", 8), ("70B", 8))
 SETTINGS = (
@@ -50,14 +52,47 @@ def column(name: str, nodes: int) -> dict[str, str]:
     }
 
 
+def requirements(name: str, parameters: float, step_s: float) -> dict[str, str]:
+    """Return a column of the README's table: what four learners and their syncer need."""
+    command = f"estimate --json --parameters={parameters} --step-s={step_s} --steps=-1 learners=4"
+    found = json.loads(printed(command))
+    site_mbit_s = 8e-6 * found["learners"][0]["bytes_up_per_step"] / step_s
+    return {
+        "trained parameters": name,
+        "---": "---",
+        "assumed time of a step": f"{step_s:g} s",
+        "a site's bandwidth, each way": f"{site_mbit_s:,.0f} Mbit/s",
+        "the syncer's bandwidth, each way": f"{found['syncer_mbit_s']:,.0f} Mbit/s",
+        "the syncer's CPU cores": str(found["syncer_job_cores"]),
+        "the syncer's memory, with room for peaks": gigabytes(found["syncer_job_memory"]),
+        "the syncer's disk, for checkpoints": gigabytes(found["syncer_job_disk"]),
+        "extra memory on a learner's first GPU": gigabytes(found["device_memory"]),
+        "host memory of a learner's rank 0": gigabytes(found["learner_memory"]),
+    }
+
+
+def gigabytes(num_bytes: float) -> str:
+    decimals = 1 if num_bytes < 1e10 else 0
+    return f"{num_bytes / 1e9:,.{decimals}f} GB"
+
+
+def with_table(page: str, columns: list[dict[str, str]]) -> str:
+    """Replace the page's table whose first cell is the first key of the columns."""
+    rows = [[title, *(cells[title] for cells in columns)] for title in columns[0]]
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return re.sub(rf"^\| {rows[0][0]} \|.*?\n(?=\n)", lambda _: table, page, flags=re.M | re.S)
+
+
 def renewed(page: str) -> str:
     """Return the page with today's figures."""
-    columns = [column(*one) for one in NODES]
-    table = "".join(f"| {' | '.join([row, *(c[row] for c in columns)])} |\n" for row in columns[0])
-    page = re.sub(r"^\| Llama 3 \|.*?\n(?=\n)", lambda _: table, page, flags=re.M | re.S)
+    if "| Llama 3 |" in page:
+        page = with_table(page, [column(*size) for size in NODES])
+    if "| trained parameters |" in page:
+        page = with_table(page, [requirements(*size) for size in SIZES])
     example = r"^(\$ dd-lightning (.+?)\n).*?(?=^```)"
     return re.sub(example, lambda found: found[1] + printed(found[2]), page, flags=re.M | re.S)
 
 
 if __name__ == "__main__":
-    PAGE.write_text(renewed(PAGE.read_text()))
+    for file in PAGES:
+        file.write_text(renewed(file.read_text()))

@@ -13,6 +13,12 @@ EXAMPLES = DOCS / "examples"
 PAGES = [README, ROOT / "dd_lightning" / "README.md", *sorted(DOCS.rglob("*.md"))]
 
 
+def anchors(page: Path) -> set[str]:
+    """What GitHub makes of the page's headings."""
+    headings = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
 def fenced(page: Path, language: str) -> list[str]:
     """The bodies of the page's blocks in that language."""
     pattern = rf"^ *```{language}\n(.*?)^ *```"

@@ -1,13 +1,17 @@
-# Follows the number of steps and of learners. The run says what it has chosen.
+# The default preset. It adapts to the run's length, learners and links, and prints what it chose.
 defaults:
   - paper
   - _self_
 preset: auto
-fragments: auto  # 12 in runs below 720 steps, or if the steps are unknown; else 24; more if the GPU needs it
-sync_every: auto  # the same
-weights: auto  # in proportion to the tokens; a resumed run keeps its rule
-merge: auto  # the weighted average; whitened under Adam, in the widest strips that the syncer has time for
-apply: auto  # overwrite; rebase where that would lose more than H/5 steps
-codec: auto  # int4 on good links; fewer bits, then turns, on thin ones
-peer_state: auto  # a joiner warms up if a peer's optimizer state would take over H steps to come
-outer: {lr: auto, momentum: auto}  # a rate of 1, and a momentum of up to 1 - 1/√learners
+# `auto` takes 24, or 12 if the run has fewer than 720 steps or an unknown length. It takes more if
+# the GPU's memory needs smaller fragments.
+fragments: auto
+sync_every: auto  # `auto` takes the same number as it does for the fragments.
+weights: auto  # `auto` is `proportional`, but a resumed run keeps its rule.
+# `auto` is the weighted average. Under Adam it is whitened, as far as the syncer has time.
+merge: auto
+apply: auto  # `auto` overwrites, but rebases if more than H / 5 steps would be lost.
+codec: auto  # `auto` is `int4` on good links. A slow link gets fewer bits, and then fewer rounds.
+peer_state: auto  # `auto` takes the state unless its transfer would last more than H steps.
+# `auto` takes a learning rate of 1, and a momentum of up to 1 - 1/√learners.
+outer: {lr: auto, momentum: auto}

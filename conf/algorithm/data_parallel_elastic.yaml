@@ -1,4 +1,4 @@
-# As data_parallel.yaml; goes on without members that are lost, and takes them back.
+# The data-parallel baseline, which here continues without a lost machine, and takes it back later.
 defaults:
   - data_parallel
   - _self_

@@ -1,4 +1,4 @@
-# The synchronous ancestor: everyone waits, the whole model at once and as it is.
+# The original, synchronous DiLoCo. All learners wait while the whole model is merged uncompressed.
 defaults:
   - paper
   - _self_

@@ -1,29 +1,66 @@
-# Decoupled DiLoCo for long runs: K = 1, nobody waits. docs/methods.md lists what is not the paper's.
-preset: paper  # settings that are not given have this preset's value
-fragments: 24  # P: the model is cut into so many parts, each merged by itself
-fragmentation: balanced  # how it is cut: balanced | layer | strided | tensor | {_target_: ...}
-sync_every: 24  # H: inner steps between two merges of the same fragment
-overlap: 2  # tau: inner steps from a fragment's copy until its merged value is due
-quorum: 1  # K: a round closes after so many contributions (and the grace); all: of every learner
-grace_rule: lateness  # how long a round waits for more than K: lateness | paper | none
-weights: tokens  # of contributions in a merge: tokens (tokens²/steps) | proportional (to the tokens) | uniform | auto
-merge: rda  # of each tensor: rda | rda_rows | whitened | adaptive | auto | average | whitened_average | isotropic | iso_c | sparse_average | {_target_: ...}
-apply: overwrite  # what a learner did since its copy: overwrite | rebase | mix | auto
-mix_alpha: 0.5  # apply=mix: share of the learner's own values that is kept
-wait: never  # never | overlap: a learner stalls when a merge is not there after tau steps
-average_tensors: auto  # averaged, as embeddings are; auto: output heads, or a pattern of names
-local_tensors: ''  # pattern of tensors that each learner keeps for itself; '': none
-buffers: true  # merge buffers too (BatchNorm's statistics); false: every learner keeps its own
-grace_safety: 0.8  # share of the time until the merge is due that the grace may use
-grace_cap: null  # longest grace, in median steps; null: max(2, H/6)
-outer: {lr: 0.7, momentum: 0.9}  # the syncer's: SGD with Nesterov momentum, or {_target_: ...}
-codec: int4  # compression of fragments on the wire: none | bf16 | int8 | int4 | int2 | int1 | auto | topk | {_target_: ...}
-max_in_flight: auto  # rounds open at once; auto: from round trip and step time
-min_learners: null  # the first round waits for so many learners; null: K
-max_learners: null  # most learners at once, each with its own part of the data; null: `learners`
-on_lost_quorum: degrade  # fewer than K learners are left: degrade (K shrinks to them) | wait
-max_norm_ratio: 5  # the guard refuses updates so many times the usual size; null: off
-max_stale: 20  # under codec=auto: the late work of a learner that has missed more merges is dropped
-clock: run  # what schedules and the end follow: run (its progress) | own (each learner's steps)
-peer_state: always  # whether a joiner takes a peer's optimizer state: always | never (it warms up instead) | auto (where that is quick)
-auto_version: 2  # what auto means for merge, outer and apply; 1: as until 0.5.0, whose runs keep it
+# Decoupled DiLoCo with the paper's rules, for long runs. docs/methods.md lists the differences.
+preset: paper  # Settings that you do not give take their values from this preset.
+fragments: 24  # The number of parts, P, into which the model is split. Each is merged separately.
+# How tensors are assigned to fragments: `balanced`, `layer`, `strided`, `tensor` or `{_target_:
+# ...}`.
+fragmentation: balanced
+sync_every: 24  # The sync interval, H: the optimizer steps between two merges of the same fragment.
+overlap: 2  # A merge is due this many steps (tau) after a learner has copied the fragment.
+# A round needs this many uploads, K, before its grace window begins. With `all`, it needs every
+# learner's.
+quorum: 1
+# How long a round waits for further uploads: by the learners' measured `lateness`, by the rule of
+# the `paper`, or `none`.
+grace_rule: lateness
+# How much each learner counts in a merge: `proportional` to its tokens, by the paper's rule
+# `tokens` (tokens² / steps), or `uniform`.
+weights: tokens
+# The rule that combines the learners' updates: `average`, `whitened_average`, `rda`, `rda_rows`,
+# `whitened`, `adaptive`, `isotropic`, `iso_c`, `sparse_average` or `{_target_: ...}`.
+merge: rda
+# What happens to the steps that a learner makes during a merge: `overwrite` drops them, `rebase`
+# adds them to the merged weights, and `mix` blends both weights.
+apply: overwrite
+mix_alpha: 0.5  # Under `apply=mix`, a learner keeps this share of its own weights.
+# With `never`, learners do not wait for merges. With `overlap`, a learner waits for a merge that is
+# overdue, which makes training synchronous.
+wait: never
+# A regular expression for tensors that are plainly averaged, as embeddings are. `auto` finds the
+# output heads.
+average_tensors: auto
+# A regular expression for tensors that are not merged, so each learner keeps its own.
+local_tensors: ''
+# Whether buffers, such as BatchNorm's statistics, are averaged. With `false`, each learner keeps
+# its own.
+buffers: true
+grace_safety: 0.8  # The grace window may use this share of the time until the merge is due.
+# The longest grace window, in median steps. `null` means the larger of 2 and H / 6.
+grace_cap: null
+# The syncer's outer optimizer. It is SGD with Nesterov momentum, unless you name a `_target_`.
+outer: {lr: 0.7, momentum: 0.9}
+# The compression on the network: `none`, `bf16`, `int8`, `int4`, `int2`, `int1`, `topk` or
+# `{_target_: ...}`.
+codec: int4
+# The most rounds that are open at once. `auto` goes by the latency and the step time.
+max_in_flight: auto
+# The first round waits for this many learners, for up to `timeouts.start`. `null` means the quorum.
+min_learners: null
+# The data is split into this many parts, and further learners are refused. With `null`, there is a
+# part for each planned learner, and further ones share a part.
+max_learners: null
+# If fewer learners are left than the quorum, `degrade` merges those, and `wait` pauses the merges.
+on_lost_quorum: degrade
+# The syncer refuses an update of this many times the usual size. `null` turns that check off.
+max_norm_ratio: 5
+# Under `codec=auto`, the work of a learner that has missed more merges of a fragment than this is
+# dropped.
+max_stale: 20
+# With `run`, learning-rate schedules and the end follow the run's step. With `own`, each learner
+# counts its own steps.
+clock: run
+# Whether a learner that joins without a checkpoint copies a peer's optimizer state: `always`, or
+# `never`, in which case it warms up its learning rate.
+peer_state: always
+# The version of the rules behind `auto` for `merge`, `outer` and `apply`. Runs of 0.5.0 and earlier
+# keep version 1.
+auto_version: 2

@@ -1,6 +1,9 @@
-# No faults.
-name: none  # the faults' name in reports
-faults: []  # [{kind: kill, target: 1, at_step: 200}, ...]; the files beside this one have all kinds
-not_before: first_checkpoint  # no fault before the syncer's first_checkpoint, or from the start on
-min_left_s: 0  # no fault in the last seconds of training
-seed: null  # of faults that are drawn (chaos=poisson); null: the run's
+# By default, no faults are injected.
+name: none  # The name of these faults in reports.
+# The planned faults, such as `[{kind: kill, target: 1, at_step: 200}]`. The files in `conf/chaos`
+# show every kind.
+faults: []
+# Faults may happen after the syncer's `first_checkpoint`, or from the `start`.
+not_before: first_checkpoint
+min_left_s: 0  # No fault happens in this many last seconds of training.
+seed: null  # The seed of random faults. `null` means the run's seed.

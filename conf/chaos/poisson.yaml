@@ -1,10 +1,12 @@
 # Kills of learners and syncer as a Poisson process: gaps are exponential, drawn from chaos.seed
 # (null: the run's seed). Without mean_s they are scaled to per_run faults.
-name: poisson  # the faults' name in reports
+name: poisson  # The name of these faults in reports.
 poisson:
-  mean_s: null  # mean seconds between two faults; null: from per_run
-  per_run: 3  # about so many faults in the run
-  faults: [{kind: kill, weight: 3}, {kind: kill_syncer, weight: 1}]  # drawn by weight; target: 1 fixes the learner
-not_before: first_checkpoint  # as in none.yaml
-min_left_s: 0  # as in none.yaml
-seed: null  # of the gaps and targets; null: the run's
+  mean_s: null  # The mean seconds between two faults. With `null`, they follow from `per_run`.
+  per_run: 3  # The run has about this many faults.
+  # Each fault is drawn from this list by its `weight`. Add `target: 1` to fix the learner.
+  faults: [{kind: kill, weight: 3}, {kind: kill_syncer, weight: 1}]
+# Faults may happen after the syncer's `first_checkpoint`, or from the `start`.
+not_before: first_checkpoint
+min_left_s: 0  # No fault happens in this many last seconds of training.
+seed: null  # The seed of random faults. `null` means the run's seed.

@@ -1,13 +1,18 @@
-# Syncer, proxy, learners and evaluator as processes of this machine.
-name: local  # local | slurm | ray | sites: choose it as launcher=NAME
-listen: tcp://127.0.0.1:0  # the syncer's address; port 0: any free one
-keys: false  # true: all connections are encrypted, with keys made in the run folder
-threads_per_process: 1  # OMP_NUM_THREADS and torch.set_num_threads of each process
-step_floor_s: 0.0  # a learner's step takes at least so long, by sleeping
-step_log: false  # true: each learner writes the duration of every step to steps.csv
-max_restarts: auto  # of each process that crashes; auto: 0 on one machine (20 where chaos kills), elsewhere until a crash loop
-restart_after_s: 1.0  # seconds from a process's death to its next start
-resume: null  # last, or a distributed checkpoint's id: continue the run in hydra.run.dir
-mirror: null  # an fsspec URL or a folder, to which the syncer copies its checkpoints
-recovery_key: null  # a copy of the run's keys/recovery.key, with which a new machine takes over from the mirror
-metrics: null  # HOST:PORT at which the syncer serves Prometheus' /metrics and /healthz
+# The default launcher starts the syncer, the learners and the evaluator on this machine.
+name: local  # The launcher's name. Choose it with `launcher=local`, `slurm`, `ray` or `sites`.
+listen: tcp://127.0.0.1:0  # The address at which the syncer listens. Port 0 takes any free port.
+keys: false  # Whether all connections are encrypted, with keys that are made in the run's folder.
+threads_per_process: 1  # The number of CPU threads of each process, as in `OMP_NUM_THREADS`.
+step_floor_s: 0.0  # Learners sleep so that each step takes at least this many seconds.
+step_log: false  # Whether each learner writes the duration of every step to `steps.csv`.
+# How often a crashed process is restarted. On one machine, `auto` means never, or 20 times if
+# `chaos` kills processes. Elsewhere it means until the process is in a crash loop.
+max_restarts: auto
+restart_after_s: 1.0  # A crashed process is restarted after this many seconds.
+# Set this to `last`, or to a distributed checkpoint's id, to continue the run in `hydra.run.dir`.
+resume: null
+mirror: null  # The syncer copies its checkpoints to this folder or fsspec URL.
+# The path of your copy of `keys/recovery.key`. With it, a new machine takes the run over from the
+# mirror.
+recovery_key: null
+metrics: null  # The syncer serves Prometheus' `/metrics` and `/healthz` at this `HOST:PORT`.

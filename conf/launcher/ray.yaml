@@ -4,12 +4,17 @@ defaults:
   - local
   - _self_
 
-name: ray  # local | slurm | ray | sites: choose it as launcher=NAME
-listen: tcp://0.0.0.0:0  # the syncer's address; port 0: any free one
-keys: true  # all connections are encrypted, with keys made in the run folder
-queue_s: 3600.0  # the run waits so long for a learner that Ray has yet to place again
-setup: ""  # lines of shell before each process: modules, environment
-parameters: null  # how many the model trains, by which jobs ask for cores and memory; null: a task's are counted
-frozen_parameters: null  # how many it holds frozen; only with launcher.parameters
-syncer: {num_cpus: auto}  # options of a Ray task, as resources={cpu_node:1}
-learner: {num_cpus: null}  # options of a Ray task, as num_gpus=8, and nodes=2; null: 4 CPUs a GPU
+name: ray  # The launcher's name. Choose it with `launcher=local`, `slurm`, `ray` or `sites`.
+listen: tcp://0.0.0.0:0  # The address at which the syncer listens. Port 0 takes any free port.
+keys: true  # Whether all connections are encrypted, with keys that are made in the run's folder.
+# If nobody trains, the run waits this many seconds for learners that are queued or offline.
+queue_s: 3600.0
+setup: ""  # Shell commands that run before each process, for example to load modules.
+# The number of trained parameters, by which jobs request cores and memory. With `null`, a task's
+# parameters are counted.
+parameters: null
+frozen_parameters: null  # The number of frozen parameters. Give it only with `launcher.parameters`.
+syncer: {num_cpus: auto}  # The options of the syncer's Ray task, such as `resources={cpu_node:1}`.
+# The options of a learner's Ray task, such as `num_gpus=8`, and its `nodes`. By default it gets
+# four CPUs for each GPU.
+learner: {num_cpus: null}

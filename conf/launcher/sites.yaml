@@ -1,14 +1,19 @@
-# At sites that share no disk: syncer and evaluator here, and a file for each site, which `dd-lightning
-# join` runs there, by hand or through SSH. See docs/sites.md.
+# This launcher starts the syncer and the evaluator here, and writes a file for each site. There,
+# `dd-lightning join` runs that file, by hand or through SSH. See docs/sites.md.
 defaults:
   - local
   - _self_
 
-name: sites  # local | slurm | ray | sites: choose it as launcher=NAME
-sites: null  # a YAML file or a mapping of names to each site's settings, or a list of names
-listen: null  # null: tcp://0.0.0.0:29400, or loopback where every site has a tunnel
-address: null  # tcp://HOST:PORT that sites dial; null: this machine's name and the port of listen
-keys: true  # all connections are encrypted, with keys made in the run folder
-queue_s: 3600.0  # the run waits so long for a site that is away
-setup: ""  # lines of shell before what SSH, Slurm or Ray start at a site: modules, environment
-ssh_command: ssh  # with options, as "ssh -F other_config"
+name: sites  # The launcher's name. Choose it with `launcher=local`, `slurm`, `ray` or `sites`.
+sites: null  # The sites, as a YAML file, a mapping of names to settings, or a list of names.
+# The address at which the syncer listens. `null` means `tcp://0.0.0.0:29400`, or loopback if every
+# site has a tunnel.
+listen: null
+# The `tcp://HOST:PORT` to which sites connect. `null` means this machine's name, with the port of
+# `launcher.listen`.
+address: null
+keys: true  # Whether all connections are encrypted, with keys that are made in the run's folder.
+# If nobody trains, the run waits this many seconds for learners that are queued or offline.
+queue_s: 3600.0
+setup: ""  # Shell commands that run at a site before SSH, Slurm or Ray start a process there.
+ssh_command: ssh  # The SSH client with its options, such as `ssh -F other_config`.

@@ -4,13 +4,18 @@ defaults:
   - local
   - _self_
 
-name: slurm  # local | slurm | ray | sites: choose it as launcher=NAME
-listen: tcp://0.0.0.0:0  # the syncer's address; port 0: any free one
-keys: true  # all connections are encrypted, with keys made in the run folder
-queue_s: 3600.0  # the run waits so long for a learner that is in the queue again
-wait: true  # false: submit and leave; the same command with wait=true watches it
-setup: ""  # lines of shell before each process: modules, environment
-parameters: null  # how many the model trains, by which jobs ask for cores and memory; null: a task's are counted
-frozen_parameters: null  # how many it holds frozen; only with launcher.parameters
-syncer: {cpus_per_task: auto}  # options of sbatch, as partition=cpu
-learner: {}  # options of sbatch, as partition=gpu nodes=2 gpus_per_node=8
+name: slurm  # The launcher's name. Choose it with `launcher=local`, `slurm`, `ray` or `sites`.
+listen: tcp://0.0.0.0:0  # The address at which the syncer listens. Port 0 takes any free port.
+keys: true  # Whether all connections are encrypted, with keys that are made in the run's folder.
+# If nobody trains, the run waits this many seconds for learners that are queued or offline.
+queue_s: 3600.0
+# With `false`, the launcher submits the jobs and exits. Repeat the command with `true` to watch
+# them.
+wait: true
+setup: ""  # Shell commands that run before each process, for example to load modules.
+# The number of trained parameters, by which jobs request cores and memory. With `null`, a task's
+# parameters are counted.
+parameters: null
+frozen_parameters: null  # The number of frozen parameters. Give it only with `launcher.parameters`.
+syncer: {cpus_per_task: auto}  # The options of `sbatch` for the syncer, such as `partition=cpu`.
+learner: {}  # The options of `sbatch` for each learner, such as `nodes=2` and `gpus_per_node=8`.

@@ -1,7 +1,13 @@
 # Every learner is a group whose ranks hold shards of one model (FSDP1): a unit for each module of
 # the task's `unit_classes` and one for the rest. Prefer fsdp2 where the task has both.
 name: fsdp
-devices: ${oc.decode:'2'}  # ranks of a learner; task.data.batch_size is per rank. A plain number wins over a site's gpus
-overrides: null             # where learners differ: {1: {learner: {name: single, devices: 1}}}
-step_floor_s: null  # a step takes at least so long, by sleeping; null: launcher.step_floor_s
-validate_global: false  # true: its validation also evaluates the global model, as global/val_loss
+# The number of ranks of a learner. More than one needs `ddp`, `fsdp` or `fsdp2`. A number that you
+# give wins over a site's `gpus`.
+devices: ${oc.decode:'2'}
+# Settings for single learners, by their number, as in `{1: {trainer: {precision: bf16-mixed}}}`.
+overrides: null
+# The learner sleeps so that each step takes at least this many seconds. `null` means
+# `launcher.step_floor_s`.
+step_floor_s: null
+# Whether a learner's validation also evaluates the global model, as `global/val_loss`.
+validate_global: false

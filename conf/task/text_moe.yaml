@@ -4,12 +4,12 @@ defaults:
   - text
   - _self_
 
-name: text_moe  # in reports
+name: text_moe  # The name of the task in reports.
 
 module:
   _target_: dd_lightning.tasks.text.MoEModule
   moe:
     experts: 4
-    top_k: 2                     # experts a token passes through
-    expansion: 2                 # an expert's hidden features, as a multiple of the width
-    balance: 0.01                # weight of the load-balancing loss
+    top_k: 2  # Each token passes through this many experts.
+    expansion: 2  # An expert's hidden size, as a multiple of the model's width.
+    balance: 0.01  # The coefficient of the load-balancing loss.

@@ -1,45 +1,67 @@
 # Image tokens into a language model (LLaVA), on captions or conversations: docs/pretraining.md.
-name: vlm  # in reports
+name: vlm  # The name of the task in reports.
 module:
   _target_: dd_lightning.tasks.models.VLMModule
-  vision: tiny                   # SigLIP, CLIP, DINOv2 or ViT by hub name or folder; tiny, siglip_b16
-  language: tiny                 # as causal_lm's model
-  pretrained: false              # true: start from the weights of those that are no presets
-  freeze: []                     # pretrained parts that are not trained: vision, language
-  image_size: null               # pixels of a side, a multiple of the patch size; null: the encoder's own
-  tokenizer: null                # hub name, folder or bytes; null: the language model's
-  config: {}                     # fields of the language model that differ
-  caption_length: 64             # tokens; longer captions are cut, and counted
-  conversation_length: null      # the same, with the images' tokens; null: up to 2,048
-  chat_template: null            # a Jinja file; null: the tokenizer's, else a plain one
-  part_lr: {vision: auto, projector: auto, language: auto}  # peak rates; auto: optimizer.lr, at most 5e-5 if pretrained
-  attention: null                # sdpa, eager, flex_attention, flash_attention_2; null: the model's
-  compile: false                 # torch.compile, block by block
-  activation_checkpointing: false  # recompute each block in the backward pass
-  peak_tflops: null              # of a device, for the MFU; null: by its name
-  tf32: true                     # on a GPU, for the products that are in float32
+  # The image encoder: a SigLIP, CLIP, DINOv2 or ViT by its hub name or folder, or `tiny` or
+  # `siglip_b16`.
+  vision: tiny
+  language: tiny  # The language model, named as in `task=causal_lm`.
+  # Whether the parts from the hub or a folder start from their pretrained weights.
+  pretrained: false
+  freeze: []  # The pretrained parts that are not trained: `vision`, `language` or both.
+  # The side of an image in pixels, a multiple of the patch size. `null` takes the encoder's own.
+  image_size: null
+  # A tokenizer's name on the hub, its folder, or `bytes`. `null` takes the language model's.
+  tokenizer: null
+  config: {}  # Changes to the language model's configuration.
+  caption_length: 64  # Captions are truncated to this many tokens.
+  # Conversations are truncated to this many tokens, including those of images. `null` allows up to
+  # 2,048.
+  conversation_length: null
+  # The path of a Jinja chat template. `null` takes the tokenizer's, or else a plain one.
+  chat_template: null
+  # The peak learning rate of each part. `auto` takes `optimizer.lr`, but at most 5e-5 for a
+  # pretrained part.
+  part_lr: {vision: auto, projector: auto, language: auto}
+  # The attention kernel: `sdpa`, `eager`, `flex_attention` or `flash_attention_2`. `null` takes the
+  # model's default.
+  attention: null
+  compile: false  # Whether each block is compiled with `torch.compile`.
+  # Whether each block is recomputed in the backward pass, to save memory.
+  activation_checkpointing: false
+  # The peak TFLOPS of one device, for the MFU. `null` looks it up by the device's name.
+  peak_tflops: null
+  tf32: true  # Whether a GPU uses TF32 for matrix products in float32.
   optimizer:
-    kind: adamw                  # or muon: for the blocks' matrices, with AdamW for the rest
-    lr: 6e-4                     # of AdamW, at its peak
-    muon_lr: ${.lr}              # of Muon, whose steps are then as long as AdamW's
-    muon_momentum: 0.95          # of Muon
-    schedule: cosine             # or wsd (warmup, stable, decay), constant
+    # `adamw`, or `muon`, which uses Muon for the blocks' matrices and AdamW for the rest.
+    kind: adamw
+    lr: 6e-4  # The peak learning rate of AdamW.
+    muon_lr: ${.lr}  # The peak learning rate of Muon, on the same scale as AdamW's.
+    muon_momentum: 0.95  # The momentum of Muon.
+    # The learning-rate schedule: `cosine`, `constant`, or `wsd` (warm-up, stable, decay).
+    schedule: cosine
     warmup_steps: 100
-    total_steps: 0               # 0: the Trainer's max_steps
+    total_steps: 0  # The length of the schedule. 0 means `trainer.max_steps`.
     weight_decay: 0.1
 data:
   _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
-  train: ""                      # images with captions or conversations: docs/data.md
-  validation: null               # null: the validation files beside train, else a held-out part
-  text: null                     # plain text that is mixed in, as causal_lm's train
-  text_batch_size: 0             # its sequences in each step and rank
-  text_length: 128               # their tokens
-  image_folder: null             # of the paths in a table or JSON file; null: near that file
-  batch_size: 16                 # samples a step and rank
-  num_workers: auto              # loader processes of each rank; auto: up to 8 on a GPU, else 0
-  validation_samples: 512        # null: all
-  shuffle_buffer: 1000           # samples that are shuffled together
-  shuffle_bytes: 134217728       # the most memory that these take in a loader process
-  order: mixed                   # or sequential: the order and the held-out part of 0.2.0
-  max_skipped: 0.1               # share of bad samples above which the run fails
-  seed: ${seed}
+  train: ""  # The training images with their captions or conversations. See docs/data.md.
+  # The validation data. `null` takes the validation files beside the training data, or else holds
+  # out a part of it.
+  validation: null
+  text: null  # Plain text to mix in, named as the training data of `task=causal_lm`.
+  text_batch_size: 0  # The number of plain-text sequences in a batch of one rank.
+  text_length: 128  # The number of tokens in such a sequence.
+  # Image paths in a table or JSON file are relative to this folder. `null` looks near that file.
+  image_folder: null
+  batch_size: 16  # The number of samples in a batch of one rank.
+  # The loader processes of each rank. `auto` takes up to 8 on a GPU, and none on a CPU.
+  num_workers: auto
+  validation_samples: 512  # The number of samples in a validation. `null` takes all.
+  shuffle_buffer: 1000  # This many samples are shuffled together.
+  shuffle_bytes: 134217728  # The most memory that the shuffle buffer takes in a loader process.
+  # `mixed` alternates between files. `sequential` keeps the order and the held-out part of release
+  # 0.2.0.
+  order: mixed
+  max_skipped: 0.1  # A learner fails if it has to skip more than this share of its samples.
+  seed: ${seed}  # The seed of the samples' order.

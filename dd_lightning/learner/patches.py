@@ -76,7 +76,7 @@ PATCHES = (
         "learner/data/preparing.py",
     ),
     Patch(
-        "an audit hook, and the writer of `torch.save`",
+        "an audit hook, the writer of `torch.save`, and the start of spawned workers",
         "during `prepare_data`",
         "Other copies pause only if the hook overwrites a file.",
         "learner/data/overwrites.py",

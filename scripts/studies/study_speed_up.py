@@ -133,6 +133,8 @@ PARTS = {
         has_muon=False,
     ),
 }
+# The single machine of "adamw" is poorly tuned, which flatters that part's speed-ups.
+PUBLISHED = ("short", "continents", "long")
 
 
 def measure(
@@ -140,7 +142,7 @@ def measure(
     machines: Sequence[int],
     seeds: Sequence[int],
     trains: bool,
-    parts: Sequence[str] = tuple(PARTS),
+    parts: Sequence[str] = PUBLISHED,
 ) -> pd.DataFrame:
     """Return a row for each run, with its speed-up."""
     found = []
@@ -163,7 +165,7 @@ def table(runs: pd.DataFrame) -> str:
     rows = []
     for (part, count, method), own in runs.groupby(["part", "machines", "method"], sort=False):
         row = {"situation": PARTS[part].title, "machines": str(count), "method": method}
-        row |= {"rate": f"{own.rate.max():g}", "loss": loss_cell(own)}
+        row |= {"learning rate": f"{own.rate.max():g}", "loss": loss_cell(own)}
         rows.append(row | {"speed-up": speed_up_cell(own)})
     return markdown(rows)
 
@@ -202,7 +204,7 @@ def draw(runs: pd.DataFrame, file: Path) -> None:
 def main() -> None:
     parser = parser_of(__doc__, [1, 2, 3])
     parser.add_argument("--machines", type=int, nargs="+", default=MACHINES)
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PUBLISHED))
     parser.add_argument("--publish", action="store_true", help="write the pages and the picture")
     given = parser.parse_args()
     print(table(measure(given.folder, given.machines, given.seeds, not given.show, given.parts)))

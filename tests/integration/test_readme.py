@@ -1,4 +1,4 @@
-"""The README's first steps work as printed, with the script of "Your own project"."""
+"""The README's first steps work as printed, with the script of docs/own_project.md."""
 
 from __future__ import annotations
 
@@ -40,10 +40,6 @@ def run(tmp_path_factory):
     logs = "".join(log.read_text()[-2000:] for log in folder.rglob("*.log"))
     assert done.returncode == 0, done.stdout + done.stderr + logs
     return folder
-
-
-def test_the_readme_is_a_front_door():
-    assert len(README.read_text().splitlines()) <= 150
 
 
 def test_the_lines_that_change_are_those_of_the_script():

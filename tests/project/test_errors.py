@@ -16,7 +16,7 @@ from dd_lightning.tasks.data.fetch import FetchError, Inaccessible
 from tests.pages import DOCS, ROOT
 
 pytestmark = pytest.mark.unit
-PAGE = (DOCS / "operating.md").read_text().partition("## Exit codes")[2]
+PAGE = (DOCS / "reference/environment.md").read_text().partition("## Exit codes")[2]
 VARIABLE = r"\bDD_[A-Z_]+"
 FIRST_CALLS = {
     "learner config.yaml --learner 0": "dd_lightning.lab.launch.learner._stored_settings",
@@ -131,7 +131,7 @@ def test_the_manual_has_every_exit_code():
 def test_the_manual_has_every_variable_of_ours():
     files = [*ROOT.glob("dd_lightning/**/*.py"), *ROOT.glob("tasks/**/*.py")]
     used = {name for file in files for name in re.findall(VARIABLE, file.read_text())}
-    assert set(re.findall(VARIABLE, PAGE)) == used, "list it in docs/operating.md"
+    assert set(re.findall(VARIABLE, PAGE)) == used, "list it in docs/reference/environment.md"
 
 
 def test_a_launcher_hands_on_the_variables_that_users_may_set(monkeypatch):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from configuration_reference import DETAILED, configuration_reference, keys_of
+from configuration_reference import DETAILED, configuration_reference, keys_of, written_meanings
 from hydra import compose, initialize_config_module
 from omegaconf import OmegaConf
 
@@ -21,13 +21,18 @@ def test_the_page_is_what_the_script_writes():
     assert written == configuration_reference(ROOT / "conf"), told
 
 
-@pytest.mark.parametrize("name", sorted(set(DETAILED) - {"trainer/default", "timeouts/default"}))
+@pytest.mark.parametrize("name", sorted(set(DETAILED) - {"trainer/default"}))
 def test_every_key_of_ours_is_explained(name):
     keys = keys_of(ROOT / "conf" / f"{name}.yaml")
     assert keys
     inherited = ("preset", "links.")  # links are pairs of the profile's own regions
     bare = [key.name for key in keys if not key.meaning and not key.name.startswith(inherited)]
     assert not bare
+
+
+def test_no_description_outlives_its_key():
+    page = (ROOT / "docs" / "configuration.md").read_text()
+    assert not [name for name in written_meanings() if f"| `{name}` |" not in page]
 
 
 def test_a_key_that_tasks_share_stands_once_and_none_is_lost():

@@ -10,17 +10,11 @@ from pathlib import Path
 import pytest
 
 from dd_lightning.records.tape import FIELDS
-from tests.pages import DOCS, PAGES, ROOT, commands, fenced
+from tests.pages import DOCS, PAGES, ROOT, anchors, commands, fenced
 
 pytestmark = pytest.mark.unit
 NAMES = [str(page.relative_to(ROOT)) for page in PAGES]
 ARCHITECTURE = DOCS / "architecture.md"
-
-
-def anchors(page: Path) -> set[str]:
-    """What GitHub makes of the page's headings."""
-    headings = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=NAMES)
