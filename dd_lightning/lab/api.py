@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import copy
+import io
+import json
 import os
 import sys
+import tempfile
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
@@ -20,18 +23,24 @@ from omegaconf import DictConfig, OmegaConf, open_dict, read_write
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
-from dd_lightning.lab.commands.launch import RunFailed, allow_engine_options, run_experiment
+from dd_lightning.lab.commands.launch import (
+    DRAWS_SIMULATION,
+    RunFailed,
+    allow_engine_options,
+    run_experiment,
+)
 from dd_lightning.lab.commands.shared_flags import as_settings, quoted
 from dd_lightning.lab.hydra_files import use_our_yaml_reader
 from dd_lightning.lab.launch import check_run_folder, close_fork_server
 from dd_lightning.lab.launch.configuration.refusals import one_line
 from dd_lightning.lab.launch.resuming.own_code import MAIN, reread_code, targets_in
-from dd_lightning.lab.launch.sweep import CURVE_POINTS, holds_run
+from dd_lightning.lab.launch.sweep import CURVE_POINTS, holds_run, read_status
 from dd_lightning.lab.report.stored_settings import flatten, given_values, name_of
 from dd_lightning.lab.report.tables import Results, load_results
 from dd_lightning.masking import mask
+from dd_lightning.records import SUMMARY
 
-__all__ = ["Results", "RunFailed", "compose", "launch", "load_results"]
+__all__ = ["Results", "RunFailed", "compose", "launch", "load_results", "simulate"]
 
 
 def compose(*overrides: str, config_dir: str | os.PathLike[str] | None = None) -> DictConfig:
@@ -95,6 +104,45 @@ def launch(config: DictConfig | Mapping[str, Any], folder: str | os.PathLike[str
     with _as_hydra_job(whole, path):
         run_experiment(settings)
     return path
+
+
+def simulate(
+    config: DictConfig,
+    folder: str | os.PathLike[str] | None = None,
+    allow_problems: bool = False,
+) -> dict[str, Any]:
+    """Make one run in virtual time, and return its `summary.json`.
+
+    This suits a search over many short runs. Unlike `launch`, it shows no progress, draws no
+    report, and adds no points to the loss curve unless `evaluate.points` asks for them.
+
+    Args:
+        config: the result of `compose`. Its `mode` is ignored.
+        folder: the run's folder. The default is a temporary one, which is removed even if the run
+            fails.
+        allow_problems: whether to accept a run that has finished with a problem, such as a learner
+            that was given up.
+
+    Raises:
+        SettingError: a setting is wrong, or the folder holds a run already.
+        RunFailed: a process of the run has failed.
+    """
+    config = copy.deepcopy(config)
+    with read_write(config), open_dict(config):
+        config.mode = "simulate"
+        config.evaluate.points = config.evaluate.get("points") or 0
+    with ExitStack() as stack:
+        if folder is None:
+            folder = stack.enter_context(tempfile.TemporaryDirectory())
+        path = Path(folder).expanduser()
+        stack.callback(DRAWS_SIMULATION.reset, DRAWS_SIMULATION.set(False))
+        stack.enter_context(redirect_stdout(io.StringIO()))
+        try:
+            launch(config, folder)
+        except RunFailed:
+            if not allow_problems or read_status(path) != "finished":
+                raise
+        return dict(json.loads((path / SUMMARY).read_text()))
 
 
 def _still_true(overrides: list[str], values: Mapping[str, Any]) -> list[str]:

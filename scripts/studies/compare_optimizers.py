@@ -18,32 +18,11 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-import torch
-from hydra import compose, initialize_config_module
-from omegaconf import OmegaConf
-
-from dd_lightning.lab.launch import check_settings, check_task, is_data_parallel
-from dd_lightning.lab.simulate import DataParallelRun, SimulatedRun
+from dd_lightning.lab.api import compose, simulate
 
 RATES = {"adamw": "task.module.optimizer.lr", "muon": "task.module.optimizer.muon_lr"}
 TUNING_SEED, SEEDS = 11, (1, 2, 3)
 MOST_FACTORS = 6  # of the usual rate, that are tried for one row
-
-
-class Quiet:
-    """Shows nothing of a run."""
-
-    def __enter__(self) -> Quiet:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        return None
-
-    def say(self, text: str) -> None:
-        return None
-
-    def refresh(self) -> None:
-        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,22 +61,19 @@ class Row:
             "logger=csv",
             *self.changed,
         ]
-        with initialize_config_module("dd_lightning.conf", version_base="1.3"):
-            values = OmegaConf.to_container(compose("config", given), resolve=True)
-        assert isinstance(values, dict)
+        config = compose(*given, "hydra.mode=RUN")
         name = RATES[self.optimizer].rpartition(".")[2]
-        values["task"]["module"]["optimizer"][name] *= factor
-        settings = check_settings(values)
-        torch.set_num_threads(1)
-        data = check_task(settings.values, settings.syncer.num_data_slots)
-        kind = DataParallelRun if is_data_parallel(values) else SimulatedRun
+        config.task.module.optimizer[name] *= factor
         shutil.rmtree(folder, ignore_errors=True)  # of a run that did not end
         began = time.process_time()
-        if kind(settings, folder, data, Quiet()).execute().status == "interrupted":
-            raise SystemExit(f"{folder} was interrupted; the same command goes on with it")
+        try:
+            summary = simulate(config, folder, allow_problems=True)
+        except KeyboardInterrupt:
+            raise SystemExit(
+                f"{folder} was interrupted; the same command goes on with it"
+            ) from None
         used = time.process_time() - began
-        summary = json.loads((folder / "summary.json").read_text())
-        steps = values["learners"] * values["trainer"]["max_steps"]
+        steps = config.learners * config.trainer.max_steps
         return summary["loss"]["validation"], 1e3 * used / steps
 
     def tuned(self) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import sys
-import tempfile
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -23,26 +22,9 @@ def command_of(overrides: Overrides) -> str:
 
 def summary_of(command: str) -> dict[str, Any]:
     """Make the run with these arguments, and return its `summary.json`."""
-    import torch
-    from compare_optimizers import Quiet
-    from hydra import compose, initialize_config_module
-    from omegaconf import OmegaConf
+    from dd_lightning.lab.api import compose, simulate
 
-    from dd_lightning.lab.launch import check_settings, check_task, is_data_parallel
-    from dd_lightning.lab.simulate import DataParallelRun, SimulatedRun
-
-    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
-        values: Any = OmegaConf.to_container(compose("config", command.split()), resolve=True)
-    settings, view = check_settings(values), Quiet()
-    torch.set_num_threads(1)
-    data = check_task(settings.values, settings.syncer.num_data_slots)
-    kind: Any = DataParallelRun if is_data_parallel(values) else SimulatedRun
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = Path(temporary) / "run"
-        outcome = kind(settings, folder, data, view, draw=False).execute()
-        if outcome.status != "finished":
-            raise RuntimeError(f"{outcome.status}: {command}: {outcome.problems}")
-        return dict(json.loads((folder / "summary.json").read_text()))
+    return simulate(compose(*command.split(), "hydra.mode=RUN"), allow_problems=True)
 
 
 def train(command: str) -> float:

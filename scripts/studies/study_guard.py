@@ -9,21 +9,14 @@ the steps, once or for good, and is not started again. Further arguments are Hyd
 from __future__ import annotations
 
 import argparse
-import contextlib
-import io
 import itertools
-import json
 import logging
 import tempfile
 from pathlib import Path
 from typing import Any
 
-from hydra import compose, initialize_config_module
-from omegaconf import OmegaConf
-
-from dd_lightning.lab.launch import View, check_settings, check_task
-from dd_lightning.lab.simulate import SimulatedRun
-from dd_lightning.records import SUMMARY, TAPE, read_tape
+from dd_lightning.lab.api import compose, simulate
+from dd_lightning.records import TAPE, read_tape
 
 FAULTS = ("huge", "bit", "rate", "nan")
 SETTINGS = (
@@ -41,16 +34,10 @@ SETTINGS = (
 
 def play(*overrides: str) -> tuple[dict[str, Any], list[str]]:
     """Return the summary and the warnings of one run."""
-    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
-        values: Any = OmegaConf.to_container(compose("config", list(overrides)), resolve=True)
-    settings = check_settings(values)
-    with tempfile.TemporaryDirectory() as name, contextlib.redirect_stdout(io.StringIO()):
-        folder, data = Path(name), check_task(settings.values, settings.syncer.num_data_slots)
-        outcome = SimulatedRun(settings, folder, data, View(folder), draw=False).execute()
-        if outcome.status != "finished":
-            raise RuntimeError(f"the run with {overrides} has failed: {outcome.problems}")
-        warnings = [row["text"] for row in read_tape(folder / TAPE) if row["event"] == "warning"]
-        return json.loads((folder / SUMMARY).read_text()), warnings
+    with tempfile.TemporaryDirectory() as folder:
+        summary = simulate(compose(*overrides, "hydra.mode=RUN"), folder, allow_problems=True)
+        events = read_tape(Path(folder, TAPE))
+        return summary, [event["text"] for event in events if event["event"] == "warning"]
 
 
 def main() -> None:

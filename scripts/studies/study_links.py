@@ -20,20 +20,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
 import torch
-from compare_optimizers import Quiet
-from hydra import compose, initialize_config_module
-from omegaconf import OmegaConf
 
 from dd_lightning.algorithm import Int4Codec
-from dd_lightning.lab.launch import check_settings, check_task
+from dd_lightning.lab.api import compose, simulate
 from dd_lightning.lab.network import BITS_PER_BYTE
-from dd_lightning.lab.simulate import SimulatedRun
 from dd_lightning.lab.simulate.stand_in import element_bytes
 from dd_lightning.protocol.defaults.automatic import decide
-from dd_lightning.records import SUMMARY, TAPE, read_tape
+from dd_lightning.records import TAPE, read_tape
 from dd_lightning.tasks.text.docstrings import GROUPS
 
 SIZES = {"150M": (150e6, 0.3), "1B": (1e9, 1.0), "7B": (7e9, 5.0)}  # parameters, seconds a step
@@ -112,15 +107,8 @@ step; "start" is the wait before it. "Merged" is the lowest share of a weak site
 def measure(command: str, folder: Path) -> Row:
     """Make the run with these arguments of `dd-lightning launch`, and return its figures."""
     began = time.process_time()
-    with initialize_config_module("dd_lightning.conf", version_base="1.3"):
-        values: Any = OmegaConf.to_container(compose("config", command.split()), resolve=True)
-    settings = check_settings(values)
-    data = check_task(settings.values, settings.syncer.num_data_slots)
-    view: Any = Quiet()
-    outcome = SimulatedRun(settings, folder, data, view, draw=False).execute()
-    if outcome.status != "finished" or outcome.problems:
-        raise RuntimeError(f"{outcome.status}: {command}: {outcome.problems}")
-    summary = json.loads((folder / SUMMARY).read_text())
+    config = compose(*command.split(), "hydra.mode=RUN")
+    summary = simulate(config, folder)
     start_s = next(one for one in read_tape(folder / TAPE) if one.get("state") == "training")[
         "first_step_started_s"
     ]
@@ -128,7 +116,7 @@ def measure(command: str, folder: Path) -> Row:
     row |= {"seconds": summary["seconds"] - start_s, "cpu_s": time.process_time() - began}
     for name, one in summary["per_learner"].items():
         row[f"merged_{name}"] = one["tokens_merged"] / one["tokens"]
-    if values["task"]["data"]["group_losses"]:
+    if config.task.data.group_losses:
         row["own_loss"] = summary["metrics"][f"validation_loss_group_{GROUPS[3]}"]
     return {name: round(value, 4) for name, value in row.items()}
 

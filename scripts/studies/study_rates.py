@@ -16,6 +16,8 @@ from pathlib import Path
 
 from stored_runs import Overrides, StoredRuns
 
+from dd_lightning.lab.report import study
+
 RESULTS = Path(__file__).resolve().parents[2] / "docs" / "results" / "merge_runs.jsonl"
 STEPS, TUNING_SEED = 180, 11
 RATES = (0.004, 0.008, 0.016, 0.032, 0.064)
@@ -85,7 +87,7 @@ def losses(runs: StoredRuns, settings: Overrides, seeds: Sequence[int]) -> str:
 
 def markdown(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Return the cells as a Markdown table."""
-    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))
+    return study.markdown([dict(zip(head, row, strict=True)) for row in rows]).rstrip()
 
 
 def table(runs: StoredRuns, names: Sequence[str], seeds: Sequence[int]) -> str:

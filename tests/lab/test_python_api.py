@@ -1,5 +1,6 @@
 """The manual's task and rules, launched from Python and read as tables."""
 
+import json
 import shutil
 import sys
 
@@ -9,7 +10,7 @@ from hydra.core.hydra_config import HydraConfig
 
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
-from dd_lightning.lab.api import compose, launch, load_results
+from dd_lightning.lab.api import RunFailed, compose, launch, load_results, simulate
 from dd_lightning.records import read_events
 from tests.lab.report.test_fair_studies import add_run, read
 from tests.pages import DOCS, fenced
@@ -121,3 +122,27 @@ def test_a_run_in_processes_is_launched_and_extended():
     assert runs.uptime[0] == pytest.approx(1)
     assert curves.step.max() == 48
     assert "stopped and resumed" in read(folder)[2]
+
+
+def test_simulate_is_a_launch_that_shows_and_draws_nothing(tmp_path, capsys):
+    config = compose(*SMALL, "mode=processes", config_dir="conf")
+    summary = simulate(config, "quiet")
+    assert not capsys.readouterr().out and not (tmp_path / "quiet/report.html").exists()
+    assert config.mode == "processes"
+    folder = launch(compose(*SMALL, config_dir="conf"), "loud")
+    launched = json.loads((folder / "summary.json").read_text())
+    assert summary["parameters_sha256"] == launched["parameters_sha256"] is not None
+    assert (folder / "report.html").exists()
+
+
+@pytest.mark.parametrize("status", ["finished", "failed"])
+def test_simulate_accepts_only_a_finished_run_and_only_if_asked(status, monkeypatch, tmp_path):
+    def end_with_a_problem(config, folder):
+        (tmp_path / folder / "summary.json").write_text(json.dumps({"status": status}))
+        raise RunFailed("learner 1 was given up")
+
+    monkeypatch.setattr("dd_lightning.lab.api.launch", end_with_a_problem)
+    with pytest.raises(RunFailed):
+        simulate(compose(), allow_problems=status == "failed")
+    if status == "finished":
+        assert simulate(compose(), allow_problems=True) == {"status": status}

@@ -12,6 +12,7 @@ import sys
 import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -91,6 +92,7 @@ from dd_lightning.syncer.parts import resume_from_one_step
 from dd_lightning.yaml_files import read_stored
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
+DRAWS_SIMULATION = ContextVar("draws_simulation", default=True)  # its figures and its report
 WRONG_SETTINGS = (SettingError, HydraException, OmegaConfBaseException, yaml.YAMLError)
 
 
@@ -407,7 +409,7 @@ def _execute(settings: Settings, folder: Path) -> Outcome:
     torch.set_num_threads(settings.launcher.threads_per_process)
     data = check_task(settings.values, settings.syncer.num_data_slots)
     kind = DataParallelRun if is_data_parallel(settings.values) else SimulatedRun
-    return kind(settings, folder, data, view).execute()
+    return kind(settings, folder, data, view, draw=DRAWS_SIMULATION.get()).execute()
 
 
 if __name__ == "__main__":
