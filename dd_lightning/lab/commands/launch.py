@@ -62,7 +62,7 @@ from dd_lightning.lab.launch.configuration.site_ranks import values_of, with_kep
 from dd_lightning.lab.launch.configuration.site_settings import SITES, with_sites
 from dd_lightning.lab.launch.jobs.devices import take_gpu_for_job
 from dd_lightning.lab.launch.jobs.syncers import make_folders
-from dd_lightning.lab.launch.resuming.extension import refuse_fixed
+from dd_lightning.lab.launch.resuming.extension import refuse_unknown
 from dd_lightning.lab.launch.resuming.own_code import own_code
 from dd_lightning.lab.launch.resuming.resumed_changes import (
     check_changed_task,
@@ -349,7 +349,7 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
             changes = with_kept_ranks(folder, stored, completed(stored, changes))
         values = read_run(folder, resume, changes)
         mask_output(values)
-        refuse_fixed(overrides, given, values)
+        refuse_unknown(overrides, given, values)
         for sentence in without_effect(overrides, given, values):
             print(f"warning: {sentence}", file=sys.stderr, flush=True)
     else:

@@ -13,7 +13,7 @@ from dd_lightning.lab.launch import changes_in, check_settings, read_run, store_
 from dd_lightning.lab.launch.configuration.command_line import with_open_keys
 from dd_lightning.lab.launch.configuration.site_settings import parse_entry, sites_of
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
-from dd_lightning.lab.launch.resuming.extension import refuse_fixed, without_effect
+from dd_lightning.lab.launch.resuming.extension import refuse_unknown, without_effect
 from dd_lightning.lab.launch.resuming.optimizer_settings import OptimizerSettings
 from dd_lightning.lab.launch.resuming.resumed_changes import check_changed_task, completed, record
 from dd_lightning.lab.launch.resuming.steering import OPTIMIZER, STEERABLE
@@ -46,7 +46,8 @@ def resume(run, *words):
     given = resolved(*overrides)
     changes = completed(read_stored(run / "config.yaml"), changes_in(overrides, given))
     settings = check_settings(read_run(run, "last", changes))
-    refuse_fixed(overrides, given, settings.values)
+    refuse_unknown(overrides, given, settings.values)
+    print(*without_effect(overrides, given, settings.values))
     store_changes(settings, run, changes)
     write_changes(run, settings.values)
     return settings
@@ -116,9 +117,31 @@ def test_join_refuses_what_it_cannot_use(file, word):
         file.overridden(parse_entry([word]))
 
 
-def test_a_resume_refuses_what_it_cannot_change(tmp_path):
+@pytest.mark.parametrize(
+    ("task", "words"),
+    [
+        ("task=text", f"seed=9 {OPTIMIZER}.kind=muon +trainer.benchmark=true learners=7"),
+        (
+            "task=script task.script=a.py",
+            f"trainer.gradient_clip_val=7 {OPTIMIZER}.lr=1 launcher.sites.a.task.data.train=/a",
+        ),
+    ],
+)
+def test_a_resume_warns_of_fixed_settings_and_keeps_them(tmp_path, capsys, task, words):
+    write_run(tmp_path, [*SITES], *task.split())
+    before = resume(tmp_path).values
+    assert resume(tmp_path, *words.split()).values == before
+    said = capsys.readouterr().out
+    assert all(f"{word} has no effect" in said for word in words.split())
+
+
+def test_a_resume_refuses_what_the_run_does_not_have(tmp_path):
     write_run(tmp_path, SITES)
-    for word in (f"{OPTIMIZER}.kind=muon", "seed=9", "launcher.sites.c.ssh=host"):
+    for word in (
+        "task.data.batchsize=3",
+        "task.module.optimiser.lr=1",
+        "launcher.sites.c.ssh=host",
+    ):
         with pytest.raises(SettingError, match=word.partition("=")[0]):
             resume(tmp_path, word)
     with pytest.raises(SettingError, match="has no field rate"):

@@ -15,7 +15,6 @@ from typing import Any
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.configuration.permissions import FILES, May, permissions_of
@@ -25,7 +24,7 @@ from dd_lightning.lab.launch.configuration.syncer_settings import (
     syncer_key,
     value_at,
 )
-from dd_lightning.lab.launch.resuming.steering import is_among
+from dd_lightning.lab.launch.resuming.steering import is_among, is_steerable, of_site
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.starter import CONFIG, SYNCER_CONFIG
 from dd_lightning.masking import mask
@@ -68,7 +67,8 @@ def without_effect(
     """
 
     def is_ignored(key: str) -> bool:
-        if is_changeable(key) or is_among(key, ("launcher.resume", "hydra")):
+        is_taken = is_changeable(key) and not is_lost_on_script(key, stored)
+        if is_taken or is_among(key, ("launcher.resume", "hydra")):
             return False
         new, old = value_at(given, key), value_at(stored, key)
         if given is None or (key not in given and "." not in key):  # such as experiment=NAME
@@ -78,6 +78,8 @@ def without_effect(
     def remedy(override: str) -> str:
         if "launcher.sites" in _keys_of(override):
             return "give launcher.sites.NAME.KEY=VALUE, or use `dd-lightning add-site`"
+        if any(is_lost_on_script(key, stored) for key in _keys_of(override)):
+            return "change the script or its arguments"
         return "begin a new run"
 
     return [
@@ -88,21 +90,33 @@ def without_effect(
     ]
 
 
-def refuse_fixed(
+def refuse_unknown(
     overrides: Iterable[str], given: Mapping[str, Any], stored: Mapping[str, Any]
 ) -> None:
-    """Raise SettingError for a new value of a single setting that a resumed run cannot change.
+    """Raise SettingError for a key that the run lacks and cannot take, such as a mistyped one.
 
-    Whole groups get only `without_effect`, since the command that began the run may name them.
+    Hydra would refuse it, if `with_open_keys` had not put `++` before it.
     """
-    for key in (key for override in overrides for key in _keys_of(override)):
-        new, old = value_at(given, key), value_at(stored, key)
-        if is_changeable(key) or is_among(key, ("launcher.resume", "study", "logger")):
-            continue
-        is_single = isinstance(new, str | int | float) and not _is_decided(key, new)
-        if is_single and new != old and key != "launcher.sites":
-            fix = "Leave it out, or begin a new run."
-            raise refuse(key, new, f"{old!r}, because a resume cannot change it", fix)
+    for override in overrides:
+        for key in _keys_of(override) if override.startswith("++") else ():
+            value = value_at(given, key)
+            is_opened = May.ADD in permissions_of(key) and isinstance(value, str | int | float)
+            group, _, name = key.rpartition(".")
+            known = value_at(stored, group)
+            is_known = isinstance(known, Mapping) and name in known
+            if is_opened and not is_known and not is_changeable(key):
+                raise SettingError(
+                    f"{key} is no setting of this run, and a resume cannot add it. Check its "
+                    f"spelling against the run's {CONFIG}, or leave it out."
+                )
+
+
+def is_lost_on_script(key: str, stored: Mapping[str, Any] | None) -> bool:
+    """Return whether the key steers a task, while the run has a script, which never reads it."""
+    if stored is None or "script" not in stored.get("task", ()):
+        return False
+    _, own = of_site(key, value_at(stored, "launcher.sites") or ())
+    return is_steerable(own)
 
 
 def is_extended(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:

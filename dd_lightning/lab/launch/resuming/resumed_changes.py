@@ -14,7 +14,7 @@ from dd_lightning.algorithm import refuse
 from dd_lightning.lab.launch.configuration.permissions import OPTIMIZER
 from dd_lightning.lab.launch.configuration.site_settings import sites_of
 from dd_lightning.lab.launch.configuration.syncer_settings import MAX_STEPS, value_at
-from dd_lightning.lab.launch.resuming.extension import ENDS
+from dd_lightning.lab.launch.resuming.extension import ENDS, is_lost_on_script
 from dd_lightning.lab.launch.resuming.steering import (
     has_one_rate,
     is_among,
@@ -35,14 +35,13 @@ RECORDED = ("task", "trainer", "algorithm", "launcher.sites", *ENDS)
 def completed(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the changes with those that follow from them. Raises SettingError."""
     sites, following = sites_of(stored), {}
+    changes = {key: value for key, value in changes.items() if not is_lost_on_script(key, stored)}
     new = {key: value for key, value in changes.items() if value != value_at(stored, key)}
     for key, value in new.items():
         site, own = of_site(key, sites)
         if key.startswith("launcher.sites.") and not site:
             allowed = f"a setting of one of the run's sites ({', '.join(sites) or 'it has none'})"
             raise refuse(key, value, allowed, "`dd-lightning add-site` adds one.")
-        if is_steerable(own) and "script" in stored["task"]:
-            raise refuse(key, value, "none for a script", "Change its arguments instead.")
         if own == f"{OPTIMIZER}.lr" and has_one_rate(
             sites[site].applied_to(stored) if site else stored
         ):
