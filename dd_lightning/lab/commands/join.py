@@ -55,7 +55,10 @@ def main(argv: list[str]) -> int:
     wait_s = file.settings["timeouts"]["connect"] if given.wait is None else given.wait
     with Interrupt() as interrupt:
         runner = SiteRunner(file, parent, wait_s, interrupt, watch)
-        for key in sorted(parse_entry(given.settings).keys() & OF_A_PLAN):
+        entry = parse_entry(given.settings)
+        if entry.get("setup") and file.settings["launcher"]["name"] == "local":
+            runner.site.say("setup has no effect without slurm or ray. Run it before `join`")
+        for key in sorted(entry.keys() & OF_A_PLAN):
             advice = "; learner.devices sets a task's ranks" if key == "gpus" else ""
             runner.site.say(
                 f"{key} only describes a site for a plan, and has no effect here{advice}"

@@ -130,8 +130,8 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         """
         entry = {key: value for key, value in entry.items() if key not in OF_A_PLAN}
         site = read_site(self.name, entry)
-        for key in entry:
-            if May.JOIN not in permissions_of(key):
+        for key, value in entry.items():
+            if value is not None and May.JOIN not in permissions_of(key):
                 raise SettingError(
                     f"site {self.name}: {key} is a setting of `launch` and `add-site`."
                 )
@@ -139,10 +139,6 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         if (rate := value_at(entry, f"{OPTIMIZER}.lr")) and has_one_rate(self.settings):
             entry = merged({"task": {"module": {"optimizer": {"muon_lr": rate}}}}, entry)
         file = self.changed(read_site(self.name, entry))
-        if site.setup and file.settings["launcher"]["name"] == "local":
-            raise SettingError(
-                f"site {self.name}: setup is for a job of slurm or ray. Run it before `join`."
-            )
         return msgspec.structs.replace(file, format=FORMAT, own=merged(self.own, entry))
 
 

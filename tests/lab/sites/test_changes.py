@@ -9,6 +9,7 @@ import torch
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.commands import join
 from dd_lightning.lab.launch import changes_in, check_settings, read_run, store_changes
 from dd_lightning.lab.launch.configuration.command_line import with_open_keys
 from dd_lightning.lab.launch.configuration.site_settings import parse_entry, sites_of
@@ -19,7 +20,7 @@ from dd_lightning.lab.launch.resuming.resumed_changes import check_changed_task,
 from dd_lightning.lab.launch.resuming.steering import OPTIMIZER, STEERABLE
 from dd_lightning.lab.sites.changes import current_settings, write_changes
 from dd_lightning.lab.sites.home import HomeHost
-from dd_lightning.lab.sites.site_file import write_site_file
+from dd_lightning.lab.sites.site_file import site_path, write_site_file
 from dd_lightning.records.site_reports import SiteReports
 from dd_lightning.syncer.resuming import continued
 from dd_lightning.syncer.settings import load_config
@@ -111,10 +112,16 @@ def test_join_accepts_the_keys_of_a_plan_and_keeps_its_ranks(file):
     assert file.overridden(parse_entry(words)) == file.overridden({})
 
 
-@pytest.mark.parametrize("word", ["ssh=host", "setup=activate"])
-def test_join_refuses_what_it_cannot_use(file, word):
-    with pytest.raises(SettingError, match=word.partition("=")[0]):
-        file.overridden(parse_entry([word]))
+def test_join_refuses_an_ssh_host(file):
+    with pytest.raises(SettingError, match="ssh is a setting of `launch`"):
+        file.overridden(parse_entry(["ssh=host"]))
+
+
+def test_join_goes_on_after_saying_that_setup_has_no_effect(tmp_path, capsys):
+    write_run(tmp_path, ["a"])
+    words = [str(site_path(tmp_path, "a")), "setup=activate", "ssh=null", f"--folder={tmp_path}"]
+    assert join.main([*words, "--stop"]) == 0
+    assert "setup has no effect" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
