@@ -196,7 +196,7 @@ def test_faults_are_asked_for_and_what_they_cost_is_said() -> None:
     assert "With 4 faults (3 kill, 1 kill syncer), " in answer(*result)
     # of 14,000 tokens, 100 x 3/4 were overwritten, and 1300 x 3/4 + 2000 x 1/4 died with learner 1
     said = answer(*result)
-    assert "learners were away for 2.0 s in all" in said
+    assert "learners were offline for 2.0 s in all" in said
     assert "% were lost: 10.5% with a process or in a rollback" in said
 
 

@@ -293,7 +293,8 @@ def _draw_lanes(axes: Axes, lanes: Mapping[str, Sequence[Span]], series: Series)
         times = [at_s for at_s, _ in series.contributed[learner]]
         axes.vlines(times, row - 0.22, row + 0.22, color=style.INK, linewidth=1.2)
     for state in {one.state: None for lane in lanes.values() for one in lane}:
-        axes.broken_barh([], (0, 0), color=LANE_COLOURS[state], label=state)
+        label = "offline" if state == AWAY else state
+        axes.broken_barh([], (0, 0), color=LANE_COLOURS[state], label=label)
     if any(series.contributed.values()):
         label = "contribution" if every == 1 else f"contribution (1 round in {every})"
         axes.plot([], [], "|", markersize=12, markeredgewidth=1.5, color=style.INK, label=label)

@@ -177,7 +177,7 @@ def _about_faults(summary: Summary, series: Series) -> str:
     spans = [span for lane in series.lanes().values() for span in lane if span.state == AWAY]
     away_s = sum(span.ended_s - span.began_s for span in spans)
     return (
-        f"With {_counted(fired.total(), 'fault')} ({kinds}), learners were away for "
+        f"With {_counted(fired.total(), 'fault')} ({kinds}), learners were offline for "
         f"{format_seconds(away_s)} in all, and somebody trained {summary['uptime']:.1%} of the "
         f"time (uptime). Of the tokens, {total_of(summary, 'tokens_lost') / tokens:.1%} were lost: "
         f"{series.lost_in_faults / tokens:.1%} with a process or in a rollback"

@@ -133,7 +133,7 @@ class Updates:
             self._uplink.keys = load_dial_keys(self._site.copy)
             self._uplink.changes = {}
             self.must_restart |= has_new_key and self.may_restart
-            self._site.say(f"has a new file, and dials {file.address}")
+            self._site.say(f"has a new file, and connects to {file.address}")
 
     def _current(self) -> tuple[dict[str, Any], str]:
         """Return the settings with the run's changes; or else the file's, and why it is stale."""

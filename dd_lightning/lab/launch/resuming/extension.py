@@ -83,8 +83,8 @@ def without_effect(
         return "begin a new run"
 
     return [
-        f"{mask([override])[0]} has no effect: a resumed run keeps that as its config.yaml has it. "
-        f"To change it, {remedy(override)}."
+        f"{mask([override.removeprefix('++')])[0]} has no effect: a resumed run keeps that as its "
+        f"config.yaml has it. To change it, {remedy(override)}."
         for override in overrides
         if override != "task=script" and any(map(is_ignored, _keys_of(override)))
     ]
