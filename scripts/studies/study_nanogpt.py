@@ -57,6 +57,7 @@ ARMS = {
     "learners": Arm("four learners", {}),
     **{name: _alone(length * STEPS) for name, length in LENGTHS.items()},
     "twice_h": Arm("four learners with H 48", {"algorithm.sync_every": 48}, "learners"),
+    "two_bits": Arm("four learners with 2 bits", {"algorithm.codec": "int2"}, "learners"),
 }
 
 
