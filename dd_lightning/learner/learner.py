@@ -96,49 +96,40 @@ class Learner(Pacing):
     uploads the work that is not merged yet. Where `torch.distributed` is initialized all its
     ranks are one learner, and each makes the same calls.
 
-    A syncer that is away costs nothing. A learner that is killed loses its tokens since its last
-    contribution.
+    While the syncer is offline, the learner keeps training. A learner that is killed loses the work
+    since its last upload.
 
     Args:
-        model: bare, compiled, in DDP, or sharded by FSDP2.
-        optimizer: one, or several that step together, in a list or an iterable container.
-        scheduler: one or several, which the loop steps as always. They are kept at `steps`.
-        max_steps: optimizer steps of the whole schedule. With it the learner follows the run's
-            progress and ends with the others, and the syncer's defaults fit the run's length.
-        scaler: the loop's `GradScaler`, to tell which steps of a fused optimizer were skipped.
-        adapter: for loops that call the learner from hooks, in place of `options`.
-        door: the former name of `adapter`.
-        start_step: the steps that the model has trained before, without dd_lightning. They count
-            toward `max_steps`, and the run begins there. A loaded `state_dict` overrides it.
-        **options:
-            syncer: "tcp://HOST:PORT", or the run's folder on shared storage; default: DD_SYNCER.
-                If the run has several syncers, give all addresses, separated by commas.
-            learner: id, the same after a restart; default: DD_LEARNER, else the host name.
-            key: path of this learner's key file (`dd-lightning keys new`); default: DD_KEY.
-            tokens: function that counts the tokens of a batch.
-            own_randomness: False leaves the global random generators as the script seeded them.
-            data: what `prepare` gives: "seed" an order of its own, "shard" a part, "none" neither.
-            data_slot: the part of the data to ask for; default: the syncer's choice.
-            skip_to: is called with the number of batches that this learner has drawn before.
-            batch_size: the samples in a rank's batch. With it `skip_to` keeps the place in the
-                data when that size changes.
-            prefix: put before the names of the model's tensors, to share a run with learners whose
-                model is an attribute of that name, as in a LightningModule.
-            connect_timeout: bound on the first connection, seconds or a timedelta.
-            takeover: join although a living learner holds the id.
-            tokenizer: a tokenizer or processor of transformers, to be compared and exported.
-            meaning: further values by name in which all learners must agree, such as labels.
-            may_differ: fields in which this one may differ from the run; default: DD_MAY_DIFFER.
-            sets_rates: True says that the script times its own changes of rates, optimizers and
-                schedulers by `steps`, which switches off the warnings about them.
-            own_order: True mixes the learner's id into the seeds of samplers, and begins a
-                webdataset at this learner's shards. False leaves both alone. "auto" is True
-                unless the script seems to divide its data itself.
-            start_weights: what the start hooks of a late learner's Trainer see: the run's "global"
-                weights, or those that the "script" has built. "auto" is "global", with a warning.
+        model: It may be plain, compiled, wrapped in DDP, or sharded by FSDP2.
+        optimizer: Give one optimizer, or an iterable of several that step together.
+        scheduler: Give one or several learning-rate schedulers, and step them as usual. The learner
+            keeps them at the position `steps`.
+        max_steps: Give the optimizer steps of the whole schedule. The learner then follows the
+            run's progress and ends with the others, and the syncer's defaults fit the run's length.
+        scaler: Give the loop's `GradScaler`, so that skipped steps of a fused optimizer are
+            noticed.
+        adapter: A framework that calls the learner from hooks passes this instead of `options`.
+        door: This is the former name of `adapter`.
+        start_step: Give the steps that the model has trained without dd_lightning. They count
+            toward `max_steps`, and the run begins there. A loaded `state_dict` overrides this.
+        **options: `syncer`, `learner`, `key`, `tokens`, `data_slot`, `connect_timeout`, `takeover`,
+            `own_randomness`, `own_order`, `start_weights`, `tokenizer`, `meaning` and `may_differ`
+            are as in `DecoupledDiLoCoStrategy`. The other options follow.
+
+    Keyword Args:
+        data: Choose what `prepare` returns. "seed" gives all data in this learner's own order,
+            "shard" gives its part, and "none" changes nothing.
+        skip_to: After a restart, this function is called with the number of batches that the
+            learner has already drawn.
+        batch_size: Give the samples in a rank's batch, so that `skip_to` finds the right place even
+            if that size changes.
+        prefix: This is put before the names of the model's tensors. Use it to share a run with
+            learners whose model is an attribute, as in a LightningModule.
+        sets_rates: Pass True if the script changes its learning rates, optimizers or schedulers
+            itself, according to `steps`. This turns off the warnings about such changes.
 
     Raises:
-        ValueError: an argument that is not allowed.
+        ValueError: An argument has a value that is not allowed.
     """
 
     def __init__(
@@ -219,7 +210,7 @@ class Learner(Pacing):
 
     @property
     def done(self) -> bool:
-        """Whether to stop: `max_steps` are made, or the run was told to end."""
+        """True once the learner has reached `max_steps`, or the run was told to stop."""
         if self.has_finished:
             return True
         if self.has_left:
@@ -229,8 +220,11 @@ class Learner(Pacing):
 
     @property
     def steps(self) -> int:
-        """The position in the schedule, from which to compute a rate. It follows the run: it skips
-        numbers in a slow or late learner, repeats them in a fast one, and falls at a rollback."""
+        """The run's position in the learning-rate schedule.
+
+        It skips numbers in a slow or late learner, repeats them in a fast one, and goes back at a
+        rollback.
+        """
         if self.has_left:
             return int(self._last_state["step"] + self._last_state["start_step"])
         self.start()
@@ -609,7 +603,9 @@ class Learner(Pacing):
         self.announcement.is_made = True
         options = self.adapter.options
         if self._data.begins_anew and self._earlier is None and not self.was_interrupted:
-            self._remark(self._data.repetition_remark(self.has_checkpoint))
+            remark = self._data.repetition_remark(self.has_checkpoint)
+            if remark is not None:
+                self._remark(remark)
         data = self._data.description(self._slot)
         files = Places.of(options).used
         for line in self.announcement.lines(options.identity.learner, data, files):

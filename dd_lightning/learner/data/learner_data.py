@@ -62,15 +62,18 @@ class LearnerData:
         """Return how this learner's data differs from the others'."""
         return self.report.order.description(slot, bool(self.has_own_part))
 
-    def repetition_remark(self, has_checkpoint: bool) -> Remark:
-        """Return the warning that the data begins anew.
+    def repetition_remark(self, has_checkpoint: bool) -> Remark | None:
+        """Return the warning that the data begins anew, or None if the loader draws a new order.
 
-        It is only a note if the loader draws a new order, or a Trainer's checkpoint has its place.
+        It is only a note if a Trainer's checkpoint has the loader's place.
         """
         loader = self.report.training
-        is_new_order = shuffles(getattr(loader, "sampler", None)) and not has_own_seed(loader)
+        sampler = getattr(loader, "sampler", None)
+        is_unseeded = shuffles(sampler) and not has_own_seed(loader)
+        if is_unseeded or self.streams.shuffles_anew(sampler):
+            return None
         is_restored = has_checkpoint and self._adapter.restores_data
-        return Remark(0, checkpoints.DATA_BEGINS_ANEW, is_note=is_new_order or is_restored)
+        return Remark(0, checkpoints.DATA_BEGINS_ANEW, is_note=is_restored)
 
     def close(self) -> None:
         """Take the hook off the model, and let go of the loaders."""

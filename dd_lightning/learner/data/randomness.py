@@ -44,6 +44,8 @@ class RandomStreams:
         self._other: dict[str, Any] | None = None  # the states that are not in use
         self._common_seed: int | None = None
         self._kept_seed: int | None = None
+        self._has_new_salt = False  # no earlier process of this learner had this `loader_salt`
+        self._salted: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._reseeded: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -65,7 +67,14 @@ class RandomStreams:
         salt = again = "" if is_first and not first else f"{name} {first}"
         if not is_restored and now > first:
             again = f"{name} {first} {now}"  # not the numbers of step 0 again
-        return cls(again if is_own else "", salt, torch.initial_seed() if is_restored else None)
+        streams = cls(again if is_own else "", salt, torch.initial_seed() if is_restored else None)
+        streams._has_new_salt = 0 < first == now
+        return streams
+
+    def shuffles_anew(self, sampler: Any) -> bool:
+        """Return whether a `DistributedSampler` has another order than before a restart."""
+        is_shuffled = isinstance(sampler, DistributedSampler) and sampler.shuffle
+        return is_shuffled and self._has_new_salt and id(sampler) in self._salted
 
     def make_own(self) -> None:
         """Mix this learner's salt into the global seeds, unless that is done. It is called at every
@@ -148,6 +157,7 @@ class RandomStreams:
             replicas = own.get("num_replicas", own.get("world_size", 0 if "rank" in own else ranks))
             if isinstance(own.get("seed"), int) and replicas == ranks:
                 own["seed"] = mixed(own["seed"], self._loader_salt)
+                self._salted[id(part)] = part
                 if not (has_generator or isinstance(part, DistributedSampler)):
                     own["seed"] %= 1_000_000  # numpy takes `1000 * seed + epoch` below 2**32 only
         for generator in generators:
