@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import inspect
 import json
+import logging
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -151,6 +152,8 @@ def save_lightning(module: Any, out: Path) -> None:
     if not isinstance(module, pl.LightningModule):
         import pytorch_lightning as pl
 
+    # This Trainer only writes a file, so its remarks on devices and loggers would mislead.
+    logging.getLogger(f"{pl.__name__}.utilities.rank_zero").setLevel(logging.WARNING)
     trainer = pl.Trainer(
         accelerator="cpu",
         devices=1,

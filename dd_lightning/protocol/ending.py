@@ -586,7 +586,10 @@ class RunEnding:
             if patience_s not in (0, STAY_UNTIL_STOPPED_S):
                 is_long = patience_s > STAY_UNTIL_STOPPED_S
                 limit = f"{patience_s / 86400:g} days" if is_long else f"{patience_s:g} s"
-                run.note(f"{self._outcome()[1]}; the syncer waits up to {limit} for more")
+                run.note(
+                    f"{self._outcome()[1]}. The syncer waits up to {limit} for another `fit`, "
+                    "but a launcher stops it as soon as all scripts have exited"
+                )
         return now < run.rests_since_s + patience_s
 
     def _waits_for_checkpoint(self, now: float) -> bool:

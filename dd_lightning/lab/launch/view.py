@@ -242,7 +242,7 @@ class View:
     def _read_evaluations(self, status: dict[str, Any]) -> None:
         if not (rows := self._evaluations.read()):
             return
-        self._metrics += [{"metrics": row.get("metrics")} for row in rows]
+        self._metrics += [{key: row.get(key) for key in ("metrics", "initial")} for row in rows]
         steps = {one["file"]: one["step"] for one in status.get("checkpoints", ())}
         self._validated = {
             "validation_loss": rows[-1]["loss"],

@@ -30,7 +30,7 @@ EPOCH_UNKNOWN = (
 EPOCH_SKIPPED = (
     "a learner that joins late begins in the run's epoch, so code that waits for an earlier "
     '`current_epoch` never runs. If there is such code, pass start_epoch="zero"; otherwise '
-    'start_epoch="run" ends this warning.'
+    'start_epoch="run" silences this message.'
 )
 EARLY_COPY = (
     "{name} makes a copy before this late learner has the global weights. That is right for a "

@@ -155,3 +155,18 @@ def test_the_last_line_agrees_with_the_status(tmp_path, status, said):
     with pytest.raises(launch.RunFailed) as raised:
         launch._conclude(launch.Outcome(status, ["learner 1 died"]), tmp_path, {})
     assert str(raised.value) == f"the run in {tmp_path} {said}: learner 1 died"
+
+
+def test_the_live_curve_begins_with_the_first_weights_however_late_they_were_scored(
+    tmp_path, capsys
+):
+    (tmp_path / "syncer").mkdir()
+    rows = [
+        {"file": "f", "loss": 1.0, "metrics": {"accuracy": accuracy}, "initial": accuracy == 0.1}
+        for accuracy in (0.5, 0.1, 0.9)
+    ]
+    with View(tmp_path) as view:
+        (tmp_path / "evaluations.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+        (tmp_path / "syncer" / "status.json").write_text(json.dumps({"t_s": 1.0}))
+        view.refresh()
+    assert "(at first 10.0%)" in capsys.readouterr().out
