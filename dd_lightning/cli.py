@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import importlib
 import sys
+import warnings
+from pathlib import Path
+from typing import Any
 
 from dd_lightning.algorithm import check_choice
 from dd_lightning.errors import ExitCode, SettingError, report_error
@@ -11,38 +14,52 @@ from dd_lightning.masking import mask_output
 from dd_lightning.version import __version__
 
 COMMANDS = {
-    "doctor": ("dd_lightning.commands.doctor", "check this machine, or a learner's job"),
+    "doctor": (
+        "dd_lightning.commands.doctor",
+        "Check the installation, the GPUs or the connection to a syncer.",
+    ),
     "launch": (
         "dd_lightning.lab.commands.launch",
-        "train a task, or sweep over it (-m)",
+        "Train a task from a Hydra config, or sweep its settings.",
     ),
-    "run": (
-        "dd_lightning.lab.commands.run",
-        "train with your own script",
+    "run": ("dd_lightning.lab.commands.run", "Train with your own script."),
+    "join": ("dd_lightning.lab.commands.join", "Start a site's learner from its site file."),
+    "add-site": ("dd_lightning.lab.commands.add_site", "Add a site to a run."),
+    "syncer": ("dd_lightning.syncer.command", "Start a syncer, to which learners connect."),
+    "learner": ("dd_lightning.lab.launch.learner", "Start one more learner of a launched task."),
+    "prepare": ("dd_lightning.lab.commands.prepare", "Prepare the data of a small built-in task."),
+    "status": ("dd_lightning.commands.status", "Show a run's progress, learners and problems."),
+    "checkpoint": (
+        "dd_lightning.commands.checkpoint",
+        "Save the syncer and all learners at one moment.",
     ),
-    "join": ("dd_lightning.lab.commands.join", "run one site's learner, from that site's file"),
-    "add-site": ("dd_lightning.lab.commands.add_site", "one more site for a run at several sites"),
-    "syncer": ("dd_lightning.syncer.command", "run the syncer alone; learners dial in"),
-    "learner": ("dd_lightning.lab.launch.learner", "start one more learner of an experiment"),
-    "prepare": ("dd_lightning.lab.commands.prepare", "prepare a task's data before a run"),
-    "status": ("dd_lightning.commands.status", "show a running run, from any machine"),
-    "checkpoint": ("dd_lightning.commands.checkpoint", "save a whole run at one moment"),
-    "rollback": ("dd_lightning.commands.rollback", "take a run back to an earlier checkpoint"),
-    "stop": ("dd_lightning.commands.stop", "end a running run; its learners leave"),
-    "report": ("dd_lightning.lab.commands.report", "write the report of a run or a sweep"),
-    "dashboard": ("dd_lightning.lab.commands.dashboard", "show runs in Aim"),
-    "evaluate": ("dd_lightning.lab.commands.evaluate", "measure a trained model of a task"),
+    "rollback": ("dd_lightning.commands.rollback", "Take a run back to an earlier checkpoint."),
+    "stop": ("dd_lightning.commands.stop", "Save a run and stop it."),
+    "report": ("dd_lightning.lab.commands.report", "Write the report of a run or a sweep."),
+    "dashboard": ("dd_lightning.lab.commands.dashboard", "Show the curves of runs in Aim."),
+    "evaluate": (
+        "dd_lightning.lab.commands.evaluate",
+        "Run a task's validation on a trained model.",
+    ),
     "estimate": (
         "dd_lightning.lab.commands.estimate",
-        "predict traffic, times and memory",
+        "Predict a run's duration, cost, bandwidth and memory.",
     ),
-    "replay": ("dd_lightning.lab.commands.replay", "compute a run again from its event log"),
+    "replay": ("dd_lightning.lab.commands.replay", "Compute a run again from its event log."),
     "goodput": (
         "dd_lightning.lab.commands.goodput",
-        "simulate failures of a large fleet",
+        "Simulate how much time a large fleet loses to failures.",
     ),
-    "keys": ("dd_lightning.commands.keys", "make key files for an encrypted run"),
-    "export": ("dd_lightning.commands.export", "write the global model as a file or folder"),
+    "keys": ("dd_lightning.commands.keys", "Create or revoke the keys of an encrypted run."),
+    "export": ("dd_lightning.commands.export", "Write the trained model as a file or folder."),
+}
+GROUPS = {
+    "Get ready": ("doctor", "estimate", "prepare"),
+    "Train": ("run", "launch", "join", "add-site"),
+    "Watch and control a run": ("status", "checkpoint", "rollback", "stop"),
+    "Use the results": ("export", "evaluate", "report", "dashboard"),
+    "Start the processes yourself": ("keys", "syncer", "learner"),
+    "Study the method": ("replay", "goodput"),
 }
 # These commands' modules import torch, so their help comes from a module with `make_parser`.
 FLAGS = {
@@ -56,17 +73,30 @@ HELP = {"-h", "--help"}
 
 def usage() -> str:
     """What `dd-lightning --help` prints."""
-    lines = [f"  {name:<10} {about}" for name, (_, about) in COMMANDS.items()]
-    return "\n".join(
-        [
-            "usage: dd-lightning COMMAND [ARGUMENTS] | --version",
-            "",
-            "commands (each with --help):",
-            *lines,
-            "",
-            "Example:\n  dd-lightning run --learners 2 train.py",
-        ]
-    )
+    lines = [
+        "usage: dd-lightning COMMAND [ARGUMENTS] | --version",
+        "",
+        "Train one model on several machines or clusters that never wait for each other.",
+        "`dd-lightning COMMAND --help` explains a command.",
+    ]
+    for title, names in GROUPS.items():
+        lines += ["", f"{title}:"]
+        lines += [f"  {name:<11} {COMMANDS[name][1]}" for name in names]
+    lines += ["", "Example:", "  dd-lightning run --learners 2 train.py"]
+    return "\n".join(lines)
+
+
+def show_own_warnings_plainly() -> None:
+    """Print our warnings as `warning: TEXT`. They are about the user's settings, not our source."""
+    show_usually = warnings.showwarning
+
+    def show(message: Any, category: type[Warning], filename: str, *rest: Any, **more: Any) -> None:
+        if category is UserWarning and Path(filename).is_relative_to(Path(__file__).parent):
+            print(f"warning: {message}", file=sys.stderr, flush=True)
+        else:
+            show_usually(message, category, filename, *rest, **more)
+
+    warnings.showwarning = show  # Lightning replaces `formatwarning` when it is imported
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -80,6 +110,8 @@ def main(argv: list[str] | None = None) -> int:
         print(f"dd-lightning {__version__}")
         return 0
     mask_output()
+    if argv is None:  # a caller in Python keeps its own handling of warnings
+        show_own_warnings_plainly()
     try:
         if name not in COMMANDS:
             from dd_lightning.protocol import did_you_mean

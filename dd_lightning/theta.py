@@ -30,8 +30,10 @@ PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`
 
 @dataclass(frozen=True, slots=True)
 class SyncerCheckpoint:
-    """What is read from a checkpoint: Θ by canonical name, large tensors in parts as the run has
-    them, and the syncer's own state."""
+    """Holds a checkpoint's global weights by name, and the syncer's own state.
+
+    A large tensor that the run has split between fragments is still in its parts.
+    """
 
     path: Path
     parameters: dict[str, Tensor]
@@ -110,7 +112,7 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
 
 
 def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
-    """Θ of several syncers, of which each has a part; of one it is returned as it is.
+    """Combine the checkpoints of syncers that share a model. A single one is returned as it is.
 
     Raises:
         ValueError: a part is missing, or of another run.
@@ -136,7 +138,7 @@ def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
 
 
 def load_parameters(path: str | os.PathLike[str]) -> dict[str, Tensor]:
-    """Θ by canonical name, float32, buffers included.
+    """Return the global weights of a syncer's checkpoint by name, in float32, with the buffers.
 
     Raises:
         ValueError: the file is not a syncer's checkpoint, or that of one of several syncers.
@@ -160,15 +162,15 @@ def parameters_sha256(parameters: Mapping[str, Tensor]) -> str:
 
 
 def load_theta(module: nn.Module, theta: Mapping[str, Tensor]) -> None:
-    """Copy Θ into the parameters and buffers of its names; what Θ lacks (frozen, local) stays.
+    """Copy the global weights into a module, in place, so that tied parameters stay tied.
 
-    In place, so tied parameters stay tied.
+    Tensors that the global weights lack, such as frozen or local ones, are left unchanged.
 
     Args:
-        theta: by canonical name, as `load_parameters` returns it.
+        theta: Give the global weights as `load_parameters` returns them.
 
     Raises:
-        ValueError: the module lacks a tensor of Θ, or has it in another shape.
+        ValueError: The module lacks one of the tensors, or has it in another shape.
     """
     build_network(module, theta)
     load_into(dict(_tensors(module)), theta, f"the module {type(module).__name__}")

@@ -69,16 +69,17 @@ def dtype_from_name(name: str) -> torch.dtype:
 
 @runtime_checkable
 class Codec(Protocol):
-    """A codec; the `_target_` of `algorithm.codec` is a class of such objects.
+    """Compresses tensors for the network. Name yours as the `_target_` of `algorithm.codec`.
 
-    `encodes` says what it is given: a learner's "values", or its "delta" (base minus local).
+    The attribute `encodes` says whether the codec gets a learner's "values", or its "delta", which
+    is the base weights minus the learner's.
 
-    A class of deltas may have the method of `InPieces` too. With that it may have `makes_up =
-    True`: what it leaves out of one delta is then added to the next, and Θ travels by it too, as
-    its changes.
+    A codec of deltas may set `feedback`, from 0 to 1, for error feedback: that share of an upload's
+    error is added to the next upload. This does not affect downloads.
 
-    Any class of deltas may have `feedback`, from 0 to 1: the share of an upload's error that is
-    added to the next upload. It does not change how Θ travels.
+    If a codec of deltas has the method of `InPieces`, it may also set `makes_up = True`. All that
+    one delta leaves out is then added to the next, and the global weights are downloaded as
+    compressed changes too.
     """
 
     name: str

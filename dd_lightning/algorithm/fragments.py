@@ -202,13 +202,14 @@ class Fragmenter(Protocol):
 
 
 def balanced_fragments(sizes: Mapping[str, int], fragments: int) -> list[list[str]]:
-    """Greedy bin-packing: descending size (ties: name), each into the smallest fragment so far.
+    """Divide tensors into fragments of about equal size, and return each fragment's names.
 
-    Ties between fragments go to the lowest index. Names of a fragment are in that order.
+    The tensors are taken by descending size, and then by name. Each is appended to the fragment
+    that is smallest so far, or to the first of several such fragments.
 
     Args:
-        sizes: number of elements by tensor name; tied tensors once.
-        fragments: P; lowered where there are fewer tensors.
+        sizes: Give the number of elements of each tensor by its name. List tied tensors once.
+        fragments: This many fragments are made, or fewer if there are fewer tensors.
     """
     count = min(fragments, len(sizes))
     parts: list[list[str]] = [[] for _ in range(count)]

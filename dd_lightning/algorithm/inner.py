@@ -104,16 +104,16 @@ def _orthogonal(
 
 
 class MuonWithAdamW(Optimizer):
-    """Both as one optimizer, for Lightning's automatic optimization. Its state is theirs.
+    """Combines Muon and AdamW in one optimizer, as Lightning's automatic optimization needs.
 
     Args:
-        matrices: for Muon; see `WideMuon` for those with more than two dimensions.
-        others: groups of parameters for AdamW.
-        lr: of Muon. Its steps are as long as AdamW's would be with this rate, so weight decay and
-            schedules carry over.
-        adamw_lr, betas: of AdamW.
-        weight_decay: of the matrices, and of the groups that have none of their own.
-        momentum, nesterov: of Muon. A checkpoint that is loaded brings its own values.
+        matrices: Muon trains these. `WideMuon` handles those with more than two dimensions.
+        others: AdamW trains these parameters or parameter groups.
+        lr: This is Muon's learning rate. Its updates are scaled to the size of AdamW's, so weight
+            decay and schedules carry over.
+        adamw_lr, betas: These are AdamW's learning rate and betas.
+        weight_decay: It applies to the matrices, and to the groups that set none of their own.
+        momentum, nesterov: These apply to Muon. A loaded checkpoint overrides them.
     """
 
     def __init__(
@@ -174,16 +174,18 @@ class MuonWithAdamW(Optimizer):
 def muon(
     module: nn.Module, matrices: Sequence[nn.Parameter] | None = None, **options: Any
 ) -> MuonWithAdamW:
-    """The optimizer for a module: Muon for its hidden matrices, kernels and stacked experts, AdamW
-    for embeddings, heads and all else. Norms and biases have no weight decay.
+    """Return an optimizer that trains a module with Muon and AdamW.
+
+    Muon trains the hidden matrices, convolution kernels and stacked experts. AdamW trains the
+    embeddings, the heads and everything else. Norms and biases have no weight decay.
 
     Args:
-        matrices: what Muon trains, in place of those that it finds.
-        options: of `MuonWithAdamW`. Its default rates suit models below a million parameters; for
-            others give `lr` and `adamw_lr` the rate that suits AdamW.
+        matrices: Give the parameters for Muon, if you want to choose them yourself.
+        options: These go to `MuonWithAdamW`. Its default learning rates suit models below a million
+            parameters. For others, set `lr` and `adamw_lr` to what you would use with AdamW.
 
     Raises:
-        ValueError: the module has no such matrix, as under FSDP1, which flattens parameters.
+        ValueError: The module has no such matrix, as under FSDP1, which flattens parameters.
     """
     matrices = hidden_matrices(module) if matrices is None else matrices
     if not matrices:

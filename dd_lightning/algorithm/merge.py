@@ -45,7 +45,7 @@ MOST_EXTENSION = 0.2  # the most that `adaptive` adds to an update, for overwrit
 
 
 def outer_gradient(global_: Tensor, local: Tensor) -> Tensor:
-    """Return global_ - local (any shape, the same for both); descent direction is its negative.
+    """Return the pseudo-gradient `global_ - local`, on which the outer optimizer steps.
 
     Raises:
         ValueError: the shapes differ.
@@ -168,7 +168,7 @@ def length_gain(steps: Sequence[int], weights: Sequence[float]) -> float:
 
 @runtime_checkable
 class MergeRule(Protocol):
-    """A rule for one tensor; the `_target_` of `algorithm.merge` is a class of such objects.
+    """Merges the learners' outer gradients of one tensor. Name yours in `algorithm.merge`.
 
     Embeddings and heads are averaged without the rule, and a lone contribution is taken as it is.
     A rule with the attribute `merges_all = True` is called for those too. A rule with a further

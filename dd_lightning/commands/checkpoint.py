@@ -18,7 +18,9 @@ def main(argv: list[str]) -> int:
     """Print the cut's id and files; exit code 1 with the reason on stderr when there is none."""
     parser = OneLineParser(prog="dd-lightning checkpoint", description=__doc__)
     add_arguments(parser, TIMEOUT_S)
-    parser.add_argument("--json", action="store_true", help="print its manifest as one JSON object")
+    parser.add_argument(
+        "--json", action="store_true", help="Print the checkpoint's manifest as JSON."
+    )
     arguments = parser.parse_args(argv)
     with Asker(arguments.target, arguments.timeout, arguments.key) as asker:
         done = asker.ask_or_tell("checkpoint")

@@ -1,6 +1,6 @@
-"""Show what this machine has, what is missing, and how to get it.
+"""Check the installation, and say how to install what is missing.
 
-With --train, prove the installation: learners train a small model beside a plain Trainer.
+With --train, learners train a small model, and are compared with a plain Trainer.
 With --learner, inside a job, check that a learner would work there.
 
 Examples:
@@ -201,23 +201,55 @@ def _rehearse(arguments: argparse.Namespace) -> int:
 def main(argv: list[str]) -> int:
     """Print the findings; exit code 1 where a core package, 127.0.0.1 or a GPU is unusable."""
     parser = OneLineParser(prog="dd-lightning doctor", description=__doc__)
-    parser.add_argument("--json", action="store_true", help="one JSON object")
-    about = "try the devices, the nodes and the way to the syncer; start it as you would a learner"
+    parser.add_argument("--json", action="store_true", help="Print the result as one JSON object.")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--learner", action="store_true", help=about)
-    about = f"train on this machine's devices, in these cases or all: {', '.join(TRAINED_CASES)}"
-    mode.add_argument("--train", nargs="*", choices=TRAINED_CASES, metavar="CASE", help=about)
-    about = "seconds for each check; default: 30, or 600 with --train"
+    mode.add_argument(
+        "--learner",
+        action="store_true",
+        help="Check the devices, the nodes and the connection to the syncer. Start this "
+        "command as you would start a learner.",
+    )
+    mode.add_argument(
+        "--train",
+        nargs="*",
+        choices=TRAINED_CASES,
+        metavar="CASE",
+        help="Train on this machine's devices (default: all cases). The cases are "
+        f"{', '.join(TRAINED_CASES)}.",
+    )
     # Beside --train, argparse would refuse this abbreviation of --timeout.
     parser.add_argument("--t", dest="timeout", type=float, help=argparse.SUPPRESS)
-    parser.add_argument("--timeout", type=float, help=about)
+    parser.add_argument(
+        "--timeout",
+        type=float,
+        help="Allow each check this many seconds (default: 30, or 600 with --train).",
+    )
     add = parser.add_argument_group("with --learner").add_argument
-    about = "tcp://HOST:PORT or the run's folder; default: DD_SYNCER"
-    add("--syncer", metavar="ADDRESS", default=os.environ.get("DD_SYNCER"), help=about)
-    add("--key", metavar="FILE", default=os.environ.get("DD_KEY"), help="default: DD_KEY")
-    add("--folder", metavar="DIR", default=".", help="of the checkpoints; default: the current one")
-    about = "of your model, whose step boundary is timed; default: 1e9, or 1e7 on a CPU"
-    add("--parameters", type=float, help=about)
+    add(
+        "--syncer",
+        metavar="ADDRESS",
+        default=os.environ.get("DD_SYNCER"),
+        help="Connect to tcp://HOST:PORT, or to the syncer of this run folder (default: "
+        "DD_SYNCER).",
+    )
+    add(
+        "--key",
+        metavar="FILE",
+        default=os.environ.get("DD_KEY"),
+        help="Use this learner's key file (default: DD_KEY).",
+    )
+    add(
+        "--folder",
+        metavar="DIR",
+        default=".",
+        help="Check this folder as the place for checkpoints (default: the current folder).",
+    )
+    add(
+        "--parameters",
+        type=float,
+        help="Measure the overhead per step for a model with this many parameters (default: "
+        "1e9, or 1e7 on a CPU).",
+    )
     arguments = parser.parse_args(argv)
     if arguments.timeout is None:
         arguments.timeout = 30.0 if arguments.learner else 600.0

@@ -34,8 +34,8 @@ where the files go:
       DD_KEY=learner-0.key python train.py    (or DecoupledDiLoCoStrategy(..., key="learner-0.key"))
   operator-NAME.key         to whoever runs `dd-lightning status`, `checkpoint` or `stop` (--key)
 
-Copy them by a way you trust (scp, a secret store): a learner's file holds the syncer's public key,
-which is how it knows the right syncer. On one machine `launcher.keys=true` does all this."""
+Copy them over a channel that you trust, such as scp: a learner recognizes its syncer by the public
+key in its file. On one machine, `launcher.keys=true` does all this for you."""
 IN_PROJECT = """\
 These keys lie below the current folder. Git ignores them, but `COPY .` in a Dockerfile and uploads
 of the folder may not: keep them outside your project, as with --dir ~/dd-keys."""
@@ -109,9 +109,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     actions = parser.add_subparsers(dest="action", required=True, metavar="new | add | revoke")
     for name, about in (
-        ("new", "keys of a new run: syncer, learners, operator, allow-list"),
-        ("add", "keys of more learners of a run, added to its allow-list"),
-        ("revoke", "take learners off the allow-list, so that the run goes on without them"),
+        ("new", "Create the keys and the allow-list of a new run."),
+        ("add", "Create keys for more learners, and add them to the allow-list."),
+        ("revoke", "Remove learners from the allow-list. The run continues without them."),
     ):
         action = actions.add_parser(
             name,
@@ -121,11 +121,27 @@ def _parser() -> argparse.ArgumentParser:
             formatter_class=argparse.RawDescriptionHelpFormatter,
         )
         add = action.add_argument
-        add("--dir", type=Path, default=Path("keys"), help="folder of the files (default: keys)")
-        add("--learners", metavar="ID,ID,...", help="ids of the learners, such as 0,1,2")
-        add("--learner", action="append", default=[], metavar="ID", help="one more; may be given "
-            "again, and is for ids with a comma")  # fmt: skip
+        add(
+            "--dir",
+            type=Path,
+            default=Path("keys"),
+            help="Keep the key files in this folder (default: keys).",
+        )
+        add("--learners", metavar="ID,ID,...", help="List the learners' ids, as in 0,1,2.")
+        add(
+            "--learner",
+            action="append",
+            default=[],
+            metavar="ID",
+            help="Name one more learner, whose id may contain a comma. You can repeat this option.",
+        )
         if name == "new":
-            add("--operator", default="operator", metavar="NAME", help="name of the operator")
-        add("--json", action="store_true", help="one JSON object")
+            add(
+                "--operator",
+                default="operator",
+                metavar="NAME",
+                help="Name the operator, whose key can stop or roll back the run (default: "
+                "%(default)s).",
+            )
+        add("--json", action="store_true", help="Print the result as one JSON object.")
     return parser

@@ -62,13 +62,30 @@ def _parser() -> OneLineParser:
     parser = OneLineParser(prog="dd-lightning rollback", description=__doc__)
     add_arguments(parser, WAIT_S)
     to = parser.add_mutually_exclusive_group(required=True).add_argument
-    to("--to-step", type=int, metavar="N", help="the newest checkpoint at or before this step")
-    about = "a checkpoint's name, also one that a rollback left behind; one for each syncer"
-    to("--to-checkpoint", nargs="+", metavar="NAME", help=about)
-    about = "begin a new run there, and leave this one as it is; the target must be a folder"
-    parser.add_argument("--into", metavar="FOLDER", help=about)
-    about = "of several syncers, accept checkpoints that are not of one step"
-    parser.add_argument("--allow-mixed", action="store_true", help=about)
+    to(
+        "--to-step",
+        type=int,
+        metavar="N",
+        help="Go back to the newest checkpoint at or before this step.",
+    )
+    to(
+        "--to-checkpoint",
+        nargs="+",
+        metavar="NAME",
+        help="Go to the checkpoint with this name, even if an earlier rollback has undone "
+        "it. Give one name for each syncer.",
+    )
+    parser.add_argument(
+        "--into",
+        metavar="FOLDER",
+        help="Start a new run in this folder, and leave the old run unchanged. The target "
+        "must then be a folder.",
+    )
+    parser.add_argument(
+        "--allow-mixed",
+        action="store_true",
+        help="With several syncers, accept checkpoints from different steps.",
+    )
     return parser
 
 

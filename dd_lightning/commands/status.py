@@ -57,13 +57,23 @@ Answer = dict[str, Any] | OSError
 
 def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
     """What every command that asks a syncer takes."""
-    about = "tcp://HOST:PORT as the syncer prints it (of several with commas), or the run's folder"
-    parser.add_argument("target", help=about)
-    about = (
-        "an operator's key file, where the run has keys; default: the launcher's, in the run folder"
+    parser.add_argument(
+        "target",
+        help="Give the run's folder, or the syncer's address as tcp://HOST:PORT. Separate "
+        "the addresses of several syncers by commas.",
     )
-    parser.add_argument("--key", metavar="FILE", help=about)
-    parser.add_argument("--timeout", type=float, default=timeout_s, help="seconds for an answer")
+    parser.add_argument(
+        "--key",
+        metavar="FILE",
+        help="Authenticate with this operator's key file (default: the launcher's key in the "
+        "run's folder).",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=float,
+        default=timeout_s,
+        help="Wait this many seconds for an answer (default: %(default)g).",
+    )
 
 
 def addresses_of(target: str) -> list[str]:
@@ -344,10 +354,17 @@ def main(argv: list[str]) -> int:
     """Show the run. Exit code 1: no syncer answers; 3: the run is unwell. stderr says why."""
     parser = OneLineParser(prog="dd-lightning status", description=__doc__)
     add_arguments(parser, TIMEOUT_S)
-    parser.add_argument("--watch", action="store_true", help="refresh until Ctrl-C")
-    parser.add_argument("--json", action="store_true", help="one JSON object (a line, --watch)")
-    about = "every column: links, open rounds, versions and the account of tokens"
-    parser.add_argument("--details", action="store_true", help=about)
+    parser.add_argument("--watch", action="store_true", help="Refresh until you press Ctrl-C.")
+    parser.add_argument(
+        "--json",
+        action="store_true",
+        help="Print one JSON object, or with --watch one on each line.",
+    )
+    parser.add_argument(
+        "--details",
+        action="store_true",
+        help="Also show the links, the open rounds, the versions, and the merged and lost tokens.",
+    )
     arguments = parser.parse_args(argv)
     show, time_left = render if arguments.details else overview, TimeLeft()
     try:

@@ -1,4 +1,4 @@
-"""End a running run: the syncer saves it, updates the mirror, and then lets the learners go.
+"""Stop a run. The syncer saves a checkpoint, updates the mirror, and tells the learners to exit.
 
 If the run cannot be saved, it goes on. The exit code is 1 then, and also if no syncer answers or
 the mirror lacks the last checkpoint.

@@ -154,8 +154,11 @@ class LearnerHooks(Strategy):
 
     @property
     def schedule_step(self) -> int:
-        """The position in the schedule, which follows the run: compute a rate from this, and not
-        from `global_step`. Outside a fit it is `global_step`."""
+        """The run's position in the learning-rate schedule. Outside `fit`, it is `global_step`.
+
+        Compute learning rates and phases from this, since `global_step` counts only this learner's
+        own steps.
+        """
         return self._trainer.global_step if self._session is None else self._joined.read_position()
 
     @property
@@ -180,12 +183,13 @@ class LearnerHooks(Strategy):
         return self._places_log_dir or self._shared_data.is_preparing
 
     def load_global(self, module: nn.Module) -> None:
-        """After `fit`: put the global weights into `module`, also after an early stop.
+        """Load the global weights into `module`. Call this on all ranks after `fit`.
 
-        They are as this learner got them last; others may train on. All ranks call it.
+        A model that has trained to the run's end has them already. After an early stop, they are
+        the last weights that this learner has received, and other learners may still be training.
 
         Raises:
-            ValueError: no fit has finished, or the module is another one or in FSDP1's shards.
+            ValueError: No fit has finished, or the module is another model or is sharded by FSDP1.
         """
         learner = self._finished or self._learner  # Lightning skips a fit that has no steps left
         if learner is None or not learner.has_finished:

@@ -12,15 +12,17 @@ from dd_lightning.learner.strategy import DecoupledDiLoCoStrategy
 
 
 class DecoupledDiLoCoMonitor(Callback):
-    """Logs through `self.log`, so that loggers and `callback_metrics` have, of rank 0:
+    """This callback logs rank 0's exchange with the syncer, through `self.log`.
 
-    `version_gap` (merges, over all fragments, that have come and are not applied), `staleness`
-    (merges between base and round of the contribution merged last), `contributions` (sent, each as
-    often as it was), `merged` (of them), `fragments` (of Θ that came), `bytes_sent` and
-    `bytes_received` (payloads, since this fit began), `boundary_ms` (the last step boundary).
+    - `version_gap` counts the merges that have arrived and are not applied yet.
+    - `staleness` says how many merges behind the last merged upload was.
+    - `contributions` counts the uploads, with repeats, and `merged` those that were merged.
+    - `fragments` counts the downloaded fragments of the global weights.
+    - `bytes_sent` and `bytes_received` count the payload since this `fit` began.
+    - `boundary_ms` is the time that the exchange took after the last step.
 
     Args:
-        prefix: of the names.
+        prefix: The names of the metrics begin with this.
     """
 
     def __init__(self, prefix: str = "diloco/") -> None:

@@ -64,58 +64,68 @@ def _bare(named: type[CombinedStrategy], inner: type[Strategy]) -> Any:
 
 @with_options_as_attributes
 class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
-    """Trains this Trainer's model as one learner of a Decoupled DiLoCo run.
+    """Trains a Trainer's model as one learner of a Decoupled DiLoCo run::
 
-    What a failure costs: a syncer that is away, nothing (work is kept and handed in on its
-    return); a learner killed, its tokens since its last contribution. Its data goes on where it was
-    last heard of if the datamodule has `skip_to(batches)`.
+        strategy = DecoupledDiLoCoStrategy(inner="ddp", data="shard")
+        trainer = pl.Trainer(strategy=strategy, devices=8, max_steps=100_000)
+
+    While the syncer is offline, the learner keeps training, and uploads that work when the syncer
+    returns. A learner that is killed loses the work since its last upload. If the data module has
+    `skip_to(batches)`, a restarted learner continues its data at the last reported position.
+
+    `dd-lightning run` and `join` set `syncer`, `learner` and `key` through the environment.
 
     Args:
-        syncer: address, "tcp://HOST:PORT", or the run's folder on storage that its machines share;
-            default: DD_SYNCER. Of several syncers the addresses of all, with commas between them.
-        learner: id in the run, the same after a restart; default: DD_LEARNER, else the host name.
-        inner: "auto", "ddp", "ddp_spawn", "fsdp", "fsdp2", "single_device", or a strategy object
-            whose options are kept (an untested class gets a warning). "auto" is DDP
-            for several devices, and as on a single device for one. Rank 0 alone talks to
-            the syncer; a rank that is lost ends this learner, never another. Around a strategy of
-            Fabric's the result is a `FabricStrategy`.
-        key: path of this learner's key file (`dd-lightning keys new`); default: DD_KEY. With it the
-            channel is encrypted, and only the syncer whose key the file holds is talked to.
-        tokens: tokens of a batch, where the module has no `count_tokens(batch)`; default: the
-            attention mask's sum, else the elements of `input_ids`, else the batch size.
-        data: "seed" (a loader that shuffles gets an order of its own), "shard" (disjoint parts) or
-            "none" (samplers stay as they are).
-        connect_timeout: bound on the first connection (seconds or timedelta), after which `fit`
-            raises ConnectionError. Later interruptions have no bound.
-        takeover: join although a living learner holds the id.
-        data_slot: part of the data in the run, 0 to max_learners - 1; default: the syncer's choice.
-        validate_global: at every validation of a fit, evaluate the global weights too, before the
-            learner's own weights; what the module logs then has "global/" before its name.
-        ckpt_weights_only: passed on to the loading of checkpoints; False lets `fit(ckpt_path=...)`
-            take a file that holds more than plain values and tensors (a DictConfig among the
-            hyperparameters), so only files you trust. Default: what Lightning was told.
-        own_randomness: False leaves the global random generators as the script has seeded them, so
-            that learners with one seed draw the same noise and dropout masks.
-        tokenizer: a tokenizer or processor of transformers, to be compared and exported; default:
-            the attribute `processor` or `tokenizer` of the module or the datamodule.
-        meaning: further values by name in which all learners must agree, beside those that a
-            method `weights_meaning()` of the module or the datamodule returns.
-        may_differ: fields in which this learner may differ from the run; default: DD_MAY_DIFFER.
-        sets_rates: True says that the module times its own changes of rates, optimizers and
-            schedulers by `schedule_step`, which switches off the warnings about them.
-        own_order: under data="seed", True mixes the learner's id into the seeds of samplers, and
-            begins a webdataset at this learner's shards. False leaves both alone, for a script
-            that divides its data itself. "auto" is True unless the script seems to do that.
-        start_weights: what `on_train_start` of a late learner sees: the run's "global" weights, as
-            an EMA needs, or those that the "script" has built, as a fixed reference model needs.
-            "auto" is "global", with a warning if the script has such a hook.
-        start_epoch: the `current_epoch` at which a late learner begins: that of the "run", or
-            "zero". "auto" is "run" unless the script seems to wait for a particular epoch.
-        prepare_data: whether copies of the script in one folder call that hook "once" between
-            them, as DDP's ranks do, or "each" in turn. "auto" is "once" for calls that seem equal.
+        syncer: Give the address as "tcp://HOST:PORT", or the run's folder on shared storage.
+            Separate several syncers by commas. The default is `DD_SYNCER`.
+        learner: This id must stay the same after a restart. The default is `DD_LEARNER`, or else
+            the host name.
+        inner: Choose the strategy within this learner: "ddp", "ddp_spawn", "fsdp", "fsdp2",
+            "single_device", or a strategy object, whose options are kept. "auto" uses DDP if there
+            are several devices. An untested class draws a warning, and a strategy of Fabric gives a
+            `FabricStrategy`. Only rank 0 connects to the syncer, and a failed rank ends only its
+            own learner.
+        key: This file from `dd-lightning keys new` encrypts the connection, and authenticates both
+            ends. The default is `DD_KEY`.
+        tokens: This function counts the tokens of a batch, if the module has no
+            `count_tokens(batch)`. The default is the sum of the attention mask, or else the size of
+            `input_ids`, or else the batch size.
+        data: With "seed", each learner shuffles the whole dataset in its own order. With "shard",
+            learners read disjoint parts. With "none", the samplers stay as they are.
+        connect_timeout: `fit` raises ConnectionError if the first connection takes longer than this
+            many seconds. Later outages have no time limit.
+        takeover: If True, this learner replaces a connected learner with the same id.
+        data_slot: Ask for this part of the data, from 0 to `max_learners - 1`. By default the
+            syncer chooses.
+        validate_global: If True, each validation during `fit` first evaluates the global weights,
+            and logs their metrics with the prefix "global/".
+        ckpt_weights_only: If False, `fit(ckpt_path=...)` unpickles any object, such as a DictConfig
+            among the hyperparameters, so load only files that you trust. By default Lightning's own
+            `weights_only` applies.
+        own_randomness: If False, the global random generators stay as the script has seeded them,
+            so learners with the same seed draw the same noise and dropout masks.
+        tokenizer: This Hugging Face tokenizer or processor is compared between learners, and
+            exported with the model. The default is the attribute `processor` or `tokenizer` of the
+            module or the data module.
+        meaning: All learners must agree on these named values, such as class labels. They are added
+            to those from a method `weights_meaning()` of the module or the data module.
+        may_differ: List the compared fields in which this learner may differ from the run. The
+            default is `DD_MAY_DIFFER`.
+        sets_rates: Pass True if the module changes its learning rates, optimizers or schedulers
+            itself, according to `schedule_step`. This turns off the warnings about such changes.
+        own_order: Under `data="seed"`, True mixes the learner's id into the seeds of samplers, and
+            starts a WebDataset at this learner's shards. Pass False if the script splits its data
+            itself. "auto" means True, unless the script seems to do that.
+        start_weights: Choose what `on_train_start` sees in a learner that joins late. An EMA needs
+            the run's "global" weights, and a fixed reference model needs those that the "script"
+            has built. "auto" means "global", with a warning if the script has such a hook.
+        start_epoch: A learner that joins late begins at the `current_epoch` of the "run", or at
+            "zero". "auto" means "run", unless the script seems to wait for a particular epoch.
+        prepare_data: Copies of the script in one folder call this hook "once" between them, as
+            DDP's ranks do, or "each" in turn. "auto" means "once" if their calls seem equal.
 
     Raises:
-        ValueError: an argument that is not allowed.
+        ValueError: An argument has a value that is not allowed.
     """
 
     def __init__(

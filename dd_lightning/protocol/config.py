@@ -327,7 +327,7 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All that the syncer needs, and that a learner gets from it.
+    """Holds the settings of a run, which the syncer sends to each learner that joins.
 
     Raises ValueError (from `load` and the constructor) naming the setting, what was given and what
     is allowed.
@@ -526,7 +526,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return self.algorithm.max_learners or self.learners or 64
 
     def cautions(self) -> list[str]:
-        """Allowed but rarely wanted: one sentence each, to be shown as warnings."""
+        """Return a warning for each setting that is allowed, but rarely wanted."""
         said = self.algorithm.cautions()
         if self.reserved_cores is not None and self.merge_threads != AUTO:
             said.append(f"reserved_cores has no effect beside merge_threads={self.merge_threads}")
@@ -546,13 +546,15 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             warnings.warn(sentence, stacklevel=2)
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain values that `load` takes back (and JSON, YAML and msgpack take)."""
+        """Return plain values for `load`, which JSON, YAML and msgpack can store."""
         return msgspec.to_builtins(self)
 
     @classmethod
     def load(cls, values: Mapping[str, Any]) -> SyncerConfig:
-        """From plain nested values; `algorithm.preset` names the preset the rest overrides.
-        Without one it is `paper`; the commands choose `auto`."""
+        """Build the settings from nested dictionaries, which override `algorithm.preset`.
+
+        The default preset is `paper` here, while the commands choose `auto`.
+        """
         values = dict(values)
         values.pop("max_message_mib", None)  # of older versions: any size travels now
         algorithm = _mapping("algorithm", values.get("algorithm"), "algorithm: {preset: short_run}")

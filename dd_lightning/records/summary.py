@@ -288,7 +288,7 @@ class RunReader(Observer):
 
 
 def summarize(events: Iterable[Event]) -> dict[str, Any]:
-    """The summary of a tape."""
+    """Compute a run's summary from the events of its log."""
     reader = RunReader()
     for event in events:
         reader.feed(event)

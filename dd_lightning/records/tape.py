@@ -299,7 +299,7 @@ def runs_in(folder: str | os.PathLike[str]) -> list[Path]:
 
 
 def read_tape(path: str | os.PathLike[str]) -> Iterator[dict[str, Any]]:
-    """All events in their order, also those in the compressed parts beside the file.
+    """Yield the events of a `tape.jsonl` in order, with those of its compressed earlier parts.
 
     Half a line at the end, left by a crash, is ignored.
 

@@ -27,8 +27,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="dd-lightning syncer",
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        description="Run the syncer of one run; learners dial in. It prints one JSON line with\n"
-        "its address once it can be reached, and ends with the run.\n\nExample:\n"
+        description="Start a syncer, to which learners connect. A syncer serves one run, and\n"
+        "exits with it. Once it is ready, it prints its address as a line of JSON.\n\nExample:\n"
         "  dd-lightning syncer --run-dir runs/a --listen tcp://0.0.0.0:29400 --auto-resume \\\n"
         "      --key keys/syncer.key --allow keys/allowed.yaml learners=2",
     )
@@ -36,34 +36,74 @@ def make_parser() -> argparse.ArgumentParser:
     add(
         "--listen",
         default="tcp://127.0.0.1:0",
-        help="tcp://HOST:PORT, which learners dial; PORT+1 must be free too; 0: any",
+        help="Accept learners at tcp://HOST:PORT. PORT+1 must be free too, and port 0 picks "
+        "a free one (default: %(default)s).",
     )
-    add("--run-dir", "--folder", required=True, help="folder of the run")
-    add("--config", type=_path, help="YAML file of settings (the keys of SyncerConfig)")
-    add("--key", type=_path, metavar="FILE", help="syncer.key of `dd-lightning keys new`")
-    add("--allow", type=_path, metavar="FILE|DIR", help="allowed.yaml beside it: who may come in")
-    add("--shard", metavar="K/N", help="number K (from 0) of N syncers that share the model")
-    add("--resume", action="store_true", help="go on from the newest whole checkpoint")
-    auto = "resume if the folder or the mirror holds a run, else start one: for schedulers"
-    add("--auto-resume", action="store_true", help=auto)
-    mirror = "copy checkpoints and event log there (s3://BUCKET/RUN, a folder); resume from it"
-    add("--mirror", metavar="URL", help=mirror)
-    rebuild = "with --resume, where no checkpoint is left: take weights and settings from learners"
-    add("--from-learners", action="store_true", help=rebuild)
-    add("--metrics", metavar="HOST:PORT", help="serve Prometheus' /metrics, and /healthz")
-    stay = "wait for more learners when all have left, until Ctrl-C or `dd-lightning stop`"
-    add("--stay", action="store_true", help=stay)
+    add(
+        "--run-dir",
+        "--folder",
+        required=True,
+        help="Write the checkpoints and the event log to this folder.",
+    )
+    add(
+        "--config",
+        type=_path,
+        help="Read settings from this YAML file, whose keys are those of SyncerConfig.",
+    )
+    add(
+        "--key",
+        type=_path,
+        metavar="FILE",
+        help="Encrypt all traffic with this syncer.key from `dd-lightning keys new`.",
+    )
+    add(
+        "--allow",
+        type=_path,
+        metavar="FILE|DIR",
+        help="Admit only the learners and operators of this allow-list, such as keys/allowed.yaml.",
+    )
+    add(
+        "--shard",
+        metavar="K/N",
+        help="Run as number K, counted from 0, of N syncers that share the model.",
+    )
+    add("--resume", action="store_true", help="Resume from the newest complete checkpoint.")
+    add(
+        "--auto-resume",
+        action="store_true",
+        help="Resume if the folder or the mirror holds a run, and otherwise start one. Use "
+        "this under a scheduler.",
+    )
+    add(
+        "--mirror",
+        metavar="URL",
+        help="Back up the checkpoints and the event log to this folder or URL, such as "
+        "s3://BUCKET/RUN. A resume can restore them from there.",
+    )
+    add(
+        "--from-learners",
+        action="store_true",
+        help="With --resume, recover the weights and settings from the running learners if "
+        "no checkpoint is left.",
+    )
+    add("--metrics", metavar="HOST:PORT", help="Serve /metrics for Prometheus, and /healthz.")
+    add(
+        "--stay",
+        action="store_true",
+        help="Keep waiting for learners after all have left, until Ctrl-C or `dd-lightning stop`.",
+    )
     add(
         "--cut",
         metavar="ID",
-        help="with --resume: restore the run from this distributed checkpoint",
+        help="With --resume, restore the run from this distributed checkpoint.",
     )
     add(
         "--logger",
         action="append",
         default=[],
         metavar="NAME[={...}]",
-        help="aim, tensorboard or wandb, with settings as 'aim={repo: DIR}'; may be repeated",
+        help="Log to aim, tensorboard or wandb. Add settings as in 'aim={repo: DIR}', and "
+        "repeat the option for more loggers.",
     )
-    add("settings", nargs="*", help="key=value, such as algorithm=short_run learners=4")
+    add("settings", nargs="*", help="Change settings, as in learners=4 algorithm.sync_every=48.")
     return parser

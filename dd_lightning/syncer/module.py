@@ -504,17 +504,17 @@ class RoundStream(IterableDataset):
 
 
 class SyncerModule(LightningModule):
-    """Θ under an outer optimizer; `Trainer.fit(module, RoundStream)` is the syncer's loop.
+    """Holds the global weights and the outer optimizer, as a LightningModule.
 
-    A Merge job is a step of the optimizer on one fragment's parameters, with the merged outer
-    gradient; `global_step` counts merges. `state_dict` has the learners' own canonical names,
-    so a learner's module loads a checkpoint of this one.
+    The syncer's loop is `Trainer.fit(module, RoundStream)`. Each merge is an optimizer step on one
+    fragment, so `global_step` counts merges. `state_dict` uses the learners' names for the tensors,
+    so a learner's module can load a checkpoint of this one.
 
     Args:
-        config: the run's; its `algorithm.outer` is the optimizer.
-        deliver: called (in the training thread) with each merge that was done.
-        before_change: is given the tensors that a merge is going to change, and those that it will
-            replace.
+        config: These are the run's settings, whose `algorithm.outer` names the optimizer.
+        deliver: This is called in the training thread with each finished merge.
+        before_change: This is called with the tensors that a merge will change, and with those that
+            it will replace.
     """
 
     @also_from_layout(

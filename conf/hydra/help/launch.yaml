@@ -12,12 +12,15 @@ template: |
     dd-lightning launch hydra.run.dir=runs/a launcher.resume=last
 
   options:
-    -m                one run for each combination of values, as seed=1,2,3
-    --learners N, --sites FILE|NAMES, --folder DIR   as for dd-lightning run
-    --config-dir DIR  a folder with tasks, networks or experiments of your own
-    --details         show every column of the live table instead of the progress bar
-    --cfg job         print every setting that the run would take, and start nothing
-    --hydra-help      Hydra's other options
+    -m                Sweep: make one run for each combination of values, as in seed=1,2,3.
+    --learners N      Start this many learners, as learners=N does.
+    --sites FILE|NAMES
+                      Train on machines that share no disk, as `dd-lightning run --sites` does.
+    --folder DIR      Write the run's checkpoints, logs and report here.
+    --config-dir DIR  Also look in this folder for tasks, networks and experiments.
+    --details         Show all columns of the live table.
+    --cfg job         Print all settings of the run, and start nothing.
+    --hydra-help      List Hydra's other options.
 
   groups and their choices:
   $APP_CONFIG_GROUPS

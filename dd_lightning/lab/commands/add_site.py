@@ -16,9 +16,15 @@ def main(argv: list[str]) -> None:
     """Write the site's file, and tell the user what to do with it."""
     parser = OneLineParser(prog="dd-lightning add-site", description=__doc__)
     add = parser.add_argument
-    add("run", metavar="RUN", help="the run's folder")
-    add("name", metavar="NAME", help="of the new site")
-    add("settings", nargs="*", default=[], metavar="KEY=VALUE", help="as in launcher.sites")
+    add("run", metavar="RUN", help="Give the run's folder.")
+    add("name", metavar="NAME", help="Name the new site.")
+    add(
+        "settings",
+        nargs="*",
+        default=[],
+        metavar="KEY=VALUE",
+        help="Give the site's settings, with the keys of sites.yaml.",
+    )
     given = parser.parse_args(argv)
     run = local_path("RUN", given.run)
     print(*add_site(run, given.name, parse_entry(given.settings)), sep="\n")

@@ -20,6 +20,7 @@ from dd_lightning.extras import how_to_install
 from dd_lightning.lab.launch import Child, Interrupt, end_all, scrubbed_environment
 from dd_lightning.lab.report import aim_overview
 from dd_lightning.lab.report.aim_view import Shown, shown_of
+from dd_lightning.transport import free_pair
 
 WATCH_S = 0.2
 END_S = 3.0
@@ -37,13 +38,22 @@ def main(argv: list[str]) -> int:
     Return 1 if Aim ends by itself, and 2 if there is no `.aim` folder.
     """
     parser = OneLineParser(prog="dd-lightning dashboard", description=__doc__)
-    parser.add_argument("folder", type=Path, nargs="?", help="of a sweep or a run")
-    about = "folder that holds .aim; default: the runs' logger.aim.repo, else this folder"
-    parser.add_argument("--repo", type=Path, help=about)
+    parser.add_argument("folder", type=Path, nargs="?", help="Open this sweep or run.")
     parser.add_argument(
-        "--host", default="127.0.0.1", help="address to listen on; default: %(default)s"
+        "--repo",
+        type=Path,
+        help="Name the folder that holds .aim (default: the runs' logger.aim.repo, or the "
+        "current folder).",
     )
-    parser.add_argument("--port", type=int, default=43800, help="default: %(default)s")
+    parser.add_argument(
+        "--host", default="127.0.0.1", help="Listen on this address (default: %(default)s)."
+    )
+    parser.add_argument(
+        "--port",
+        type=int,
+        default=43800,
+        help="Listen on this port; 0 picks a free one (default: %(default)s).",
+    )
     arguments = parser.parse_args(argv)
     if find_spec("aim") is None:
         raise SettingError(how_to_install("aim"))
@@ -52,6 +62,7 @@ def main(argv: list[str]) -> int:
     if not (arguments.repo / ".aim").is_dir():
         print(NO_RUNS.format(repo=arguments.repo.absolute()), file=sys.stderr)
         return ExitCode.WRONG_SETTING
+    arguments.port = arguments.port or free_pair(arguments.host)
     if _answers(arguments.host, arguments.port):
         raise SettingError(f"--port is {arguments.port}, which is in use; allowed: a free port.")
     command = [sys.executable, "-c", AIM, "up", "--repo", str(arguments.repo)]

@@ -40,14 +40,14 @@ LEARNERS = (1, 2, 4, 8, 16)
 PLOTS = (".png", ".pdf", ".svg")
 # Flags, by the names that argparse gives them.
 FLEET = {  # fields of `FleetParameters`, which has the defaults
-    "mtbi_years": "mean time between interruptions of a chip",
-    "slice_chips": "chips that fail together",
-    "downscale_s": "dead time of a failure",
-    "upscale_s": "dead time of a return",
-    "upscale_batch_s": "returned slices wait so long for others",
-    "step_s": "of a step: a failure loses the one in progress",
-    "days": "simulated",
-    "speed_jitter": "standard deviation of a round's work, as a share",
+    "mtbi_years": "Set the mean time between two failures of a chip",
+    "slice_chips": "Set the number of chips in a slice, which fail together",
+    "downscale_s": "Set how long training stalls when a slice fails",
+    "upscale_s": "Set how long training stalls when a slice returns",
+    "upscale_batch_s": "Set how long a repaired slice waits to return together with others",
+    "step_s": "Set the duration of a step. A failure loses the step in progress",
+    "days": "Simulate this many days",
+    "speed_jitter": "Set the relative standard deviation of a round's training time",
 }
 ROUNDS = ("wait", "quorum", "grace_s", "round_s", "speeds")  # fields of `RoundRules`
 NOT_WITH_TABLE = ("trace", "learners", "chips", *ROUNDS)
@@ -260,33 +260,66 @@ def _parser() -> argparse.ArgumentParser:
     def number(group: argparse._ArgumentGroup, name: str, default: float, about: str) -> None:
         flag = "--" + name.replace("_", "-")
         group.add_argument(
-            flag, type=type(default), default=default, help=f"{about} (default: %(default)s)"
+            flag, type=type(default), default=default, help=f"{about} (default: %(default)s)."
         )
 
     add = parser.add_argument
-    add("--table", choices=["paper"], help="the paper's table beside ours, all sizes, and its "
-        "heterogeneous and scavenging results")  # fmt: skip
-    add("--learners", metavar="M,...", help="1 gives both rows; default: 1,2,4,8,16")
-    add("--chips", metavar="N,...", help="of the whole fleet; default: 150k to 2.4M")
-    add("--seed", type=int, default=1, help="of the failures (default: %(default)s)")
+    add(
+        "--table",
+        choices=["paper"],
+        help="Print the paper's results beside ours, including those for unequal and "
+        "temporary chips.",
+    )
+    add(
+        "--learners",
+        metavar="M,...",
+        help="List the numbers of learners. 1 is data-parallel training, with and without "
+        "elasticity (default: 1,2,4,8,16).",
+    )
+    add("--chips", metavar="N,...", help="List the sizes of the fleet (default: 150k to 2.4M).")
+    add("--seed", type=int, default=1, help="Seed the random failures (default: %(default)s).")
     failures = parser.add_argument_group("the fleet and its failures")
     for name, about in FLEET.items():
         number(failures, name, getattr(fleet, name), about)
     number(failures, "recovery_s", recovery.mean_s,
-           "mean time until a failed slice is back, exponentiated Weibull")  # fmt: skip
-    number(failures, "recovery_a", recovery.a, "its exponent")
-    number(failures, "recovery_c", recovery.c, "its shape")
-    failures.add_argument("--trace", type=Path, metavar="CSV",
-        help="time,component,seconds_down instead of random failures")  # fmt: skip
-    add = parser.add_argument_group("rounds (played where one of these is given)").add_argument
-    add("--wait", choices=["never", "overlap"], help=f"for rounds; default: {rules.wait}")
-    add("--quorum", metavar="K|all", help=f"that closes a round; default: {rules.quorum}")
-    add("--grace-s", type=float, help=f"for those after the quorum; default: {rules.grace_s:g}")
-    add("--round-s", type=float, help=f"work of a round; default: {rules.round_s:g}")
-    add("--speeds", metavar="V,...", help="relative, learner k takes entry k; default: 1")
+           "Set the mean repair time, which is exponentiated Weibull")  # fmt: skip
+    number(failures, "recovery_a", recovery.a, "Set the exponent of that distribution")
+    number(failures, "recovery_c", recovery.c, "Set the shape of that distribution")
+    failures.add_argument(
+        "--trace",
+        type=Path,
+        metavar="CSV",
+        help="Read the failures from this file, whose columns are time,component,seconds_down.",
+    )
+    add = parser.add_argument_group("rounds (simulated only with one of these)").add_argument
+    add(
+        "--wait",
+        choices=["never", "overlap"],
+        help=f"Choose whether learners wait for merges (default: {rules.wait}).",
+    )
+    add(
+        "--quorum",
+        metavar="K|all",
+        help=f"Set how many learners a round needs (default: {rules.quorum}).",
+    )
+    add(
+        "--grace-s",
+        type=float,
+        help=f"Wait this long for stragglers after the quorum (default: {rules.grace_s:g}).",
+    )
+    add(
+        "--round-s",
+        type=float,
+        help=f"Set the training time between two rounds (default: {rules.round_s:g}).",
+    )
+    add("--speeds", metavar="V,...", help="List the learners' relative speeds (default: 1).")
     add = parser.add_argument_group("output").add_argument
-    add("--scavenge", metavar="T:X,...", help="wall time with X times the chips on top from T on "
-        "(share of the run without), as 0.5:1,0.8:0")  # fmt: skip
-    add("--plot", type=Path, metavar="FILE", help="write a figure: .png, .pdf or .svg")
-    add("--json", action="store_true", help="print one JSON object")
+    add(
+        "--scavenge",
+        metavar="T:X,...",
+        help="Print the run's duration if X times the chips are added from time T on, as in "
+        "0.5:1,0.8:0. T is a share of the duration without them.",
+    )
+    add("--plot", type=Path, metavar="FILE", help="Write a figure as .png, .pdf or .svg.")
+    add("--json", action="store_true", help="Print the result as one JSON object.")
     return parser

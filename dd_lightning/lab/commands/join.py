@@ -1,8 +1,8 @@
 """Run one site's learner, and restart it when it crashes.
 
-FILE is the site's own, which `dd-lightning launch launcher=sites` or `run --sites` has written. It
-names the code to run, so take it only from somebody you trust. A site that runs follows its file:
-if the run has moved, copy the new file over the old one, or give it to another `join`.
+`dd-lightning run --sites` and `launch --sites` write a file for each site. That file names the code
+to run, so take it only from somebody you trust. If the syncer moves to another address, copy the
+new file over the old one or give it to another `join`, and the running learner reconnects.
 
 Example:
   dd-lightning join tokyo.site
@@ -111,18 +111,33 @@ def _exit_code(runner: SiteRunner, work: Callable[[], int]) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = OneLineParser(prog="dd-lightning join", description=__doc__)
     add = parser.add_argument
-    add("file", metavar="FILE", help="NAME.site")
-    add("settings", nargs="*", default=[], metavar="KEY=VALUE", help="as in launcher.sites")
-    about = "gets a folder with the site's checkpoints and logs; default: outputs"
-    add("--folder", default="outputs", metavar="DIR", help=about)
-    add("--wait", type=float, metavar="SECONDS", help="for the syncer; default: timeouts.connect")
+    add("file", metavar="FILE", help="Give the site's file, such as tokyo.site.")
+    add(
+        "settings",
+        nargs="*",
+        default=[],
+        metavar="KEY=VALUE",
+        help="Override the site's settings, with the keys of sites.yaml.",
+    )
+    add(
+        "--folder",
+        default="outputs",
+        metavar="DIR",
+        help="Keep the site's checkpoints and logs below this folder (default: outputs).",
+    )
+    add(
+        "--wait",
+        type=float,
+        metavar="SECONDS",
+        help="Wait this long for the syncer to answer (default: timeouts.connect).",
+    )
     add("--tunnel", type=int, help=argparse.SUPPRESS)  # its port, given by the launcher
     actions = parser.add_mutually_exclusive_group()
     for flag, about in (
-        ("--check", "try version, link, device and data, and do not train"),
-        ("--once", "start the learner here and leave restarts to a scheduler, as under torchrun"),
-        ("--background", "run on when this command or its terminal ends; again: wait for it"),
-        ("--stop", "make the site leave the run"),
+        ("--check", "Check the version, connection, device and data, without training."),
+        ("--once", "Start the learner once, and leave restarts to a scheduler or torchrun."),
+        ("--background", "Keep training if the terminal closes. Run it again to reattach."),
+        ("--stop", "Make the site leave the run."),
     ):
         actions.add_argument(flag, action="store_true", help=about)
     return parser

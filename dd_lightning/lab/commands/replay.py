@@ -1,12 +1,11 @@
 """Compute a run again from its event log, and check that every merge is the same, bit for bit.
 
-Contributors and the steps of snapshots and applies are the log's; every gradient, counter, weight
-and merge is computed anew and compared, up to the first difference. Exit code: 0 equal, 1 not, 2
-the log cannot be replayed, as one of an earlier version whose arithmetic has changed.
+The log says which learners took part in each merge, and at which steps. All gradients, weights and
+merges are computed again, up to the first difference. The exit code is 0 if all are equal, and 1 if
+not. It is 2 if the log cannot be replayed, for example if its release had other arithmetic.
 
-With --merge, --outer, --quorum or --set it also answers "what if": the
-same arrivals at the same steps under another merge rule, outer optimizer or quorum, reported
-beside the original (validation loss of both, and each round's contributors, norm and agreement).
+With --merge, --outer, --quorum or --set, the run is also replayed with that change. The command
+prints both validation losses, and each round's contributors, norm and agreement.
 
 Examples:
   dd-lightning replay runs/a
@@ -162,27 +161,39 @@ def _parser() -> argparse.ArgumentParser:
         prog="dd-lightning replay",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        epilog="Kept in a what-if: when each contribution arrived, at which step each snapshot was "
-        "taken and\neach version applied. Another quorum takes those that had arrived when the "
-        "N-th did, plus the\ngrace that the round spent; recovery merges and last rounds stay as "
-        "they were. Not replayed,\nand refused by name: groups of ranks, runs resumed from a "
-        "distributed checkpoint, diverged learners.",
+        epilog="A changed replay keeps the timing of all uploads and downloads. A quorum of N\n"
+        "takes the first N uploads, and those within the round's original grace window.\n"
+        "Recovery merges and the last rounds stay as they were.\n\n"
+        "A run cannot be replayed if a learner had several ranks or diverged, or if the run was\n"
+        "resumed from a distributed checkpoint.",
     )
     parser.add_argument(
-        "tape", metavar="EVENT_LOG", type=Path, help="a tape.jsonl, or the run folder that has it"
+        "tape",
+        metavar="EVENT_LOG",
+        type=Path,
+        help="Give a tape.jsonl, or the run folder that holds it.",
     )
-    parser.add_argument("--json", action="store_true", help="one line of JSON, with every round")
-    parser.add_argument("--merge", metavar="RULE", help=f"what if: {' | '.join(MERGE_RULES)}")
     parser.add_argument(
-        "--outer", metavar="SPEC", help="what if: lr=1.0,momentum=0, or torch.optim.Adam,lr=0.01"
+        "--json", action="store_true", help="Print one JSON object, with every round."
     )
-    parser.add_argument("--quorum", metavar="N", type=int, help="what if: contributions a round")
+    parser.add_argument(
+        "--merge", metavar="RULE", help=f"Try another merge rule: {', '.join(MERGE_RULES)}."
+    )
+    parser.add_argument(
+        "--outer",
+        metavar="SPEC",
+        help="Try another outer optimizer, as in lr=1.0,momentum=0 or torch.optim.Adam,lr=0.01.",
+    )
+    parser.add_argument(
+        "--quorum", metavar="N", type=int, help="Try a quorum of N contributions for each round."
+    )
     parser.add_argument(
         "--set",
         metavar="KEY=VALUE",
         action="append",
         default=[],
-        help="what if, one setting: algorithm.merge, algorithm.outer.lr, algorithm.quorum, ...",
+        help="Try another value of a setting, such as algorithm.merge, algorithm.outer.lr or "
+        "algorithm.quorum.",
     )
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     return parser

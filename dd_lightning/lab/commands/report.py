@@ -84,12 +84,20 @@ def _print_study(study: StudyReport) -> None:
 def main(argv: list[str]) -> int:
     """Write the report of each run, then that of the study; print where they are, or JSON."""
     parser = OneLineParser(prog="dd-lightning report", description=__doc__)
-    parser.add_argument("folder", type=Path, help="a run folder, or one with runs below it")
+    parser.add_argument("folder", type=Path, help="Give the folder of a run or of a sweep.")
     parser.add_argument(
-        "--json", action="store_true", help="one JSON object: summaries by run folder, the study"
+        "--json",
+        action="store_true",
+        help="Print the runs' summaries and their comparison as one JSON object.",
     )
-    about = "how a sweep is shown: x, x_label, lines, measures, draw, curves, baseline and others"
-    parser.add_argument("settings", nargs="*", default=[], metavar="study.KEY=VALUE", help=about)
+    parser.add_argument(
+        "settings",
+        nargs="*",
+        default=[],
+        metavar="study.KEY=VALUE",
+        help="Choose how a sweep is shown. The keys include x, x_label, lines, measures, "
+        "draw, curves and baseline.",
+    )
     arguments = parser.parse_intermixed_args(argv)
     runs, changes = runs_in(arguments.folder), _changes_in(arguments.settings)
     is_sweep = len(runs) > 1 or (runs != [arguments.folder] and (runs[0] / JOB).is_file())

@@ -38,16 +38,44 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
         "[--sites FILE|NAMES] [--folder DIR] [--config-dir DIR] [--details] [KEY=VALUE ...] "
         "SCRIPT|-m MODULE [ARGUMENTS ...]"
     ))  # fmt: skip
-    parser.add_argument("--learners", type=int, help="how many; default: 2")
-    parser.add_argument("--network", metavar="NAME", help="between them, such as three_continents")
-    parser.add_argument("--chaos", metavar="NAME", help="what is to fail, such as kill_learner")
-    parser.add_argument("--launcher", metavar="NAME", help="slurm | ray; default: this machine")
-    parser.add_argument("--sites", metavar="FILE|NAMES", help="sites.yaml, or as tokyo,paris")
-    parser.add_argument("--folder", metavar="DIR", help="of the run; default: outputs/DATE/TIME")
-    parser.add_argument("--config-dir", metavar="DIR", help="has your own network/NAME.yaml")
-    parser.add_argument("--details", action="store_true", help="show all columns of the live table")
-    about = "settings of `dd-lightning launch`, then the program with its own arguments"
-    parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help=about)
+    parser.add_argument("--learners", type=int, help="Start this many learners (default: 2).")
+    parser.add_argument(
+        "--network",
+        metavar="NAME",
+        help="Emulate this network's latency and bandwidth, such as three_continents.",
+    )
+    parser.add_argument("--chaos", metavar="NAME", help="Inject a fault, such as kill_learner.")
+    parser.add_argument(
+        "--launcher",
+        metavar="NAME",
+        help="Submit the learners to slurm or ray (default: run them on this machine).",
+    )
+    parser.add_argument(
+        "--sites",
+        metavar="FILE|NAMES",
+        help="Train on machines that share no disk. Give a YAML file of sites, or names as "
+        "in tokyo,paris.",
+    )
+    parser.add_argument(
+        "--folder",
+        metavar="DIR",
+        help="Write the run's checkpoints, logs and report here (default: outputs/DATE/TIME).",
+    )
+    parser.add_argument(
+        "--config-dir",
+        metavar="DIR",
+        help="Also look in this folder for Hydra configs, such as your own network/NAME.yaml.",
+    )
+    parser.add_argument(
+        "--details", action="store_true", help="Show all columns of the live table."
+    )
+    parser.add_argument(
+        "rest",
+        nargs=argparse.REMAINDER,
+        metavar="...",
+        help="Give any settings of `dd-lightning launch`, and then the script with its own "
+        "arguments.",
+    )
     parser.add_argument("-m", dest="module", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     given = parser.parse_args(argv)
     rest = given.rest if given.module is None else ["-m", *given.module]

@@ -40,18 +40,20 @@ def told(slot: DataSlot) -> DataSlot:
 def data_slot(
     syncer: str | None = None, learner: str | int | None = None, **options: Any
 ) -> DataSlot:
-    """Ask the syncer which part of the data is this learner's, before anything is built::
+    """Ask the syncer which part of the data this learner is to read::
 
         slot = dd_lightning.data_slot()
         files = files[slot.index :: slot.count]   # or: loader = slot.shard(loader)
 
-    The learner does not join by that. Pass `own_order=False` to it if your sampler divides one
-    seeded order by the slot. Where `torch.distributed` is initialized, all ranks call it.
+    You can call this before you build the model, since it does not join the run. If
+    `torch.distributed` is initialized, call it on all ranks. If your sampler splits one seeded
+    order by the slot, also pass `own_order=False` to the strategy or the `Learner`.
+
     The arguments are those of `Learner`. If the syncer is gone, as after the run's end, a process
-    gets the slot that it has had.
+    gets the slot that it had before.
 
     Raises:
-        CannotTakePart: no syncer was reached in time.
+        CannotTakePart: No syncer answered in time.
     """
     asked = Options.of(syncer, learner, **options)
     return told(_promise(asked, lambda: _ask_or_recall(asked)))

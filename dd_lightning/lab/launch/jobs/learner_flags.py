@@ -1,6 +1,6 @@
 """Start one more learner of an experiment that `dd-lightning launch` has begun.
 
-DD_SYNCER has the syncer's address or the run's folder, and DD_KEY the key file if the run has keys.
+Set DD_SYNCER to the syncer's address or the run's folder. If the run has keys, also set DD_KEY.
 The learner continues from its newest checkpoint, which it keeps beside the config file.
 
 Example:
@@ -17,9 +17,17 @@ from dd_lightning.commands import OneLineParser
 
 def make_parser() -> OneLineParser:
     parser = OneLineParser(prog="dd-lightning learner", description=__doc__)
-    parser.add_argument("config", type=Path, help="the run folder's config.yaml")
+    parser.add_argument("config", type=Path, help="Give the config.yaml in the run's folder.")
     learner = os.environ.get("DD_LEARNER")
-    about = "its id, a number or a name; default: DD_LEARNER"
-    parser.add_argument("--learner", default=learner, required=learner is None, help=about)
-    parser.add_argument("--checkpoint", type=Path, help="go on from this file, not from its newest")
+    parser.add_argument(
+        "--learner",
+        default=learner,
+        required=learner is None,
+        help="Give the learner's id, a number or a name (default: DD_LEARNER).",
+    )
+    parser.add_argument(
+        "--checkpoint",
+        type=Path,
+        help="Resume from this file instead of the learner's newest checkpoint.",
+    )
     return parser
