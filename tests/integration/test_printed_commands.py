@@ -80,7 +80,9 @@ SMALLER = (  # the only difference between what is printed and what is run here
     "task.data.max_bytes=300000",
     "task.data.validation_samples=8",
 )
-PRINTED = {shlex.join(command): command for command in commands(*PAGES)}
+TUTORIALS = ROOT / "docs/tutorials"  # test_tutorials runs their commands
+GUIDES = [page for page in PAGES if page.parent != TUTORIALS]
+PRINTED = {shlex.join(command): command for command in commands(*GUIDES)}
 
 
 def elsewhere(command):
