@@ -1,19 +1,15 @@
-# `make docs`. scripts/build_docs.py adds the folders, and the navigation from docs/README.md.
+# Zensical's settings for `make docs`. scripts/build_docs.py adds the folders, and the navigation
+# from docs/README.md.
 site_name: dd_lightning
-theme: {name: readthedocs, navigation_depth: 2}
-strict: true
-validation: {anchors: warn, unrecognized_links: warn, omitted_files: warn}
-markdown_extensions: [tables, toc, pymdownx.superfences]
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            show_root_heading: true
-            show_root_full_path: false
-            show_source: false
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            docstring_options: {warnings: false}
+site_description: Decoupled DiLoCo for PyTorch Lightning
+use_directory_urls: false  # so that links work without a server
+theme:
+  font: false  # the reader's own fonts, instead of Google's
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight, toc.follow]
+extra_css: [docs/site.css]
+validation: {invalid_links: true, invalid_link_anchors: true}
+markdown_extensions:
+  - tables
+  - toc: {permalink: true, toc_depth: 3}
+  - pymdownx.highlight: {pygments_lang_class: true}
+  - pymdownx.superfences

@@ -2,6 +2,13 @@
 
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.demos.boring_classes import BoringDataModule, DemoModel
+from torch.utils.data import DataLoader
+
+
+class Data(BoringDataModule):
+    def train_dataloader(self):
+        return DataLoader(self.random_train, shuffle=True)  # so that each learner has its own order
+
 
 if __name__ == "__main__":
-    LightningCLI(DemoModel, BoringDataModule, save_config_callback=None)
+    LightningCLI(DemoModel, Data, save_config_callback=None)

@@ -2,7 +2,8 @@
 
 import hydra
 from hydra.core.config_store import ConfigStore
-from lightning.pytorch.demos.boring_classes import BoringDataModule, DemoModel
+from lightning.pytorch.demos.boring_classes import DemoModel, RandomDataset
+from torch.utils.data import DataLoader
 
 TRAINER = {"_target_": "lightning.pytorch.Trainer", "devices": 1, "max_epochs": 1}
 ConfigStore.instance().store("train", {"trainer": {**TRAINER, "strategy": "auto"}})
@@ -10,7 +11,8 @@ ConfigStore.instance().store("train", {"trainer": {**TRAINER, "strategy": "auto"
 
 @hydra.main(version_base="1.3", config_path=None, config_name="train")
 def main(config):
-    hydra.utils.instantiate(config.trainer).fit(DemoModel(), BoringDataModule())
+    loader = DataLoader(RandomDataset(32, 64), shuffle=True)
+    hydra.utils.instantiate(config.trainer).fit(DemoModel(), loader)
 
 
 if __name__ == "__main__":
