@@ -129,7 +129,7 @@ class Adapter:
         return [observer for point in points for observer in point.load()(learner)]
 
     def answer_cut(self, syncers: Sequence[Attachment]) -> None:
-        """Refuse the syncers' request for this learner's part of a consistent cut."""
+        """Refuse the syncers' request for this learner's part of a distributed checkpoint."""
         for syncer in syncers:
             syncer.cuts.refuse(
                 f"its loop ({self.name}) writes its own checkpoints; "

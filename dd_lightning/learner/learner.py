@@ -290,8 +290,8 @@ class Learner(Pacing):
         Call it before their first step, with all that the loop steps from then on.
 
         Args:
-            begins_at: the position at which the new schedulers' first step lies; default: `steps`.
-                With the same number, learners that get here at different times have the same rates.
+            begins_at: The new schedulers begin at this position, by default at `steps`. Give all
+                learners the same number, so that their learning rates agree.
         """
         if optimizer == self.optimizers and scheduler == self.schedulers:
             return  # Lightning's Trainer asks in every step

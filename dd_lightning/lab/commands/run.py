@@ -72,7 +72,7 @@ def to_overrides(argv: Sequence[str]) -> list[str]:
     parser.add_argument(
         "rest",
         nargs=argparse.REMAINDER,
-        metavar="...",
+        metavar="SCRIPT ...",
         help="Give any settings of `dd-lightning launch`, and then the script with its own "
         "arguments.",
     )
