@@ -84,6 +84,7 @@ def test_first_run(outputs_of):
     assert "GPU available" not in exported
 
 
+@pytest.mark.slow
 @pytest.mark.patient
 def test_two_regions(outputs_of):
     assert not list(filter(ABOUT_THE_SCRIPT.search, warnings_in(outputs_of("two_regions"))))
@@ -125,3 +126,11 @@ def test_a_wrong_page_fails(command, tmp_path):
     page.write_text(f"```bash\n{command}\n```\n\n```text\nhello\n```\n")
     with pytest.raises(AssertionError, match="echo"):
         follow(page, tmp_path, os.environ)
+
+
+@pytest.mark.virtual
+def test_a_command_may_close_its_terminal_before_it_exits(tmp_path):
+    command = "echo hello; exec <&- >&- 2>&-; sleep 0.2"
+    page = tmp_path / "page.md"
+    page.write_text(f"```bash\n{command}\n```\n")
+    assert follow(page, tmp_path, os.environ)[command].endswith("hello\n")

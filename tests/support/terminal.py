@@ -40,6 +40,9 @@ class Terminal:
         with contextlib.suppress(OSError):  # Linux reports the end of a terminal as an error
             while chunk := os.read(descriptor, 65536):
                 self._printed += chunk
+        # Programs such as `cp` close the terminal before they exit. To close our end in between
+        # would kill them with SIGHUP.
+        self.process.wait()
         os.close(descriptor)
 
     @property
