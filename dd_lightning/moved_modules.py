@@ -11,8 +11,10 @@ import importlib
 import importlib.abc
 import importlib.util
 import sys
+from collections.abc import Callable
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
 
 # Each folder has these modules, which a release had one folder up. New modules need no entry.
 FOLDERS = {
@@ -124,3 +126,13 @@ def find_moved_modules() -> None:
     if not any(isinstance(finder, MovedModules) for finder in sys.meta_path):
         # It comes first, since a wheel built in a used checkout can hold the former files too.
         sys.meta_path.insert(0, MovedModules())
+
+
+def with_moved_modules(package: str, find: Callable[[str], Any]) -> Callable[[str], Any]:
+    """Extend a package's `__getattr__`, since its moved modules were its attributes too."""
+
+    def find_any(name: str) -> Any:
+        former = f"{package}.{name}"
+        return importlib.import_module(former) if former in HOMES else find(name)
+
+    return find_any

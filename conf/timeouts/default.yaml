@@ -1,8 +1,11 @@
 # All timeouts are in seconds. Several grow by themselves for large models and long steps.
+# On Slurm, Ray and sites, `rejoin`, `finish` and `resume` rise to `launcher.queue_s`.
 heartbeat: 2.0  # A learner's background thread reports to the syncer at least this often.
 silence: 2.0  # A learner reconnects if it has heard nothing from the syncer for this long.
 lease: 10.0  # The syncer counts a learner as lost after this long without a report.
-connect: 60.0  # A learner waits this long for its first connection, and for its first fragments.
+# A task's learner waits this long for its first connection, and for its first fragments. A script
+# has the strategy's `connect_timeout` instead.
+connect: 60.0
 # After this long, rounds begin with fewer than `algorithm.min_learners`, with a warning.
 start: 60.0
 # The syncer repeats a request for an upload after this long, or after four median steps and a round

@@ -68,9 +68,15 @@ class MergeContext:
 
 
 def asks_for_context(rule: Callable[..., Tensor]) -> bool:
-    """Return whether the rule has a parameter named `context`. `**kwargs` do not ask for it."""
+    """Return whether the rule has a parameter `context` that is required, or is a `MergeContext`.
+
+    `**kwargs` do not ask for it, and another parameter with a default is the rule's own option.
+    """
     try:
         signature = inspect.signature(rule.forward if isinstance(rule, nn.Module) else rule)
     except ValueError:  # Compiled code may have no signature.
         return False
-    return "context" in signature.parameters
+    parameter = signature.parameters.get("context")
+    if parameter is None or parameter.kind is parameter.VAR_KEYWORD:
+        return False
+    return parameter.default is parameter.empty or "MergeContext" in str(parameter.annotation)

@@ -253,7 +253,7 @@ def main(argv: list[str]) -> int:
     arguments = parser.parse_args(argv)
     if arguments.timeout is None:
         arguments.timeout = 30.0 if arguments.learner else 600.0
-    if not arguments.timeout > 0:
+    if (arguments.learner or arguments.train is not None) and not arguments.timeout > 0:
         raise SettingError(f"--timeout is {arguments.timeout:g}; allowed: seconds above 0.")
     if arguments.train is not None:
         from dd_lightning.commands.proof.command import prove  # it imports torch

@@ -477,7 +477,7 @@ class LearnerLink:
             return (
                 f"the syncer at {self.address} answers, but its fragments did not come within "
                 f"{self._first_values_s:.0f} s. Look at the syncer's log and at the network, and "
-                "raise timeouts.connect if the link is only slow"
+                "raise timeouts.connect if the link is only slow (in a script: connect_timeout)"
             )
         return (
             f"no syncer at {self.address}: not connected within {self._connect_timeout_s:g} s, "

@@ -34,3 +34,9 @@ def test_a_stored_batch_script_gets_the_same_answer():
 
     former = "dd_lightning.lab.launch.restarts"
     assert answer_of(former) == answer_of(HOMES[former]) != ""
+
+
+def test_the_former_name_is_an_attribute_of_its_package():
+    program = "import dd_lightning.lab.launch as launch; print(launch.restarts.__name__)"
+    name = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60)
+    assert name.strip() == HOMES["dd_lightning.lab.launch.restarts"]

@@ -8,6 +8,7 @@ from msgspec import structs
 
 from dd_lightning.algorithm import MergeContext, computed, merge_fragment
 from dd_lightning.algorithm.merge import Adaptive, Average
+from dd_lightning.algorithm.merge_context import asks_for_context
 from dd_lightning.errors import SettingError
 from tests.pages import DOCS, fenced
 from tests.syncer_jobs import config_of, contribution, job, module_of
@@ -86,3 +87,7 @@ def test_only_single_numbers_under_a_bounded_number_of_names_are_logged():
     with pytest.raises(SettingError, match="allowed: 256"):
         for number in range(257):
             context.log(str(number), 1.0)
+
+
+def test_a_rules_own_option_may_be_named_context():
+    assert not asks_for_context(lambda gradients, weights, context=1.0: gradients[0])

@@ -14,6 +14,7 @@ from hydra.utils import get_object, instantiate
 from lightning.pytorch.accelerators import CUDAAccelerator
 from lightning.pytorch.callbacks import Checkpoint, ProgressBar
 from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.loggers.logger import DummyLogger, Logger
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
@@ -41,13 +42,23 @@ def task_trainer(
     accelerator = accelerator_here(arguments.get("accelerator", "auto"))
     csv = (values["logger"] or {}).get("csv")  # the syncer's process writes all other loggers
     # A plain Trainer has a logger, and users' modules and callbacks rely on that.
-    has_logger = csv is not None or arguments["callbacks"] or not is_built_in(values)
-    callbacks = [*first, ValidateWhatIsMonitored(), *arguments["callbacks"], *last]
+    logger: Logger | bool = False
+    if csv is not None or arguments["callbacks"]:
+        logger = CSVLogger(str(folder), name="csv", **csv or {})
+    elif not is_built_in(values):
+        logger = NoLogger(folder)
+    callbacks = [
+        *first,
+        AllowSharedNames(),
+        ValidateWhatIsMonitored(),
+        *arguments["callbacks"],
+        *last,
+    ]
     arguments |= options | {
         "accelerator": accelerator,
         "precision": precision_here(values, accelerator),
         "default_root_dir": str(folder),
-        "logger": CSVLogger(str(folder), name="csv", **csv or {}) if has_logger else False,
+        "logger": logger,
         "callbacks": callbacks,
         "enable_checkpointing": any(isinstance(callback, Checkpoint) for callback in callbacks),
         "plugins": [*arguments["plugins"], *options.get("plugins", ())],
@@ -103,6 +114,34 @@ def is_plain(value: Any) -> bool:
     if type(value) in (list, tuple):
         return all(map(is_plain, value))
     return value is None or type(value) in (bool, int, float, str, torch.Tensor)
+
+
+class NoLogger(DummyLogger):
+    """Accepts every call, such as `self.logger.experiment.add_image`, and writes nothing."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        self._folder = folder
+
+    @property
+    def save_dir(self) -> str:
+        return str(self._folder)
+
+    @property
+    def log_dir(self) -> str:
+        return self.save_dir
+
+
+class AllowSharedNames(pl.Callback):
+    """Logs only the module's hyperparameters if the data has one of the same name.
+
+    Lightning refuses to log two values under one name. The run's `config.yaml` has them both.
+    """
+
+    def on_fit_start(self, trainer: Any, pl_module: pl.LightningModule) -> None:
+        data = trainer.datamodule
+        if data is not None and data.hparams.keys() & pl_module.hparams.keys():
+            data._log_hyperparams = False
 
 
 class ValidateWhatIsMonitored(pl.Callback):

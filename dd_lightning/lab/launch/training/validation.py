@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
-import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
-from lightning.pytorch.loggers.logger import DummyLogger
 from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from dd_lightning.errors import SettingError
+from dd_lightning.lab.launch.training.repeated_setup import RepeatedSetup, Stages
 from dd_lightning.lab.launch.training.task_trainer import (
+    NoLogger,
     accelerator_here,
     is_built_in,
     precision_here,
@@ -23,6 +26,11 @@ log = logging.getLogger(__name__)
 VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
 OTHER_SPELLINGS = r"(val|valid|validation|eval)[-_/. ]loss|loss[-_/. ](val|valid|validation|eval)"
 LIGHTNING_SUFFIXES = r"(_epoch)?(/dataloader_idx_0)?"  # for on_step=True, and for several loaders
+BOTH_STAGES = Stages(once=TrainerFn.FITTING, each_time=TrainerFn.VALIDATING)
+SINGLE_STAGES = {
+    "fit": Stages(once=TrainerFn.FITTING),
+    "validate": Stages(each_time=TrainerFn.VALIDATING),
+}
 Task = tuple[pl.LightningModule, pl.LightningDataModule]
 Load = Callable[[pl.LightningModule], None]
 
@@ -43,11 +51,8 @@ def loss_name(metrics: Mapping[str, Any], task: Mapping[str, Any]) -> str:
 class Validation(pl.Callback):
     """Validates one set of weights after another.
 
-    The task is set up only once, so a random split stays that of the learners. The weights are
-    loaded after that, since a module may make its layers in `setup`.
-
-    A user's task validates as at the end of `fit`, because its loss may depend on what only `fit`
-    provides, such as statistics of the training data.
+    A user's task validates as by `trainer.validate` after `trainer.fit`, because its loss may
+    depend on what only `fit` provides, such as statistics of the training data.
 
     Args:
         build: makes the module and the data, and leaves the generators as a learner's `setup`
@@ -67,7 +72,7 @@ class Validation(pl.Callback):
         self._build = build
         self._callbacks = callbacks
         self._has_worked = False
-        self._begin(TrainerFn.VALIDATING if is_ours else TrainerFn.FITTING)
+        self._begin(Stages(once=TrainerFn.VALIDATING) if is_ours else BOTH_STAGES)
 
     def metrics(self, load: Load = lambda module: None) -> dict[str, float]:
         """Return what the task logs with the weights that `load` puts into its module."""
@@ -75,53 +80,63 @@ class Validation(pl.Callback):
         try:
             found = self._validate()
         except Exception as error:
-            if self._has_worked or self._stage != TrainerFn.FITTING:
+            if self._has_worked or self._stages != BOTH_STAGES:
                 raise
-            # This machine may lack the training data, for example.
-            self._begin(TrainerFn.VALIDATING)
-            try:
-                found = self._validate()
-            except Exception as second_error:
-                raise error from second_error
-            log.warning('the task is set up for "validate", since "fit" has failed with %r', error)
+            found = self._validate_in_one_stage(error)
         self._has_worked = True
         return found
 
+    def _validate_in_one_stage(self, error: Exception) -> dict[str, float]:
+        """A task may know only the stage `fit`, or this machine may lack its training data."""
+        for name, stages in SINGLE_STAGES.items():
+            self._begin(stages)
+            try:
+                found = self._validate()
+            except Exception as later_error:
+                error.add_note(f'With the stage "{name}" alone: {later_error!r}')
+                continue
+            log.warning('the task is set up only for "%s", since it failed with %r', name, error)
+            return found
+        self._begin(BOTH_STAGES)
+        raise error
+
+    def _load_before_setup(self) -> None:
+        """`setup` may read the weights. If it makes the layers instead, they do not fit yet."""
+        if is_overridden("setup", self.module):
+            with contextlib.suppress(SettingError):
+                self._load(self.module)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A loader's spawned worker gets the Trainer with the data module, but not the weights."""
+        return pl.Callback, ()
+
     def on_validation_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
-        if self._stage == TrainerFn.FITTING and not self._has_worked:
+        if self._stages.once == TrainerFn.FITTING and not self._has_worked:
             _imitate_fit(trainer)
         self._load(pl_module)
 
-    def _begin(self, stage: TrainerFn) -> None:
-        self._stage = stage
+    def _begin(self, stages: Stages) -> None:
+        self._stages = stages
         self.module, self.data = self._build()
         self._trainer = validation_trainer(self._values)
         self._trainer.callbacks += [self, *self._callbacks]  # type: ignore[attr-defined]
-        if stage == TrainerFn.FITTING:
-            self._trainer.logger = _NoLogger()
+        if stages.once == TrainerFn.FITTING:
+            self._trainer.logger = NoLogger(Path.cwd())
             # Lightning would warn of epochs that are shorter than this.
             self._trainer.log_every_n_steps = 1  # type: ignore[attr-defined]
             self._trainer.fit_loop.max_epochs = self._values["trainer"].get("max_epochs") or -1
             self._trainer.fit_loop.epoch_loop.max_steps = self._values["trainer"]["max_steps"]
-        for owner in (self.module, self.data):
-            _set_up_once(owner, stage)
+        self._setups = [
+            RepeatedSetup(self.data, stages),
+            RepeatedSetup(self.module, stages, self._load_before_setup),
+        ]
 
     def _validate(self) -> dict[str, float]:
         self._trainer.limit_val_batches = self.limit_batches
+        for setup in self._setups:
+            setup.take_next_call()
         by_loader = self._trainer.validate(self.module, datamodule=self.data, verbose=False)
         return {name: value for metrics in by_loader or () for name, value in metrics.items()}
-
-
-class _NoLogger(DummyLogger):
-    """Accepts every call, such as `self.logger.experiment.add_image`, and writes nothing."""
-
-    @property
-    def save_dir(self) -> str:
-        return os.getcwd()
-
-    @property
-    def log_dir(self) -> str:
-        return self.save_dir
 
 
 def _imitate_fit(trainer: pl.Trainer) -> None:
@@ -134,25 +149,12 @@ def _imitate_fit(trainer: pl.Trainer) -> None:
     except Exception as error:  # They may need a learner's GPU, and few validations use them.
         log.info("the evaluator has no optimizers: %r", error)
     trainer.lightning_module.on_fit_start()
+    trainer.lightning_module.on_validation_model_eval()  # That hook may have called `train()`.
     loop = trainer.fit_loop.epoch_loop
     loop.automatic_optimization.optim_progress.optimizer.step.total.completed = trainer.max_steps
     loop.manual_optimization.optim_step_progress.total.completed = trainer.max_steps
     epochs: Any = trainer.fit_loop.epoch_progress.current
     epochs.processed = epochs.completed = max(0, (trainer.max_epochs or 0) - 1)
-
-
-def _set_up_once(owner: Any, own_stage: TrainerFn) -> None:
-    """Lightning would prepare, set up and tear down the module and its data at each validation."""
-    own_setup = owner.setup
-
-    def nothing(*_: Any, **__: Any) -> None:
-        return None
-
-    def setup(stage: str) -> None:
-        owner.prepare_data = owner.setup = owner.teardown = nothing
-        own_setup(stage=own_stage)
-
-    owner.setup = setup
 
 
 def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:

@@ -6,6 +6,7 @@ see a single rank, as it does in a learner, or it would divide its part once mor
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any
@@ -36,7 +37,22 @@ def run_hooks_alone(data: pl.LightningDataModule, alone: Callable[[], Any]) -> N
     """Make the data module's hooks run in the context `alone`."""
     for hook in HOOKS:
         if is_overridden(hook, data):
-            setattr(data, hook, alone()(getattr(data, hook)))
+            setattr(data, hook, _HookAlone(data, hook, alone))
+
+
+class _HookAlone:
+    def __init__(self, data: pl.LightningDataModule, name: str, alone: Callable[[], Any]) -> None:
+        self._hook = getattr(data, name)
+        self._alone = alone
+        functools.update_wrapper(self, self._hook)  # so that Lightning finds it overridden
+
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        with self._alone():
+            return self._hook(*arguments, **options)
+
+    def __reduce__(self) -> Any:
+        """A spawned worker of a loader gets the plain hook."""
+        return self._hook.__reduce__()
 
 
 class CommonEpochs:

@@ -166,8 +166,10 @@ class MemberStrategy(DDPStrategy):
     def _copy_from_first(self, operation: str, tensors: Iterable[Tensor]) -> None:
         def copy(by_rank: list[list[Tensor]]) -> None:
             for copies in zip(*by_rank, strict=True):
+                first = copies[self._present()[0]]
                 for tensor in copies:
-                    tensor.data.copy_(copies[self._present()[0]].data)
+                    if tensor.shape == first.shape:  # else it is a cache that each member grows
+                        tensor.data.copy_(first.data)
 
         own = list(tensors)
         if own and self.ranks.count > 1:

@@ -1,7 +1,9 @@
 """Habits of tasks that were written for a plain Trainer, which judges the results."""
 
+import copy
 import gc
 import json
+import pickle
 
 import lightning.pytorch as pl
 import pytest
@@ -200,3 +202,106 @@ def test_a_task_without_a_name_can_be_evaluated(capsys):
 def test_a_failed_run_names_the_learners_error():
     with pytest.raises(RunFailed, match=r"learner\.data=seed"):
         launch(configured("trainer.max_steps=12", data="Buckets"), "run")
+
+
+class ResetsInSetup(Line):
+    def setup(self, stage):
+        self.losses = []
+        self.copies = [copy.deepcopy(self.net)]
+
+    def validation_step(self, batch, _):
+        self.losses.append((self.copies[0](batch) - batch).pow(2).mean())
+
+    def on_validation_epoch_end(self):
+        self.log("val_loss", torch.stack(self.losses).mean())
+
+
+class SwitchesToTraining(Line):
+    def on_fit_start(self):
+        self.train()
+
+    def validation_step(self, batch, index):
+        self.log("val_loss", self.training_step(batch, index) + self.training)
+
+
+class ByStage(Points):
+    def setup(self, stage):
+        self.batches = iter(SAMPLES[: 8 if stage == "fit" else None].split(8))
+
+    def val_dataloader(self):
+        pickle.dumps([value for value in vars(self).values() if callable(value)])  # as spawn does
+        return self.batches
+
+
+class SplitsAtRandom(Points):
+    def __init__(self):
+        super().__init__()
+        self.generator = torch.Generator().manual_seed(0)
+
+    def setup(self, stage):
+        order = torch.randperm(len(SAMPLES), generator=self.generator)
+        self.held_out = SAMPLES[order][torch.randperm(len(SAMPLES))[:8]]
+
+    def val_dataloader(self):
+        return DataLoader(self.held_out, 8)
+
+
+class OnlyFit(Points):
+    def setup(self, stage):
+        assert stage == "fit"
+
+
+@pytest.mark.parametrize(
+    ("module", "data"),
+    [
+        (ResetsInSetup, Points),
+        (SwitchesToTraining, Points),
+        (Line, ByStage),
+        (Line, SplitsAtRandom),
+    ],
+)
+def test_every_evaluation_gives_what_a_plain_validate_does(module, data):
+    config = configured(module=module.__name__, data=data.__name__)
+    validation = task_validation(OmegaConf.to_container(config))
+    for value in (0.1, 0.5, 0.2):
+
+        def load(model, value=value):
+            for parameter in model.parameters():
+                parameter.data.fill_(value)
+
+        found = validation.metrics(load)
+        pl.seed_everything(config.seed)
+        model = module()
+        load(model)
+        plain = pl.Trainer(accelerator="cpu", logger=False)
+        assert [found] == plain.validate(model, datamodule=data())
+
+
+def test_a_task_may_know_only_the_stage_fit():
+    assert evaluated(configured(data="OnlyFit")) == evaluated(configured())
+
+
+class WritesToTensorBoard(Line):
+    def __init__(self, size=1):
+        super().__init__()
+        self.save_hyperparameters()
+        self.register_buffer("cache", torch.zeros(2), persistent=False)
+
+    def on_train_batch_start(self, batch, index):
+        self.cache = torch.zeros(2 + self.global_rank)
+        if self.logger:
+            self.logger.experiment.add_scalar("index", index)
+
+
+class OtherSize(Points):
+    def __init__(self, size=2):
+        super().__init__()
+        self.save_hyperparameters()
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "data_parallel"])
+def test_a_task_without_the_csv_logger_trains_as_under_0_7_0(algorithm):
+    words = f"algorithm={algorithm} trainer.max_steps=12"
+    config = configured(words, "WritesToTensorBoard", "OtherSize")
+    config.logger = {}
+    assert load_results(launch(config, "run")).runs.tokens.item() > 0
