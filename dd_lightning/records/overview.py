@@ -177,6 +177,9 @@ def _outlook(status: Status) -> str:
         return f"waits for {some_names(status.get('awaited') or ['learners'])}"
     if status.get("state") == "ending" or share_done(status) == 1:
         return "ending"
+    states = [learner.get("state") for learner in all_learners(status).values()]
+    if states and not {"training", "paused"}.intersection(states):
+        return ""  # Nobody trains, so the pace so far says nothing.
     left_s = status["left_s"] if "left_s" in status else _left_by_speed(status)
     return "" if left_s is None else f"{duration(left_s)} left"
 

@@ -80,3 +80,8 @@ def test_machines_that_are_long_gone_do_not_fill_the_table():
     with console.capture() as shown:
         console.print(overview({"learners": learners}))
     assert shown.get().count("new") == 12 and "old39" in shown.get()
+
+
+def test_no_time_is_promised_after_all_learners_have_stopped_early():
+    stopped = {"left_s": 600, "learners": {"a": LEARNER | {"state": "finishing"}}}
+    assert "left" not in lines_of(STATUS | stopped)[0]
