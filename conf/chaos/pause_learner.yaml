@@ -1,4 +1,4 @@
-# A learner is stopped (SIGSTOP) for a while, heartbeats and all.
+# A learner is stopped (SIGSTOP) for a while, so that its heartbeats stop too.
 name: pause_learner
 kind: pause
 target: 1

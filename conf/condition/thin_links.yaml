@@ -1,6 +1,6 @@
 # @package _global_
-# Two learners have thin links, and the syncer has time to spare. Transfers take as long as under
-# unequal_links, because both the charged model and the bandwidths are a hundredth of those.
+# Two learners have slow links, and the syncer has time to spare. Transfers take as long as under
+# unequal_links, because both the simulated size and the bandwidths are a hundredth of those.
 defaults:
   - unequal_links
   - _self_

@@ -117,9 +117,9 @@ class RunSpeed:
         self.worth = worth if away and self.counts_steps(voters[0]) else 1.0
         if self.worth < before == 1 and self.keeps_time:
             run.note(
-                f"only small learners train while {some_names(away)} is away, so {1 / worth:.0f} "
-                "of their steps count as one step of the run. That lasts until it returns or its "
-                f"key is revoked, and at most {run.sizes.patience_s:.0f} s"
+                f"only small learners train while {some_names(away)} is offline, so "
+                f"{1 / worth:.0f} of their steps count as one step of the run. That lasts "
+                f"until it returns or its key is revoked, and at most {run.sizes.patience_s:.0f} s"
             )
         lacking = [] if run.sizes.are_all_present else run.sizes.lacking(run.live)
         if not lacking:
