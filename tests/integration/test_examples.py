@@ -44,7 +44,7 @@ def train(folder, name, learners, *settings, arguments=()):
             with open(own / "log", "w") as log:
                 script = [str(own), str(folder / name), *ARGUMENTS.get(name, ()), *arguments]
                 options = {"stdout": log, "stderr": log, "env": environment}
-                together = ("tests.support.together", str(folder), str(learners))
+                together = ("tests.together", str(folder), str(learners))
                 started.append(Forked(*together, "tests.script", *script, **options))
         for learner, process in enumerate(started):
             assert process.wait(RUN_S) == 0, (folder / f"{learner}" / "log").read_text()[-3000:]

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from dd_lightning.lab.launch import read_steps
-from tests.support.together import START_TOGETHER
+from tests.together import START_TOGETHER
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient]
 TIMEOUT_S = 300  # a sixth of it on two quiet cores

@@ -1,4 +1,4 @@
-"""`python -m tests.support.together FOLDER COUNT MODULE ARGUMENTS`: run a module whose learner
+"""`python -m tests.together FOLDER COUNT MODULE ARGUMENTS`: run a module whose learner
 makes its first step only when COUNT learners are ready for theirs. They meet in FOLDER.
 
 Otherwise one process may finish a short run before another has joined.
