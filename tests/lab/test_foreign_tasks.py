@@ -99,7 +99,11 @@ def test_the_baseline_does_what_real_ddp_does(task, launch, real_ddp):
 @pytest.mark.parametrize("mode", ["simulate", pytest.param("processes", marks=pytest.mark.slow)])
 def test_learners_train_it_on_different_samples(task, mode, launch):
     # Such a run is over in a moment, so a real learner must not begin before the other has joined.
-    launch(task, f"mode={mode} launcher.step_floor_s=0.05 algorithm.min_learners=2")
+    # A late one would begin in a later epoch, which divides the samples anew.
+    words = f"mode={mode} launcher.step_floor_s=0.05 algorithm.min_learners=2"
+    if mode == "processes":
+        words += " +trainer.callbacks.meet._target_=tasks_of_others.StartTogether"
+    launch(task, words)
     first, second = diaries()
     assert not set(samples(first, 3)) & set(samples(second, 3))
     if task not in ("adversarial", "contrastive"):  # these have no scheduler

@@ -4,6 +4,7 @@ The last tensor of a batch holds the numbers of its samples.
 """
 
 import json
+import time
 from pathlib import Path
 
 import lightning as L
@@ -25,6 +26,18 @@ from torchmetrics.classification import Accuracy
 def points(count=96, seed=0):
     x = torch.randn(count, 6, generator=torch.Generator().manual_seed(seed))
     return TensorDataset(x, (x[:, 0] > x[:, 1]).long(), torch.arange(count))
+
+
+class StartTogether(L.Callback):
+    """Holds the first batch until the process in the neighbouring folder is there too."""
+
+    def on_train_batch_start(self, trainer, *_):
+        folder = Path(trainer.default_root_dir)
+        (folder / "ready").touch()
+        deadline = time.monotonic() + 120
+        while len(list(folder.parent.glob("*/ready"))) < 2:
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
 
 
 class Diary(L.Callback):
