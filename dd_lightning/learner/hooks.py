@@ -112,7 +112,7 @@ class LearnerHooks(Strategy):
     _taken_over: Sequence[tuple[Tensor, Tensor]] = ()  # weights, and copies of them
     _trainer_loops: TrainerLoops | None = None  # from "run-stage" on
     _shared_data = SharedData()  # of the Trainer's present call
-    _scored: dict[str, Any] | None = None  # the state that has earned the metrics "global/*"
+    _scored: trainer_global.Scored | None = None
     _divides_streams = True  # under data="shard"
     _is_counted = False  # this batch; a closure may be called several times
 
@@ -623,6 +623,13 @@ class LearnerHooks(Strategy):
 
     # ------------------------------------------------------------------ checkpoints
 
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Lightning's. It is remembered, to tell later what the script's hooks have changed."""
+        state = super().lightning_module_state_dict()
+        if self._scored is not None:
+            self._scored.dumped = dict(state)
+        return state
+
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
@@ -630,9 +637,7 @@ class LearnerHooks(Strategy):
         is_search = Path(filepath).name.startswith(OF_TUNER)
         session = None if is_search else self._session
         state = None if session is None else session.state()
-        is_scored = trainer_global.is_chosen_by_global_metric(self._trainer, filepath)
-        if is_scored and self._scored:
-            trainer_global.put_scored_weights(checkpoint, self._scored, filepath)
+        is_scored = self._scored and self._scored.put_into(checkpoint, self._trainer, filepath)
         if state is not None:  # rank 0's is written
             counter = self._joined.counter
             if counter is not None and counter.step_is_open and not self._automatic:

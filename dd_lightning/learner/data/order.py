@@ -12,7 +12,7 @@ from dd_lightning.learner.data import tar_shards
 from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed, parts_of
 from dd_lightning.learner.data.sharding import DataSlot, is_shard
 from dd_lightning.learner.data.slots import SCRIPT
-from dd_lightning.learner.guesses.own_division import Division, find_division
+from dd_lightning.learner.guesses.own_division import Division, find_division, own_parts
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.learner.options import Options
 
@@ -37,6 +37,11 @@ REORDERED = (
     "different ones. If each site has its own shards, own_order=False keeps their order; "
     "own_order=True ends this warning."
 )
+MAY_DIVIDE = (
+    "its script has asked for its data slot, and each learner reads the loader in another order. "
+    "If the loop divides the batches by that slot, the parts overlap: pass own_order=False. "
+    "Otherwise own_order=True ends this warning."
+)
 
 
 class DataOrder:
@@ -54,6 +59,7 @@ class DataOrder:
         self._latest: Any = None  # the loader
         self._has_stream = False  # one that is left as the script has made it
         self._has_reordered = False
+        self._may_divide_later = False  # the script, which would need the order that was changed
         self._has_more_replicas = False  # than the learner has ranks
 
     def apply(
@@ -69,6 +75,8 @@ class DataOrder:
         division = None
         if choice == "auto" and has_own_seed(loader):
             division = find_division(loader, ranks, slot.count, SCRIPT.knows_slot)
+            if division is None and learners > 1 and own_parts(loader):
+                self._may_divide_later |= SCRIPT.knows_slot
         if division is None:
             streams.reseed(loader, ranks)
         else:
@@ -83,6 +91,7 @@ class DataOrder:
         if tar_shards.stagger(loader, slot.index, learners, ranks, warns=not may_be_own):
             self.staggered = loader
             self._has_reordered |= has_fixed_order
+            self._may_divide_later |= may_be_own
         else:
             self._has_stream |= _is_stream(loader)
 
@@ -99,6 +108,8 @@ class DataOrder:
             return REORDERED
         if self.division is not None and not self.division.indices:
             return UNTRIED
+        if self._may_divide_later:
+            return MAY_DIVIDE
         if self._latest is not None:
             return UNDIVIDED if self._has_stream and counts_streams else ""
         if _is_reading_stream():

@@ -26,6 +26,7 @@ from dd_lightning.learner.announcement import tell
 from dd_lightning.learner.checkpoints import packed, restore_rng, rng_states, unpacked
 from dd_lightning.learner.data.overwrites import before_first_overwrite
 from dd_lightning.learner.data.randomness import is_same_state
+from dd_lightning.learner.guesses.code import names_used
 from dd_lightning.learner.guesses.prepare_inputs import inputs_digest
 from dd_lightning.lightnings import PACKAGES
 from dd_lightning.locks import could_lock, lock, try_lock, unlock
@@ -185,7 +186,7 @@ class SharedData:
         else:
             tell("prepare_data is skipped, since another learner has run it here (prepare_data=)")
             record.seek(0)
-            _advance_generators(**unpacked(record.read()))
+            _advance_generators(owner, **unpacked(record.read()))
         sets_nothing = all(
             name in attributes and attributes[name] is value for name, value in vars(owner).items()
         )
@@ -234,15 +235,20 @@ def _generators() -> dict[str, Any]:
     return rng_states() | {"seed": torch.initial_seed()}
 
 
-def _advance_generators(before: dict[str, Any], after: dict[str, Any]) -> None:
-    """Leave the generators that a skipped hook uses as it has left them, for a split may follow."""
+def _advance_generators(owner: Any, before: dict[str, Any], after: dict[str, Any]) -> None:
+    """Leave the generators that a skipped hook uses as it has left them, for a split may follow.
+
+    A generator with a seed of this learner's own stays as it is, unless the hook seeds it.
+    """
     own = rng_states()
-    names = ["python", "numpy"]
-    has_seeded = before["seed"] != after["seed"]
-    if has_seeded or is_same_state(own["torch"], before["torch"]):  # else its seed is its own
-        names.append("torch")
-    used = {name: after[name] for name in names if not is_same_state(before[name], after[name])}
-    restore_rng(own | used)
+    seeds_torch = before["seed"] != after["seed"]
+    seeds_others = seeds_torch or "seed" in names_used(owner, ("prepare_data",))
+    for name in ("python", "numpy", "torch"):
+        is_seeded = seeds_torch if name == "torch" else seeds_others
+        is_used = not is_same_state(before[name], after[name])
+        if is_used and (is_seeded or is_same_state(own[name], before[name])):
+            own[name] = after[name]
+    restore_rng(own)
 
 
 @contextlib.contextmanager

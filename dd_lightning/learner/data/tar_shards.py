@@ -12,6 +12,7 @@ import math
 import random
 import sys
 from collections.abc import Iterable, Iterator
+from types import CellType, FunctionType
 from typing import Any
 
 import torch
@@ -193,6 +194,18 @@ def _splitters(stages: list[Any], ranks: int) -> list[int]:
     return [place for place, stride in strides.items() if stride]
 
 
+def _copy_of(stage: Any) -> Any:
+    """Return a stage with its own counters. `deepcopy` would share those of a closure."""
+    if not isinstance(stage, FunctionType):
+        return copy.deepcopy(stage)
+    values = (cell.cell_contents for cell in stage.__closure__ or ())
+    own = (value.copy() if isinstance(value, dict | list | set) else value for value in values)
+    cells = tuple(map(CellType, own))
+    twin = FunctionType(stage.__code__, dict(stage.__globals__), None, stage.__defaults__, cells)
+    twin.__kwdefaults__ = stage.__kwdefaults__
+    return twin
+
+
 def _stride(stage: Any, readers: int) -> int:
     """Try a copy of a stage. Return n if it passes on every n-th shard, and otherwise 0."""
     # These shards have no URL, so a stage that would download them fails instead.
@@ -200,7 +213,7 @@ def _stride(stage: Any, readers: int) -> int:
     places: list[int] = []
     states = rng_states()
     try:
-        tried = copy.deepcopy(stage)
+        tried = _copy_of(stage)
         for shard in itertools.islice(getattr(tried, "run", tried)(iter(shards)), len(shards)):
             places.append(shard["place"])
     except Exception:  # it needs more than the order, so it does not deal in turn

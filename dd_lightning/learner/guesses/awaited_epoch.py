@@ -40,8 +40,11 @@ def _tests_epoch(function: FunctionType) -> bool:
 
 
 def _first_use(steps: Sequence[dis.Instruction]) -> dis.Instruction:
-    for step in steps:
-        if step.argval == "max_epochs":  # the last epoch is never skipped
+    for before, step in zip([steps[0], *steps], steps, strict=False):
+        if (before.argval, step.argval) == (
+            "trainer",
+            "max_epochs",
+        ):  # the last epoch is never skipped
             return step
         is_offset = step.opname == "BINARY_OP" and step.argrepr in ("+", "-")
         if not (is_offset or step.opname.startswith("LOAD")):

@@ -6,6 +6,7 @@ Such a script needs the same seed at all learners. Any other needs a seed for ea
 from __future__ import annotations
 
 import copy
+import itertools
 import zlib
 from dataclasses import dataclass
 from typing import Any
@@ -25,13 +26,18 @@ class Division:
     indices: tuple[int, ...] = ()
 
 
+def own_parts(loader: Any) -> list[Any]:
+    """Return those of the loader and its samplers whose classes are the script's."""
+    return [part for part in parts_of(loader) if is_of_project(type(part))]
+
+
 def find_division(loader: Any, ranks: int, slots: int, knows_slot: bool) -> Division | None:
     """Return the division, if a sampler of the script's own may make one.
 
     It may if the script has asked for its slot, or if its length is one learner's share. That is
     refuted if a copy of the sampler draws as many samples as the data set has.
     """
-    own = [part for part in parts_of(loader) if is_of_project(type(part))]
+    own = own_parts(loader)
     if not own:
         return None
     whole = length_of(getattr(loader, "dataset", None)) / ranks
@@ -43,6 +49,7 @@ def find_division(loader: Any, ranks: int, slots: int, knows_slot: bool) -> Divi
     indices, draws = _draw(loader, min(int(whole), MOST_DRAWN)) if whole else ([], 0)
     if not indices:
         return Division()
+    indices = [index for index, _ in itertools.groupby(indices)]  # for repeated augmentation
     if batches := length_of(loader):
         is_part = batches * len(indices) / draws < NEARLY * whole
     else:  # without a length, a pass is over when the first sample comes again
@@ -56,6 +63,8 @@ def find_division(loader: Any, ranks: int, slots: int, knows_slot: bool) -> Divi
 def _draw(loader: Any, most: int) -> tuple[list[int], int]:
     """Return a loader's first indices and their number of batches, and leave no trace of that."""
     states = rng_states()
+    attributes = getattr(loader.dataset, "__dict__", {})  # a sampler may keep its cursor there
+    before = dict(attributes)
     indices: list[int] = []
     batches = 0
     try:
@@ -69,6 +78,8 @@ def _draw(loader: Any, most: int) -> tuple[list[int], int]:
         return [], 0
     finally:
         restore_rng(states)
+        attributes.clear()
+        attributes.update(before)
     return indices, batches
 
 

@@ -6,6 +6,7 @@ import copy
 import functools
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor
@@ -17,11 +18,50 @@ log = logging.getLogger(__name__)
 PREFIX = "global/"
 NOT_SCORED = (
     "%s is chosen by a metric of the global weights, but has this learner's own values of %s, "
-    "since `on_save_checkpoint` has added or renamed them"
+    "since `on_save_checkpoint` has added or replaced them"
 )
 
 
-def validate_global(trainer: Any, session: Session, run: Callable[[], Any]) -> dict[str, Any]:
+@dataclass(slots=True)
+class Scored:
+    """The state that has earned the metrics "global/*" at `step`.
+
+    Attributes:
+        dumped: the learner's own state as the next checkpoint has got it, before the script's
+        hooks.
+    """
+
+    step: int
+    state: dict[str, Any]
+    dumped: dict[str, Any] = field(default_factory=dict)
+
+    def put_into(self, checkpoint: dict[str, Any], trainer: Any, path: Any) -> bool:
+        """Replace the learner's own weights, if the file is saved for this score, and say so."""
+        dumped = self.dumped
+        self.dumped = {}
+        savers = [saver for saver in _savers(trainer) if path in saver.best_k_models]
+        is_current = trainer.global_step == self.step
+        if not any(is_current or saver.save_top_k != -1 for saver in savers):
+            return False
+        saved = checkpoint.get("state_dict", {})
+        of_script = []
+        for name, value in saved.items():
+            if name in self.state and value is dumped.get(name):
+                saved[name] = self.state[name]
+            elif name in self.state and _is_cast_of(dumped.get(name), value):
+                saved[name] = self.state[name].to(value.dtype)
+            else:
+                of_script.append(name)
+        if of_script:
+            log.warning(NOT_SCORED, path, some_names(of_script))
+        return True
+
+
+def _is_cast_of(original: Any, value: Any) -> bool:
+    return type(original) is type(value) is Tensor and original.to(value).equal(value)
+
+
+def validate_global(trainer: Any, session: Session, run: Callable[[], Any]) -> Scored | None:
     """Evaluate the newest global weights that this learner has. All ranks call it.
 
     Callbacks take no part, so none is called twice. Loggers and `callback_metrics` get what the
@@ -39,24 +79,13 @@ def validate_global(trainer: Any, session: Session, run: Callable[[], Any]) -> d
     vars(module)["log"] = functools.partial(_log_global, module.log)
     try:
         run()
-        return _copied(trainer.strategy.lightning_module_state_dict()) if is_monitored else {}
+        if not is_monitored:
+            return None
+        return Scored(trainer.global_step, _copied(trainer.strategy.lightning_module_state_dict()))
     finally:
         trainer.callbacks = callbacks
         del vars(module)["log"]
         session.swap_theta()
-
-
-def is_chosen_by_global_metric(trainer: Any, path: Any) -> bool:
-    """Return whether a `ModelCheckpoint` saves this file for the score of the global weights."""
-    return any(path in saver.best_k_models for saver in _savers(trainer))
-
-
-def put_scored_weights(checkpoint: dict[str, Any], scored: dict[str, Any], path: Any) -> None:
-    """Replace the learner's own weights in a checkpoint that is about to be written."""
-    state = checkpoint.get("state_dict", {})
-    if unknown := sorted(state.keys() - scored.keys()):
-        log.warning(NOT_SCORED, path, some_names(unknown))
-    state.update({name: scored[name] for name in state if name in scored})
 
 
 def _savers(trainer: Any) -> list[Any]:

@@ -103,3 +103,57 @@ def test_the_start_line_says_that_a_sampler_over_all_learners_draws_a_part():
     loader = DataLoader(ROWS, sampler=DistributedSampler(ROWS, 2, 1))
     order.apply(loader, RandomStreams(), DataSlot(1, 2), 2, 1)
     assert order.description(DataSlot(1, 2), False).startswith("the part")
+
+
+class Repeating(Unsized):
+    """Draws each sample three times, as repeated augmentation does."""
+
+    def __len__(self):
+        return len(ROWS[self.part])
+
+    def __iter__(self):
+        return (3 * batch for batch in super().__iter__())
+
+
+def test_parts_with_repeated_samples_stay_disjoint():
+    SCRIPT.knows_slot = True
+    first, second = (set(drawn(Repeating(1, index, 2), index, 2, 360)) for index in range(2))
+    assert sorted([*first, *second]) == ROWS
+
+
+@pytest.mark.parametrize("knows_slot", [False, True])
+@pytest.mark.parametrize("own_order", ["auto", True])
+def test_a_loop_that_may_divide_its_batches_is_told_of_the_new_order(knows_slot, own_order):
+    SCRIPT.knows_slot = knows_slot
+    order = DataOrder(Options.of(own_order=own_order))
+    order.apply(DataLoader(ROWS, batch_sampler=Sized(4)), RandomStreams(), DataSlot(1, 2), 2, 1)
+    assert ("own_order=False" in order.warning(True, True)) == (knows_slot and own_order == "auto")
+
+
+def test_trying_a_sampler_does_not_move_a_cursor_in_its_data_set():
+    class Rows(list):
+        cursor = 100
+
+    class Resuming(Sized):
+        def __iter__(self):
+            yield from itertools.islice(super().__iter__(), self.rows.cursor, None)
+            self.rows.cursor = 0
+
+    sampler = Resuming(1, 0, 2)
+    sampler.rows = Rows(ROWS)
+    loader = DataLoader(sampler.rows, batch_sampler=sampler)
+    DataOrder(Options.of()).apply(loader, RandomStreams(), DataSlot(0, 2), 2, 1)
+    assert len(list(loader)) == 20
+
+
+def test_trying_a_stage_does_not_use_up_its_counter():
+    webdataset = pytest.importorskip("webdataset")
+    left = {"to skip": 3}
+
+    def resume(shards):
+        yield from itertools.islice(shards, left.pop("to skip", 0), None)
+
+    names = webdataset.SimpleShardList("{0..7}.tar")
+    stream = webdataset.DataPipeline(names, resume, webdataset.split_by_worker)
+    DataOrder(Options.of()).apply(stream, RandomStreams(), DataSlot(0, 2), 2, 1)
+    assert len(list(stream)) == 5

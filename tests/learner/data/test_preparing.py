@@ -10,6 +10,8 @@ import threading
 import time
 from pathlib import Path
 
+import lightning.pytorch as pl
+import numpy as np
 import pytest
 import torch
 from lightning.fabric import Fabric
@@ -200,3 +202,34 @@ def test_a_native_rewrite_pauses_the_others_and_warns_if_that_was_late(deletes_f
     for shared in copies:
         shared.close()
     assert [len(shared.warnings) for shared in copies] == [0, not deletes_first]
+
+
+class Draws(pl.LightningDataModule):
+    def prepare_data(self):
+        np.save("noise.npy", np.random.rand(5))
+
+
+class SeedsAndDraws(pl.LightningDataModule):
+    def prepare_data(self):
+        np.random.seed(5)
+        np.save("noise.npy", np.random.rand(5))
+
+
+@pytest.mark.parametrize(
+    ("kind", "seeds", "are_equal"),
+    [(Draws, (0, 0), True), (Draws, (0, 1), False), (SeedsAndDraws, (0, 1), True)],
+)
+def test_a_skipped_hook_leaves_learners_as_alike_as_it_would_have(
+    kind, seeds, are_equal, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    draws = []
+    for seed in seeds:
+        preparing._calls.clear()  # as in a new process
+        np.random.seed(seed)
+        shared = preparing.SharedData("run", "once")
+        shared.guard_hook(data := kind())
+        data.prepare_data()
+        shared.close()
+        draws.append(np.random.rand())
+    assert (draws[0] == draws[1]) == are_equal

@@ -136,6 +136,7 @@ def by_variable(trainer, _):
         (lambda trainer, _: trainer.current_epoch >= 1, False),
         (lambda trainer, _: (trainer.current_epoch + 1) % 5 == 0, False),
         (lambda trainer, _: trainer.current_epoch + 1 == trainer.max_epochs, False),
+        (lambda trainer, warm_up: trainer.current_epoch == warm_up.max_epochs, True),
         (lambda trainer, _: print(trainer.current_epoch), False),
     ],
 )
@@ -258,3 +259,34 @@ def test_the_last_checkpoint_has_the_weights_that_earned_its_score(monitor):
     module.load_state_dict(torch.load(path)["state_dict"])
     assert f"step={STEPS}" in path
     assert module.net(torch.ones(3)).item() == pytest.approx(score.item())
+
+
+def test_a_global_monitor_respects_the_scripts_save_hook_and_periodic_files():
+    live = {}
+
+    class Saving(Regression):
+        def validation_step(self, *_):
+            self.log("score", next(self.parameters()).sum())
+
+        def on_save_checkpoint(self, checkpoint):
+            state = checkpoint["state_dict"]
+            first, second, *_ = state
+            state[first] = live[self.global_step] = state[first].double()
+            state[second] = torch.full_like(state[second], 7)
+
+    saver = pl.callbacks.ModelCheckpoint(
+        "all", monitor="global/score", save_top_k=-1, every_n_train_steps=7
+    )
+    best = pl.callbacks.ModelCheckpoint(
+        "best", monitor="global/score", mode="max", every_n_train_steps=7
+    )
+    strategy = DecoupledDiLoCoStrategy(ADDRESS, "0", validate_global=True)
+    options = QUIET | {"enable_checkpointing": True, "limit_val_batches": 1}
+    options |= {"val_check_interval": 5, "check_val_every_n_epoch": None}
+    trainer = pl.Trainer(**options, strategy=strategy, max_steps=8, callbacks=[saver, best])
+    trainer.fit(Saving(lr=0.01), loader(shuffle=True), loader())
+    first, second, *_ = torch.load(best.best_model_path)["state_dict"].values()
+    assert first.dtype == torch.float64 and (second == 7).all()
+    assert first.sum().item() == pytest.approx(best.best_model_score.item(), abs=1e-6)
+    periodic, *_ = torch.load(saver.best_model_path)["state_dict"].values()
+    assert periodic.equal(live[7]) and not periodic.equal(first)
