@@ -177,7 +177,7 @@ def task_module(config: Path) -> Any:
         return None
     from hydra.utils import instantiate
 
-    return instantiate(values["task"]["module"], _convert_="all")
+    return instantiate({"_convert_": "all", **values["task"]["module"]})
 
 
 def save_tensors(tensors: Mapping[str, Tensor], out: Path, form: str) -> None:

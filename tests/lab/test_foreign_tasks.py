@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 
+from dd_lightning.cli import main
 from dd_lightning.lab.launch import load_trained
 from dd_lightning.records import read_tape
 from tests.warm_launcher import launch as launch_warm
@@ -181,3 +182,23 @@ def test_a_sweep_whose_length_is_in_epochs_can_be_continued(launch):
     words = f"{BASELINE} trainer.max_steps=-1 trainer.max_epochs=1 hydra.sweep.dir=sweep -m"
     assert "finished: " in launch("seeded", words)
     assert "skipped: " in launch("seeded", words)
+
+
+def test_members_draw_their_own_order_from_a_batch_sampler_that_ddp_refuses(launch):
+    said = launch("stream", f"{BASELINE} task.data._target_=tasks_of_others.Bucketed")
+    assert "DDP cannot divide" in said
+    first, second = (samples(diary, 12) for diary in diaries())
+    assert first != second
+    assert sorted(first) == sorted(second) == list(range(96))
+
+
+def test_a_task_that_monitors_its_training_needs_no_validation_during_the_fit(launch):
+    words = "task.module._target_=tasks_of_others.Patient"
+    launch("stream", f"mode=simulate {words} task.data._target_=tasks_of_others.ValidatedLater")
+    assert summary()["loss"]["validation"] < 0.9 * summary()["loss"]["initial"]
+
+
+def test_a_module_that_takes_a_dictconfig_is_exported(launch):
+    launch("contrastive", "mode=simulate")
+    assert main(["export", "run", "--format", "lightning", "--out", "model.ckpt"]) == 0
+    assert Path("model.ckpt").exists()

@@ -25,7 +25,7 @@ from dd_lightning.tasks.data import read_manifest
 
 def prepare_data(task: DictConfig) -> dict[str, object]:
     """Build and verify the task's data, and return a description of it."""
-    datamodule = instantiate(task.data, _convert_="all")
+    datamodule = instantiate(task.data, _convert_=task.data.get("_convert_", "all"))
     if not hasattr(datamodule, "fetch_shards"):
         raise SettingError(f"task={task.name} has no shards to prepare: launch it as it is.")
     datamodule.prepare_data()

@@ -314,17 +314,19 @@ class Trained:
     def validate(self) -> dict[str, float]:
         """What the task's own validation logs, on the run's validation data."""
         if not is_built_in(self.values):  # its `setup` may draw the split, so it begins anew
-            state = self.module.state_dict()
-            weights = {
-                canonical_name(name): value
-                for name, value in state.items()
-                if torch.is_tensor(value)
-            }
-            return task_validation(self.values).metrics(lambda own: load_theta(own, weights))
+            return task_validation(self.values).metrics(self._copy_into)
         data = build_data(self.values)
         return dict(
             validation_trainer(self.values).validate(self.module, datamodule=data, verbose=False)[0]
         )
+
+    def _copy_into(self, module: pl.LightningModule) -> None:
+        state = self.module.state_dict()
+        extra = {name: state.pop(name) for name in list(state) if name.endswith("_extra_state")}
+        tensors = [name for name in state if torch.is_tensor(state[name])]
+        load_theta(module, {canonical_name(name): state[name] for name in tensors})
+        if extra:
+            module.load_state_dict(extra, strict=False)
 
 
 def load_trained(path: Path, run: Path | None = None) -> Trained:

@@ -57,7 +57,7 @@ REFRESH_S = 1.0  # of virtual time: how often the view is looked after
 SAME_BATCHES = (
     "members of the baseline read the same batches, as this task's ranks would under DDP, so the "
     "comparison flatters the learners. Add learner.data=shard to give each member a learner's "
-    "part, or learner.data=seed if the task has a batch sampler of its own."
+    "part, or learner.data=seed if the task draws its batches at random."
 )
 
 

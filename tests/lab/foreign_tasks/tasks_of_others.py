@@ -29,13 +29,19 @@ def points(count=96, seed=0):
 
 
 class StartTogether(L.Callback):
-    """Holds the first batch until the process in the neighbouring folder is there too."""
+    """Keeps the first eight batches level with those of the process in the neighbouring folder.
 
-    def on_train_batch_start(self, trainer, *_):
-        folder = Path(trainer.default_root_dir)
-        (folder / "ready").touch()
+    It waits after a batch. Before the first one, a learner has not yet offered its weights.
+    """
+
+    batches = 0
+
+    def on_train_batch_end(self, trainer, *_):
+        self.batches = min(self.batches + 1, 8)
+        mark = Path(trainer.default_root_dir, f"batch-{self.batches}")
+        mark.touch()
         deadline = time.monotonic() + 120
-        while len(list(folder.parent.glob("*/ready"))) < 2:
+        while len(list(mark.parents[1].glob(f"*/{mark.name}"))) < 2:
             assert time.monotonic() < deadline
             time.sleep(0.02)
 
@@ -276,3 +282,41 @@ class LoneBarrier(L.Callback):
     def on_train_epoch_end(self, trainer, module):
         if trainer.is_global_zero:
             trainer.strategy.barrier()
+
+
+class Buckets:
+    def __len__(self):
+        return 12
+
+    def __iter__(self):
+        return iter(torch.randperm(96).view(12, 8).tolist())
+
+
+class Bucketed(Streamed):
+    """Has a batch sampler into which Lightning cannot put a `DistributedSampler`."""
+
+    def train_dataloader(self):
+        return DataLoader(points(), batch_sampler=Buckets())
+
+
+class ValidatedLater(Streamed):
+    """Has no held-out samples during a fit."""
+
+    def setup(self, stage):
+        if stage == "validate":
+            self.held_out = points(32, seed=1)
+
+    def val_dataloader(self):
+        return DataLoader(self.held_out, 8)
+
+
+class Patient(Plain):
+    """Lowers its rate when the training loss stalls."""
+
+    def on_train_batch_end(self, outputs, *_):
+        self.log("last_loss", outputs["loss"])
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+        return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "last_loss"}

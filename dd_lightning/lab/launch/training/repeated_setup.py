@@ -25,7 +25,7 @@ class Stages(NamedTuple):
 
 
 class RepeatedSetup:
-    """Stands in for the `setup` of a module or a data module, which is never torn down.
+    """Stands in for the `setup` of a module or a data module. A stage ends when the next begins.
 
     Args:
         before_each: is called before the stage `each_time`.
@@ -37,6 +37,8 @@ class RepeatedSetup:
         self._owner = owner
         self._stages = stages
         self._before_each = before_each
+        self._tear_down = owner.teardown
+        self._stage = stages.once  # the one that was set up last
         self._global_states: dict[str, Any] = {}  # as the first call found them
         self._generators: dict[str, Any] = {}  # likewise, among the owner's attributes
 
@@ -55,6 +57,9 @@ class RepeatedSetup:
             if self._stages.once:
                 owner.setup(stage=self._stages.once)
         if self._stages.each_time:
+            if self._stage:
+                self._tear_down(stage=self._stage)
+            self._stage = self._stages.each_time
             self._before_each()
             restore_rng(self._global_states)
             vars(owner).update(copy.deepcopy(self._generators))

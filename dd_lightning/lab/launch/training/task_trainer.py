@@ -150,17 +150,27 @@ class ValidateWhatIsMonitored(pl.Callback):
     Otherwise only the evaluator validates, and `ReduceLROnPlateau` would never get its metric.
     """
 
-    def on_fit_start(self, trainer: Any, pl_module: pl.LightningModule) -> None:
+    def on_train_start(self, trainer: Any, pl_module: pl.LightningModule) -> None:
         plateaus = [config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
         watchers = [*plateaus, *trainer.callbacks]
         monitored = [watcher.monitor for watcher in watchers if getattr(watcher, "monitor", None)]
         if not monitored or trainer.limit_val_batches != 0:
             return
-        log.info("this Trainer validates, because it monitors %s", monitored)
         trainer.limit_val_batches = 1.0
-        if trainer.check_val_every_n_epoch is None and isinstance(
-            trainer.val_check_interval, float
-        ):
+        if not trainer.enable_validation:
+            return
+        trainer.validating = True
+        try:
+            trainer.fit_loop.epoch_loop.val_loop.setup_data()
+        except Exception as error:  # Nobody has asked for it, and training may log the metric.
+            trainer.limit_val_batches = 0
+            log.warning("this Trainer monitors %s, but cannot validate: %r", monitored, error)
+            return
+        finally:
+            trainer.training = True
+        log.info("this Trainer validates, because it monitors %s", monitored)
+        is_by_epoch = isinstance(trainer.val_check_interval, float)
+        if is_by_epoch and trainer.check_val_every_n_epoch is None:
             trainer.check_val_every_n_epoch = 1
 
 

@@ -21,6 +21,7 @@ from dd_lightning.lab.launch.training.task_trainer import (
     is_built_in,
     precision_here,
 )
+from dd_lightning.lab.launch.training.weight_copies import WatchCopies
 
 log = logging.getLogger(__name__)
 VALIDATION_LOSS = "val_loss"  # what a task's validation_step logs; the run's objective
@@ -31,6 +32,10 @@ SINGLE_STAGES = {
     "fit": Stages(once=TrainerFn.FITTING),
     "validate": Stages(each_time=TrainerFn.VALIDATING),
 }
+KEEPS_COPY = (
+    "the copy that on_fit_start makes keeps the first weights, which is wrong for an EMA. Make an "
+    "EMA in `setup` instead. Without that copy the task has failed with %r"
+)
 Task = tuple[pl.LightningModule, pl.LightningDataModule]
 Load = Callable[[pl.LightningModule], None]
 
@@ -48,7 +53,7 @@ def loss_name(metrics: Mapping[str, Any], task: Mapping[str, Any]) -> str:
     )
 
 
-class Validation(pl.Callback):
+class Validation:
     """Validates one set of weights after another.
 
     A user's task validates as by `trainer.validate` after `trainer.fit`, because its loss may
@@ -83,7 +88,22 @@ class Validation(pl.Callback):
             if self._has_worked or self._stages != BOTH_STAGES:
                 raise
             found = self._validate_in_one_stage(error)
+        if self._has_copy and not self._has_worked:
+            found = self._validate_without_copy()
         self._has_worked = True
+        return found
+
+    def _validate_without_copy(self) -> dict[str, float]:
+        """No training updates a copy here. An EMA must therefore go, unless the task needs it."""
+        stages = self._stages
+        self._begin(SINGLE_STAGES["validate"])
+        try:
+            found = self._validate()
+        except Exception as error:
+            log.warning(KEEPS_COPY, error)
+            self._begin(stages)
+            return self._validate()
+        log.warning('the task is set up only for "validate", since on_fit_start copies its weights')
         return found
 
     def _validate_in_one_stage(self, error: Exception) -> dict[str, float]:
@@ -106,20 +126,21 @@ class Validation(pl.Callback):
             with contextlib.suppress(SettingError):
                 self._load(self.module)
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """A loader's spawned worker gets the Trainer with the data module, but not the weights."""
-        return pl.Callback, ()
-
-    def on_validation_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+    def _load_and_run(self) -> Any:
+        """Stand in for the loop, whose `eval()` and `val_dataloader()` may read the weights."""
+        loop = self._trainer.validate_loop
+        del loop.run  # A loader may pickle the Trainer for its workers.
         if self._stages.once == TrainerFn.FITTING and not self._has_worked:
-            _imitate_fit(trainer)
-        self._load(pl_module)
+            self._has_copy = _imitate_fit(self._trainer)
+        self._load(self.module)
+        return loop.run()
 
     def _begin(self, stages: Stages) -> None:
         self._stages = stages
+        self._has_copy = False  # of the weights, which `on_fit_start` has made
         self.module, self.data = self._build()
         self._trainer = validation_trainer(self._values)
-        self._trainer.callbacks += [self, *self._callbacks]  # type: ignore[attr-defined]
+        self._trainer.callbacks += self._callbacks  # type: ignore[attr-defined]
         if stages.once == TrainerFn.FITTING:
             self._trainer.logger = NoLogger(Path.cwd())
             # Lightning would warn of epochs that are shorter than this.
@@ -135,26 +156,31 @@ class Validation(pl.Callback):
         self._trainer.limit_val_batches = self.limit_batches
         for setup in self._setups:
             setup.take_next_call()
+        vars(self._trainer.validate_loop)["run"] = self._load_and_run
         by_loader = self._trainer.validate(self.module, datamodule=self.data, verbose=False)
         return {name: value for metrics in by_loader or () for name, value in metrics.items()}
 
 
-def _imitate_fit(trainer: pl.Trainer) -> None:
+def _imitate_fit(trainer: pl.Trainer) -> bool:
     """Begin as `fit` does, and set the counters to those of its last validation.
 
     They stay there, so that a loss with a warm-up means the same along the whole curve.
+
+    Returns:
+        Whether the module has copied its weights.
     """
     try:
         trainer.strategy.setup_optimizers(trainer)
     except Exception as error:  # They may need a learner's GPU, and few validations use them.
         log.info("the evaluator has no optimizers: %r", error)
-    trainer.lightning_module.on_fit_start()
-    trainer.lightning_module.on_validation_model_eval()  # That hook may have called `train()`.
+    with WatchCopies(trainer.lightning_module) as watch:
+        trainer.lightning_module.on_fit_start()
     loop = trainer.fit_loop.epoch_loop
     loop.automatic_optimization.optim_progress.optimizer.step.total.completed = trainer.max_steps
     loop.manual_optimization.optim_step_progress.total.completed = trainer.max_steps
     epochs: Any = trainer.fit_loop.epoch_progress.current
     epochs.processed = epochs.completed = max(0, (trainer.max_epochs or 0) - 1)
+    return bool(watch.has_copied)
 
 
 def validation_trainer(values: Mapping[str, Any]) -> pl.Trainer:

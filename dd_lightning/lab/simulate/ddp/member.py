@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 import lightning.pytorch as pl
 from lightning.pytorch.plugins.io import TorchCheckpointIO
+from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from torch import Tensor
 
 from dd_lightning.lab.launch import Settings, build_data, build_module
@@ -23,6 +24,11 @@ from dd_lightning.lab.simulate.time import RandomState
 from dd_lightning.learner import TokenCounter
 from dd_lightning.learner.counting import tensors_of
 from dd_lightning.learner.data.sharding import DataSlot
+
+INDIVISIBLE = (
+    "DDP cannot divide a loader of this task, so each member of the baseline reads all of it, with "
+    "random numbers of its own. To ask for that, add learner.data=seed. Lightning says: {reason}"
+)
 
 
 @dataclass(slots=True)
@@ -80,6 +86,7 @@ class MemberProcess(pl.Callback):
         self._ranks = group.ranks
         self._work: Work | None = None
         self._is_first_step = True
+        self._is_seeded_apart = False
         pl.seed_everything(values["seed"], workers=True)
         self.module = build_module(values)
         self._count_tokens = TokenCounter(self.module, None)
@@ -96,15 +103,36 @@ class MemberProcess(pl.Callback):
             strategy.checkpoint_io = _FromMemory(self._snapshot)
         first = [AverageGradients(strategy), TaskCautions(length_cautions, self._job.warn)]
         trainer = task_trainer(values, self.module, self._folder, first, [self], **options)
+        self._allow_indivisible_loaders(trainer._data_connector)
         file = self._snapshot.file if self._snapshot else None
         trainer.fit(self.module, datamodule=data, ckpt_path=file)
         self._save(trainer)
 
+    def _allow_indivisible_loaders(self, connector: Any) -> None:
+        """Train on a loader that DDP refuses, such as one with a batch sampler of its own."""
+        divide = connector._prepare_dataloader
+
+        def divide_or_keep(loader: object, *arguments: Any, **options: Any) -> object:
+            try:
+                return divide(loader, *arguments, **options)
+            except (TypeError, MisconfigurationException) as error:
+                if not self._is_seeded_apart:
+                    self._seed_apart()
+                    text = INDIVISIBLE.format(reason=str(error).split(". ")[0].strip())
+                    self._ranks.meet("a whole loader", None, lambda _: self._job.warn(text))
+                return loader
+
+        connector._prepare_dataloader = divide_or_keep
+
+    def _seed_apart(self) -> None:
+        """Give the members different random numbers, like learners. Member 0 has a plain run's."""
+        self._is_seeded_apart = True
+        if self._rank > 0:
+            pl.seed_everything(self._settings.values["seed"] + self._rank, workers=True)
+
     def on_fit_start(self, *_: Any, **__: Any) -> None:
-        # Like learners, such members differ in their random numbers. The first has a plain run's.
-        if self._has_own_data and self._rank > 0:
-            seed = self._settings.values["seed"]
-            pl.seed_everything(seed + self._rank, workers=True)
+        if self._has_own_data:
+            self._seed_apart()
 
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         if self._snapshot is None:

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 from dd_lightning.cli import main
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.api import RunFailed, compose, launch, load_results
-from dd_lightning.lab.launch.task import task_validation
+from dd_lightning.lab.launch.task import Trained, task_validation
 from dd_lightning.records import read_tape
 from tests.lab.report.test_fair_studies import read
 
@@ -224,6 +224,38 @@ class SwitchesToTraining(Line):
         self.log("val_loss", self.training_step(batch, index) + self.training)
 
 
+class FoldsForInference(Line):
+    def train(self, mode=True):
+        self.folded = self.net[1].weight.detach() @ self.net[0].weight.detach()
+        return super().train(mode)
+
+    def validation_step(self, batch, _):
+        self.log("val_loss", (batch @ self.folded).mean())
+
+
+class AveragesDuringFit(Line):
+    averages = ()
+
+    def on_fit_start(self):
+        self.averages = [torch.optim.swa_utils.AveragedModel(self.net)]
+
+    def validation_step(self, batch, _):
+        self.log("val_loss", [*self.averages, self.net][0](batch).mean())
+
+
+class UndoesInTeardown(Line):
+    def setup(self, stage):
+        self.halving = self.net.register_forward_pre_hook(lambda _, inputs: inputs[0] / 2)
+
+    def teardown(self, stage):
+        self.halving.remove()
+
+
+class Rollouts(Points):
+    def val_dataloader(self):
+        return DataLoader(self.trainer.lightning_module.net(SAMPLES).detach(), 16)
+
+
 class ByStage(Points):
     def setup(self, stage):
         self.batches = iter(SAMPLES[: 8 if stage == "fit" else None].split(8))
@@ -256,6 +288,10 @@ class OnlyFit(Points):
     [
         (ResetsInSetup, Points),
         (SwitchesToTraining, Points),
+        (FoldsForInference, Points),
+        (AveragesDuringFit, Points),
+        (UndoesInTeardown, Points),
+        (Line, Rollouts),
         (Line, ByStage),
         (Line, SplitsAtRandom),
     ],
@@ -305,3 +341,39 @@ def test_a_task_without_the_csv_logger_trains_as_under_0_7_0(algorithm):
     config = configured(words, "WritesToTensorBoard", "OtherSize")
     config.logger = {}
     assert load_results(launch(config, "run")).runs.tokens.item() > 0
+
+
+class HasTeacher(Line):
+    def on_fit_start(self):
+        self.teacher = copy.deepcopy(self.net)
+
+    def validation_step(self, batch, _):
+        self.log("val_loss", (self.net(batch) - self.teacher(batch)).mean())
+
+
+def test_a_teacher_keeps_the_first_weights(caplog):
+    values = OmegaConf.to_container(configured(module="HasTeacher"))
+    found = task_validation(values).metrics(lambda module: module.net[1].bias.data.add_(2))
+    assert found == pytest.approx({"val_loss": 2})
+    assert "keeps the first weights" in caplog.text
+
+
+class HasExtraState(Line):
+    scale = 1.0
+
+    def get_extra_state(self):
+        return self.scale
+
+    def set_extra_state(self, scale):
+        self.scale = scale
+
+    def validation_step(self, batch, _):
+        self.log("val_loss", self.scale)
+
+
+@pytest.mark.parametrize("scale", [3.0, torch.tensor(3.0)])
+def test_a_trained_module_is_validated_with_its_extra_state(scale, tmp_path):
+    module = HasExtraState()
+    module.scale = scale
+    values = OmegaConf.to_container(configured(module="HasExtraState"))
+    assert Trained(module, tmp_path, values).validate() == {"val_loss": 3}
