@@ -11,7 +11,9 @@ weights: auto  # `auto` is `proportional`, but a resumed run keeps its rule.
 # `auto` is the weighted average. Under Adam it is whitened, as far as the syncer has time.
 merge: auto
 apply: auto  # `auto` overwrites, but rebases if more than H / 5 steps would be lost.
-codec: auto  # `auto` is `int4` on good links. A slow link gets fewer bits, and then fewer rounds.
+# `auto` is `int4` on good links, and `auto_int2` is `int2`. Under both, a slow link gets fewer bits,
+# and then fewer rounds.
+codec: auto
 peer_state: auto  # `auto` takes the state unless its transfer would last more than H steps.
 # `auto` takes a learning rate of 1, and a momentum of up to 1 - 1/√learners.
 outer: {lr: auto, momentum: auto}

@@ -81,9 +81,9 @@ CODECS: dict[str, Any] = {
     "int4": ImportPath("dd_lightning.algorithm.codecs.Int4Codec"),
     "int2": ImportPath("dd_lightning.algorithm.codecs.Int2Codec"),
     "int1": ImportPath("dd_lightning.algorithm.codecs.Int1Codec"),
-    "auto": ImportPath(
-        "dd_lightning.algorithm.codecs.Int4Codec"
-    ),  # see protocol/bandwidth/link_plan.py
+    # These two give a thin link fewer bits; see protocol/bandwidth/link_plan.py.
+    "auto": ImportPath("dd_lightning.algorithm.codecs.Int4Codec"),
+    "auto_int2": ImportPath("dd_lightning.algorithm.codecs.Int2Codec"),
     "topk": ImportPath("dd_lightning.algorithm.top_k.TopKCodec"),
 }
 FRAGMENTERS: dict[str, Any] = {

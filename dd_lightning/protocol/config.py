@@ -24,6 +24,7 @@ from dd_lightning.algorithm import (
     check_outer,
 )
 from dd_lightning.errors import SettingError
+from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.messages import Join
 from dd_lightning.protocol.read_settings import read_struct
@@ -130,8 +131,8 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     local_tensors: str = ""  # pattern of tensors that each learner keeps for itself; "": none
     buffers: bool = True  # False keeps all buffers local
     outer: dict[str, Any] = msgspec.field(default_factory=lambda: {"lr": 0.7, "momentum": 0.9})
-    # auto (as many bits as each link carries) | none | bf16 | int8 | int4 | int2 | int1 | topk,
-    # or {_target_: ...}
+    # auto (as many bits as each link carries) | auto_int2 (at most 2) | none | bf16 | int8 | int4 |
+    # int2 | int1 | topk, or {_target_: ...}
     codec: str | dict[str, Any] = "int4"
     max_in_flight: int | str = "auto"
     min_learners: int | str | None = None  # rounds start with so many training; all; None: K
@@ -240,7 +241,8 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             said.append(
                 f"algorithm.mix_alpha={self.mix_alpha} has no effect under apply={self.apply}"
             )
-        if self.max_stale != DEFAULT_MAX_STALE and (self.codec, self.wait) != (AUTO, "never"):
+        adapts = is_adaptive(self.codec) and self.wait == "never"
+        if self.max_stale != DEFAULT_MAX_STALE and not adapts:
             said.append(
                 f"algorithm.max_stale={self.max_stale} has no effect under codec={self.codec} and "
                 f"wait={self.wait}: it needs codec=auto and wait=never"

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from dd_lightning.errors import NO_QUORUM
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.actions import MOVED, Done
-from dd_lightning.protocol.bandwidth.link_plan import FULL
 from dd_lightning.protocol.bandwidth.participation import upload_bits
 from dd_lightning.protocol.clock.last_merge import LastMerge
 from dd_lightning.protocol.clock.progress import RunProgress
@@ -376,7 +375,8 @@ class RunEnding:
 
     def _can_get_final_weights(self, member: Member) -> bool:
         downloads = self.rounds.downloads
-        return self.run.links.of(member).down.allowance == FULL and not any(
+        links = self.run.links
+        return not links.is_thin(links.of(member).down) and not any(
             final.was_dropped or downloads.copies.is_coarse(member, fragment)
             for fragment, final in member.finals.items()
         )

@@ -20,7 +20,7 @@ import torch
 from msgspec import structs
 from torch import Tensor
 
-from dd_lightning.protocol.bandwidth.link_plan import FULL_BITS, PROMPT_SHARE
+from dd_lightning.protocol.bandwidth.link_plan import PROMPT_SHARE, full_allowance
 from dd_lightning.protocol.config import AUTO, LATE_SHARE, AlgorithmConfig
 from dd_lightning.protocol.messages import (
     HELD,
@@ -791,7 +791,8 @@ class LearnerCore:
         # the syncer keeps no values of earlier epochs that a difference could be taken from
         as_delta = self.deltas and not as_values and state.version[0] == self.epoch
         as_delta = as_delta and state.anchor is not None  # resumed weights have none
-        bits = (bits or FULL_BITS * state.has_kept) if as_delta else 0
+        full_bits = full_allowance(self.algorithm.codec).bits
+        bits = (bits or full_bits * state.has_kept) if as_delta else 0
         header = ContributionHeader(
             generation=0,
             epoch=key[0],

@@ -59,7 +59,7 @@ class Room:
         if 2 * elements < max(1, *self.run.elements):
             return  # of a small fragment, buffers may be the most
         if header.bits:
-            self._of_deltas = self._of_deltas or INT4_BYTES
+            self._of_deltas = self._of_deltas or INT4_BYTES * self.run.links.full.traffic
         elif header.payload.kind == "delta":
             self._of_deltas = self._size(header) / elements
         else:
@@ -159,7 +159,8 @@ class Room:
         fragment = self.run.book.fragment_of(number)
         round_ = self.run.book.open.get(fragment)
         if round_ is not None and round_.number == number and member.learner in round_.bits:
-            width = (self._of_deltas or INT4_BYTES) * cost(round_.bits[member.learner])
+            in_four_bits = (self._of_deltas or 0) / self.run.links.full.traffic or INT4_BYTES
+            width = in_four_bits * cost(round_.bits[member.learner])
         return width * self.run.elements[fragment]
 
     def _taken(self, member: Member) -> Iterator[tuple[int, float, bool]]:

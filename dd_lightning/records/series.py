@@ -33,7 +33,8 @@ from dd_lightning.records.traffic import Traffic
 __all__ = ["AWAY", "HANDING_IN", "PAUSED", "STEPPING", "Evaluated", "Series", "Span"]
 
 MOST_WARNINGS = 1000  # different texts
-CODEC_BITS = {"none": 32, "bf16": 16, "int8": 8, "auto": 4, "int4": 4, "int2": 2, "int1": 1}
+CODEC_BITS = {"none": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2, "int1": 1}
+CODEC_BITS |= {"auto": 4, "auto_int2": 2}  # on a good link
 
 
 @savable

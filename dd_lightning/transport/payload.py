@@ -44,7 +44,6 @@ from dd_lightning.algorithm.keyframes import KeyframeCodec
 from dd_lightning.algorithm.sums import in_threads
 from dd_lightning.algorithm.top_k import TopKCodec
 from dd_lightning.protocol import (
-    AUTO,
     NON_FINITE,
     Contribution,
     ContributionHeader,
@@ -53,6 +52,7 @@ from dd_lightning.protocol import (
     TensorPart,
     checksum,
 )
+from dd_lightning.protocol.bandwidth.link_plan import is_adaptive
 from dd_lightning.protocol.learner_core import is_rounded
 from dd_lightning.transport.extra import check_extra
 
@@ -212,7 +212,7 @@ class PayloadCodec:
         self._optional = {tensor.name for tensor in tensors if not tensor.is_trained}
         self._frozen = {tensor.name for tensor in tensors if tensor.kind == "frozen"}
         self._others: dict[str, PayloadCodec] = {}  # that thin links use, by their codec's name
-        if codec == AUTO:
+        if is_adaptive(codec):
             others = (CODECS["int2"](), CODECS["int1"](), KeyframeCodec())
             self._others = {one.name: self._with(one) for one in others}
 

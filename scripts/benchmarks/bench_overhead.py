@@ -62,6 +62,17 @@ OVERRIDES = [
     "algorithm.sync_every=48",
     "task.data.batch_size=16",
 ]
+# A GPT of 101M parameters under the default algorithm, which exchanges a fragment in every step.
+LARGE = [
+    "task.module.gpt.width=1024",
+    "task.module.gpt.depth=8",
+    "task.module.optimizer.lr=1e-4",
+    "task.data.sequence_length=64",
+    "task.data.batch_size=4",
+    "algorithm.fragments=24",
+    "algorithm.sync_every=24",
+]
+LARGE_TIMING = {"warm_up": 6, "transfer_steps": 0.05}  # the first weights go up during the warm-up
 LEAST_RATE, MOST_P99 = 0.97, 1.2  # of plain Lightning's
 RTT_MS = 200.0
 TRANSFER_STEPS = 10
@@ -130,19 +141,20 @@ def median_ratios(pairs: Sequence[Pair]) -> dict[str, float]:
 
 
 class StepDurations(pl.Callback):
-    """Durations from the end of one step to the end of the next, after `WARM_UP_STEPS`."""
+    """Durations from the end of one step to the end of the next, after the warm-up."""
 
-    def __init__(self) -> None:
+    def __init__(self, warm_up: int = WARM_UP_STEPS) -> None:
+        self._warm_up = warm_up
         self.ends: list[tuple[float, float]] = []  # by the clock, and CPU time so far
 
     def on_train_batch_end(self, *_: Any) -> None:
-        if len(self.ends) == WARM_UP_STEPS - 1:
+        if len(self.ends) == self._warm_up - 1:
             gc.collect()  # of what start-up left: it takes ten steps' time, in one arm or the other
         self.ends.append((time.monotonic(), time.process_time()))
 
     def since(self) -> Steps:
         """The steps since the warm-up."""
-        ends = self.ends[WARM_UP_STEPS - 1 :]
+        ends = self.ends[self._warm_up - 1 :]
         seconds = [later[0] - end[0] for end, later in itertools.pairwise(ends)]
         return Steps(seconds, ends[-1][1] - ends[0][1])
 
@@ -160,12 +172,17 @@ def compose_values(overrides: Sequence[str]) -> dict[str, Any]:
 
 
 def fit(
-    values: Mapping[str, Any], steps: int, strategy: Any, *callbacks: pl.Callback, frozen: int = 0
+    values: Mapping[str, Any],
+    steps: int,
+    strategy: Any,
+    *callbacks: pl.Callback,
+    frozen: int = 0,
+    warm_up: int = WARM_UP_STEPS,
 ) -> None:
     """Train the task's model in this process for so many steps after the warm-up."""
     pl.seed_everything(values["seed"], workers=True)
     trainer = pl.Trainer(
-        **values["trainer"] | {"max_steps": steps + WARM_UP_STEPS},
+        **values["trainer"] | {"max_steps": steps + warm_up},
         devices=1,
         strategy=strategy,
         callbacks=list(callbacks),
@@ -187,6 +204,8 @@ class Overhead:
         cores: of the learner, and of syncer and proxy.
         loop: "trainer", or one of `LOOPS`, which train a model of their own.
         frozen: tensors that are added to the model.
+        warm_up: steps that are left out at the start of each run.
+        transfer_steps: for which a fragment in float32 occupies the link.
     """
 
     def __init__(
@@ -197,7 +216,11 @@ class Overhead:
         cores: tuple[int, int],
         loop: str = "trainer",
         frozen: int = 0,
+        warm_up: int = WARM_UP_STEPS,
+        transfer_steps: float = TRANSFER_STEPS,
     ) -> None:
+        self._warm_up = warm_up
+        self._transfer_steps = transfer_steps
         self._loop, self._frozen = loop, frozen
         timeouts = values["timeouts"] | {"rejoin": AWAY_S + 60.0}
         self._values = {**values, "learners": 1, "logger": {}, "timeouts": timeouts}
@@ -217,11 +240,11 @@ class Overhead:
         if self._loop in LOOPS:
             add_frozen(model := LanguageModel(), self._frozen)
             size = self._values["task"]["data"]["batch_size"]
-            LOOPS[self._loop](model, steps + WARM_UP_STEPS, size, syncer, stepped)
+            LOOPS[self._loop](model, steps + self._warm_up, size, syncer, stepped)
             return
         strategy = DecoupledDiLoCoStrategy(syncer, learner="0", data="none") if syncer else "auto"
         callback = LambdaCallback(on_train_batch_end=lambda *_: stepped())
-        fit(self._values, steps, strategy, callback, frozen=self._frozen)
+        fit(self._values, steps, strategy, callback, frozen=self._frozen, warm_up=self._warm_up)
 
     def plain(self, count: int | None = None) -> Steps:
         """A run without a learner, of `count` steps if given.
@@ -229,7 +252,7 @@ class Overhead:
         Raises:
             ValueError: a step takes less than `LEAST_STEP_S`.
         """
-        times = StepDurations()
+        times = StepDurations(self._warm_up)
         self._train(count or self._steps, None, times.on_train_batch_end)
         steps = times.since()
         if (median_s := steps.percentile(50)) < LEAST_STEP_S:
@@ -255,7 +278,7 @@ class Overhead:
             count = itertools.count(1)
 
             def stepped() -> None:
-                if next(count) == WARM_UP_STEPS:
+                if next(count) == self._warm_up:
                     warm.set()
                 end_turn()
 
@@ -263,12 +286,13 @@ class Overhead:
 
         with self._syncer(2 * step_s) as (syncer, address), syncer.outage(away, warm):
             loops = [partial(loop, None), partial(loop, None if control else address)]
-            return Pair(*map(Steps.of, in_turns(loops, WARM_UP_STEPS)))
+            return Pair(*map(Steps.of, in_turns(loops, self._warm_up)))
 
     @contextlib.contextmanager
     def _syncer(self, step_s: float) -> Iterator[tuple[AwaySyncer, str]]:
         """A syncer and its address, for a learner whose steps are `step_s` apart."""
-        values = self._values | {"network": network(self.fragment_bytes, step_s)}
+        link = network(self.fragment_bytes, step_s, self._transfer_steps)
+        values = self._values | {"network": link}
         folder = self._folder / str(len(self.merges))
         syncer = AwaySyncer(check_settings(values), folder, self._cores[1])
         with syncer.running() as (address, via), _environment("DD_VIA", via):
@@ -335,9 +359,9 @@ class AwaySyncer:
         self._over.wait()
 
 
-def network(fragment_bytes: float, step_s: float) -> dict[str, Any]:
-    """A link of `RTT_MS` on which a fragment's transfer takes `TRANSFER_STEPS` steps."""
-    mbit_s = fragment_bytes * 8e-6 / (TRANSFER_STEPS * step_s)
+def network(fragment_bytes: float, step_s: float, steps: float = TRANSFER_STEPS) -> dict[str, Any]:
+    """A link of `RTT_MS` on which a fragment's transfer takes so many steps."""
+    mbit_s = fragment_bytes * 8e-6 / (steps * step_s)
     link = {"rtt_ms": RTT_MS, "mbit_s": mbit_s, "tcp": "none", "slow_start": False}
     return {
         "name": "bench",
@@ -378,12 +402,18 @@ def _environment(name: str, value: str) -> Iterator[None]:
 def measure(arguments: argparse.Namespace, cores: tuple[int, int]) -> dict[str, Any]:
     """Alternate plain runs and learners."""
     with tempfile.TemporaryDirectory() as folder:
-        values = compose_values([*OVERRIDES, *arguments.overrides])
+        values = compose_values([*(LARGE if arguments.large else OVERRIDES), *arguments.overrides])
         overhead = Overhead(
-            values, Path(folder), arguments.steps, cores, arguments.loop, arguments.frozen
+            values,
+            Path(folder),
+            arguments.steps,
+            cores,
+            arguments.loop,
+            arguments.frozen,
+            **(LARGE_TIMING if arguments.large else {}),
         )
         pairs = []
-        step_s = overhead.plain(PROBE_STEPS).percentile(50)
+        step_s = overhead.plain(2 if arguments.large else PROBE_STEPS).percentile(50)
         for _ in range(arguments.pairs):
             pairs.append(overhead.in_turns(step_s, arguments.control, arguments.away))
             print(json.dumps(pairs[-1].ratios()), file=sys.stderr, flush=True)
@@ -421,6 +451,7 @@ def main() -> int:
     parser.add_argument("--away", choices=["stop", "kill"], help="the syncer is away for 20 s")
     parser.add_argument("--loop", choices=["trainer", *LOOPS], default="trainer")
     parser.add_argument("--frozen", type=int, default=0, help="more tensors, which are not trained")
+    parser.add_argument("--large", action="store_true", help="101M parameters and a fast link")
     parser.add_argument("--control", action="store_true", help="no learner: shows the noise")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("overrides", nargs="*", help="Hydra's, as task.data.batch_size=24")

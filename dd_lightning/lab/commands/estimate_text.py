@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 from dd_lightning.lab.simulate import Estimate
-from dd_lightning.lab.simulate.estimate_plan import LEAST_FREE, Outcome, Plan, SitePlan, largest_of
+from dd_lightning.lab.simulate.estimate_plan import (
+    LEAST_FREE,
+    TWO_BITS,
+    TWO_BITS_COST,
+    Outcome,
+    Plan,
+    SitePlan,
+    largest_of,
+)
 from dd_lightning.protocol.status import SPARSE_FACTOR
 
 
@@ -27,7 +35,7 @@ def show_plan(plan: Plan, parameters: int, budget: float) -> None:
         print(
             f"Equal tokens are not equal loss. To reach that site's loss, expect {least} to {most}"
         )
-        print("(the range that our benchmark has measured with a tiny GPT).")
+        print("(the range that we have measured with Muon on two small GPTs).")
         _show_caveats(plan)
     _show_sites(plan)
     for row in plan.sites:
@@ -44,7 +52,7 @@ def _show_caveats(plan: Plan) -> None:
     if others := [name for name in thin if name != largest]:
         print(
             f"The longer time assumes no gain from {', '.join(others)}, whose work "
-            "is merged less often or in fewer bits than in that benchmark (see --details)."
+            "is merged less often or in fewer bits than in those runs (see --details)."
         )
     if unmeasured := [*plan.unmeasured, *["a thin link at the largest site"] * (largest in thin)]:
         print(f"It may take longer: that range was not measured with {' or '.join(unmeasured)}.")
@@ -92,6 +100,11 @@ def _show_bill(plan: Plan, run: Outcome) -> None:
         print(f"The bill is {run.machines:,.0f} for machines and {run.traffic:,.0f} for {traffic}.")
     else:
         print(f"The run causes {traffic}.")
+    if cheaper := plan.in_two_bits:
+        less = f"{size(cheaper.traffic_bytes)} of traffic"
+        print(f"With algorithm.codec={TWO_BITS}: {_cost(cheaper)}, {less}.")
+    if cheaper or plan.has_two_bits:
+        print(f"With AdamW, 2 bits have changed the loss of our small GPT by {TWO_BITS_COST}.")
     best, *others = plan.places
     if run.syncer_region != best.syncer_region:
         print(f"The syncer is in {run.syncer_region}. In {best.syncer_region}: {_cost(best)}.")

@@ -32,6 +32,9 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     Allowance,
     allowance_for,
     cost,
+    full_allowance,
+    is_adaptive,
+    is_limiting,
     merged_share,
     overwritten_steps,
     round_interval_s,
@@ -149,7 +152,7 @@ class RoundTimes:
     """The rounds of a run in its steady state.
 
     Args:
-        ways: each learner's transfer times in the run's codec (4 bits under `codec=auto`).
+        ways: each learner's transfer times in the run's codec (4 bits if it adapts).
         room: how many contributions of each learner the syncer holds at once.
         least_s: the time that the syncer's merges need between two rounds.
         work_s: what encoding, merging and decoding add to a round.
@@ -174,7 +177,8 @@ class RoundTimes:
         self._quorum, self._step_s, self._work_s = config.quorum, step_s, work_s
         self._steps = algorithm.sync_every / algorithm.fragments  # between two rounds, as planned
         self.waits = algorithm.wait == "overlap"
-        self.adapts = algorithm.codec == AUTO and not self.waits
+        self.adapts = is_adaptive(algorithm.codec) and not self.waits
+        self.full = full_allowance(algorithm.codec)
         self.ways = list(ways)
         least_s = max(least_s, self._steps * step_s, self._fit_links() if self.adapts else 0.0)
         needed_s, self.in_flight = self._lockstep(room) if self.waits else self._decoupled(room)
@@ -245,11 +249,14 @@ class RoundTimes:
         algorithm = self._algorithm
         planned_s = self._step_s * algorithm.sync_every / max(2, algorithm.fragments)
         interval_s = round_interval_s(planned_s, [one.busy_s for one in self.ways], self._quorum)
-        nearest_s = min(way.arrival_s for way in self.ways)
+        arrivals_s = [way.rtt_s + way.up_s * self.full.traffic for way in self.ways]
+        nearest_s = min(arrivals_s)
         far_s = nearest_s + (algorithm.grace_cap_steps - 1) * self._step_s
         for index, way in enumerate(self.ways):
             is_slow = way.slowness > SLOW and algorithm.shares_clock
-            up, down = allowance_for(way.up_s, interval_s), allowance_for(way.down_s, interval_s)
+            up = min(allowance_for(way.up_s, interval_s), self.full)
+            down = min(allowance_for(way.down_s, interval_s), self.full)
+            is_thin = is_limiting(min(up, down), self.full, interval_s / planned_s)
             self.ways[index] = replace(
                 way,
                 alone_s=way.alone_s * cost(up.bits),
@@ -257,7 +264,7 @@ class RoundTimes:
                 down_s=way.down_s * cost(down.bits),
                 up=up,
                 down=down,
-                needs_help=(up, down) != (FULL, FULL) or way.arrival_s > far_s or is_slow,
+                needs_help=is_thin or arrivals_s[index] > far_s or is_slow,
             )
         return interval_s
 

@@ -15,14 +15,18 @@ from dd_lightning.lab.launch.configuration.site_gpus import Gpus
 from dd_lightning.lab.network import WanProfile
 from dd_lightning.lab.simulate.estimate import Estimate, Machine, device_memory
 from dd_lightning.lab.simulate.estimate_defaults import MFU
-from dd_lightning.protocol import SyncerConfig
+from dd_lightning.protocol import AUTO, SyncerConfig
+from dd_lightning.protocol.bandwidth.link_plan import full_allowance
 from dd_lightning.protocol.status import SPARSE_FACTOR
 
 # By the number of equal learners: how many times as fast as one machine they reached a loss in our
-# benchmark, from the worst seed to the best. A test holds this to the README's table.
+# benchmark, from the worst seed to the best. A test holds this to the table of the results.
 SPEED_UPS = {2: (1.2, 1.7), 4: (1.7, 2.3), 8: (2.5, 3.3), 16: (3.5, 3.8)}
-BITS = 4  # of a weight, in that benchmark
+NANOGPT_SPEED_UP = 3.3  # of four learners with Muon on that larger model, in the best seed
 MOST_H = 24  # up to which these speed-ups have been measured, with the preset `auto`
+TWO_BITS = "auto_int2"
+TWO_BITS_COST = "+3.6 % (at worst +4.0 %)"  # in loss, as study_nanogpt.py has measured it
+LEAST_SAVING = 0.1  # of the traffic; for less, a plan does not offer 2 bits
 
 DAY_S = 86400
 STATE_BYTES = 16  # for each parameter: the weight, its gradient and AdamW's state, in float32
@@ -128,13 +132,16 @@ class Plan:
     days_to_equal_loss: tuple[float, float] | None = None  # as `alone` has, by `SPEED_UPS`
     in_vain: str = ""  # why the links leave no gain; `SPEED_UPS` do not hold then
     unmeasured: tuple[str, ...] = ()  # the run's settings that `SPEED_UPS` were not measured with
+    in_two_bits: Outcome | None = None  # `together` under `TWO_BITS`, if that saves traffic
+    has_two_bits: bool = False  # whether the run has that codec already
 
 
 def loss_efficiency(learners: float) -> tuple[float, float]:
     """Return the range of the speed-up for each learner, between the measured numbers of them."""
     ends = zip((1.0, 1.0), *SPEED_UPS.values(), strict=True)
     least, most = (float(np.interp(learners, [1, *SPEED_UPS], one)) / learners for one in ends)
-    return least, most
+    larger_model = float(np.interp(learners, [1, 4], [1, NANOGPT_SPEED_UP])) / learners
+    return least, max(most, larger_model)
 
 
 def worth_of(tokens: Collection[float]) -> tuple[float, float]:
@@ -165,6 +172,7 @@ def training_bytes(trained: float, frozen: float, machine: Machine) -> float:
 def _unmeasured(config: SyncerConfig) -> tuple[str, ...]:
     preset, every = config.algorithm.preset, config.algorithm.sync_every
     differs = {f"algorithm={preset}": preset != "auto", f"an H of {every}": every > MOST_H}
+    differs["2 bits"] = config.algorithm.codec == TWO_BITS
     return tuple(setting for setting in differs if differs[setting])
 
 
@@ -215,8 +223,14 @@ class Planner:
         sure = [every[0], *(tokens for name, tokens in ranked[1:] if name not in together.thin)]
         least, most = worth_of(sure)[0], worth_of(every)[1]
         days = (self.budget / max(most, 1.0), self.budget / max(least, 1.0))
-        unmeasured = _unmeasured(run.config)
-        return Plan(tuple(rows), together, alone, places, days, unmeasured=unmeasured), run
+        plan = Plan(tuple(rows), together, alone, places, days, unmeasured=_unmeasured(run.config))
+        codec = run.config.algorithm.codec
+        cheaper = self._in_two_bits(sites, together) if codec == AUTO else None
+        return replace(plan, in_two_bits=cheaper, has_two_bits=codec == TWO_BITS), run
+
+    def _in_two_bits(self, sites: Sequence[Candidate], usual: Outcome) -> Outcome | None:
+        found, _ = self._together(sites, str(usual.syncer_region), codec=TWO_BITS)
+        return found if found.traffic_bytes < (1 - LEAST_SAVING) * usual.traffic_bytes else None
 
     def _fit(self, site: Candidate) -> SitePlan:
         """Say whether the training state fits a GPU beside what a learner adds to it."""
@@ -268,7 +282,9 @@ class Planner:
         money = 24 * days * (site.price or 0.0)
         return Outcome((site.name,), None, {site.name: per_day}, days, money, 0.0, 0.0)
 
-    def _together(self, sites: Sequence[Candidate], region: str) -> tuple[Outcome, Run]:
+    def _together(
+        self, sites: Sequence[Candidate], region: str, codec: str | None = None
+    ) -> tuple[Outcome, Run]:
         regions, steps = tuple(one.region for one in sites), self._steps(sites)
         network = structs.replace(self.network, syncer_region=region, learner_regions=regions)
         if line := next((one.mbit_s for one in sites if one.region == region), None):
@@ -278,6 +294,9 @@ class Planner:
             )
         smallest_gb = min(one.gpus.memory_gb for one in sites)
         config = self.config_for(len(sites), self.steps or steps, smallest_gb)
+        if codec is not None:
+            algorithm = structs.replace(config.algorithm, codec=codec)
+            config = structs.replace(config, algorithm=algorithm)
         run = self.estimate(config, network, [one.machine for one in sites], steps)
         found = run.found
         pairs = list(zip(sites, found.learners, strict=True))
@@ -298,10 +317,11 @@ class Planner:
         until_merged = math.ceil(days * DAY_S / min(row.step_s for row in found.learners))
         run = run._replace(steps=self.steps or until_merged)
         stretch = found.steady_h / run.config.algorithm.sync_every
+        bits = full_allowance(run.config.algorithm.codec).bits
         thin = tuple(
             site.name
             for site, row in pairs
-            if row.merged_share and (stretch > SPARSE_FACTOR * row.turns_up or row.bits_up < BITS)
+            if row.merged_share and (stretch > SPARSE_FACTOR * row.turns_up or row.bits_up < bits)
         )
         costs = (24 * days * hour, traffic, total)
         return Outcome((*per_day,), region, per_day, days, *costs, stretch, thin), run

@@ -3,7 +3,7 @@
 Each direction of a link gets the most bits that it can carry in every round: 4, 2 or 1. A link that
 cannot even carry 1 bit takes part in a share of the rounds. If all links are thin, rounds become
 rarer instead. These are pure functions of times, so the protocol (`links.py`) and
-`dd-lightning estimate` follow the same rule.
+`dd-lightning estimate` follow the same rule. Under `auto_int2`, no link gets more than 2 bits.
 """
 
 from __future__ import annotations
@@ -67,6 +67,22 @@ FULL = Allowance()
 _SHARES = (1.0, 5 / 6, 3 / 4, 2 / 3, 3 / 5, 1 / 2, 2 / 5)
 _RARE_SHARES = tuple(1 / rounds for rounds in (3, 4, 5, 6, 8, 10, 12, 16, 24, 32))
 LADDER = (FULL, Allowance(2), *(Allowance(1, share) for share in _SHARES + _RARE_SHARES))
+ADAPTIVE_CODECS = {"auto": FULL, "auto_int2": Allowance(2)}  # with what a good link gets
+
+
+def is_adaptive(codec: object) -> bool:
+    """Return whether this `algorithm.codec` can fit the traffic to each link."""
+    return str(codec) in ADAPTIVE_CODECS
+
+
+def full_allowance(codec: object) -> Allowance:
+    """Return what a good link gets. A codec that does not adapt counts as 4 bits."""
+    return ADAPTIVE_CODECS.get(str(codec), FULL)
+
+
+def is_limiting(allowance: Allowance, full: Allowance, stretch: float) -> bool:
+    """Return whether a link is too thin for the run: it gets less, or its rounds are rarer."""
+    return allowance != full or (stretch > 1 and allowance.bits <= THIN_BITS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,10 +24,12 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     Participation,
     allowance_for,
     cost,
+    full_allowance,
+    is_adaptive,
+    is_limiting,
     round_interval_s,
     too_few_merges,
 )
-from dd_lightning.protocol.config import AUTO
 from dd_lightning.protocol.layout import THINNEST_RATE
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import ContributionHeader
@@ -104,14 +106,17 @@ class Link:
     margin_s: float = 0.0  # by which recent uploads took longer than its speed explains
     codec_s: float = 0.0  # the part of a transfer in which the learner encodes or decodes
 
-    def latency_s(self, direction: Direction, rtt_s: float) -> float:
+    def latency_s(
+        self, direction: Direction, rtt_s: float, full: Allowance = FULL, stretch: float = 1.0
+    ) -> float:
         """Return the part of a transfer's time that fewer bytes would not shorten.
 
         A thin direction fills the routers' buffers and so lengthens the round trip. That delay
         belongs to its own transfers, but not to those of a much faster opposite direction.
         """
         self.least_rtt_s = min(self.least_rtt_s, rtt_s or math.inf)
-        is_cause = direction.allowance != FULL and ALIKE**2 * direction.seconds(1) >= self.full_s
+        is_thin = is_limiting(direction.allowance, full, stretch)
+        is_cause = is_thin and ALIKE**2 * direction.seconds(1) >= self.full_s
         return min(rtt_s, self.least_rtt_s) if is_cause else rtt_s
 
     @property
@@ -156,7 +161,7 @@ class Links:
     def of(self, member: Member) -> Link:
         """Return that learner's link."""
         if member.learner not in self._links:
-            self._links[member.learner] = Link()
+            self._links[member.learner] = Link(Direction(self.full), Direction(self.full))
         return self._links[member.learner]
 
     def part(self, member: Member) -> Participation:
@@ -167,7 +172,16 @@ class Links:
     def adapts(self) -> bool:
         """Whether traffic is fitted to the links, which needs `codec=auto` and `wait=never`."""
         algorithm = self.run.config.algorithm
-        return algorithm.codec == AUTO and algorithm.wait == "never"
+        return is_adaptive(algorithm.codec) and algorithm.wait == "never"
+
+    @property
+    def full(self) -> Allowance:
+        """What a good link gets in this run."""
+        return full_allowance(self.run.config.algorithm.codec)
+
+    def is_thin(self, direction: Direction) -> bool:
+        """Whether this direction of a link carries less than the run has planned."""
+        return is_limiting(direction.allowance, self.full, self.stretch)
 
     @property
     def step_s(self) -> float:
@@ -199,7 +213,7 @@ class Links:
     ) -> None:
         """Time the answer to a pull that left at `asked_s`."""
         is_whole = self.adapts and header.payload.kind == "values"
-        size = self.size(header.fragment, WHOLE_BITS if is_whole else header.bits or FULL_BITS)
+        size = self.size(header.fragment, WHOLE_BITS if is_whole else header.bits or self.full.bits)
         link = self.of(member)
         began_s = asked_s + header.boundary_wait_s
         self.timed(member, link.up, size, began_s, now)
@@ -212,13 +226,13 @@ class Links:
     ) -> None:
         """Record a transfer that has taken from `began_s` until now, with one round trip."""
         link = self.of(member)
-        earliest_s = began_s + link.latency_s(direction, member.rtt_s)
+        earliest_s = began_s + link.latency_s(direction, member.rtt_s, self.full, self.stretch)
         # A short transfer after a pause may be all slow start. An overloaded link never pauses.
         rtt_s = min(member.rtt_s, link.least_rtt_s)
         has_paused = earliest_s > direction.arrived_s + IDLE_S
         is_large = size * fmean(self.run.elements) * FULL_BITS / 8 > FIRST_WINDOW_BYTES
         may_ramp = is_large and has_paused and now < earliest_s + RAMP_TRIPS * rtt_s
-        is_excused = may_ramp and self.adapts and direction.allowance == FULL
+        is_excused = may_ramp and self.adapts and not self.is_thin(direction)
         direction.timed(
             size, earliest_s, now, RETURN_USE * self.interval_s if is_excused else math.inf
         )
@@ -253,7 +267,7 @@ class Links:
 
     def is_overloaded(self, member: Member) -> bool:
         """Whether the link cannot carry a full fragment in every round, under any codec."""
-        return allowance_for(self.of(member).full_s, self.planned_s) != FULL
+        return allowance_for(self.of(member).full_s, self.planned_s) < self.full
 
     def remedy(self, member: Member) -> str:
         """Return the advice for a learner whose uploads miss their rounds."""
@@ -297,15 +311,14 @@ class Links:
                 (link.down, self._least_down_s(member, now)),
             ):
                 # So short a transfer may be all overhead, which looks larger the fewer bits it has.
-                is_doubtful = direction.allowance != FULL and direction.turn_s <= 2 * LEAST_S
+                is_doubtful = self.is_thin(direction) and direction.turn_s <= 2 * LEAST_S
                 if is_doubtful and not run.book.next_round % (RETRY_CYCLES * len(run.versions)):
-                    direction.allowance = FULL
+                    direction.allowance = self.full
                     direction.full_s = None
                     direction.samples.clear()
                 full_s = max(least_s, direction.seconds(1))
-                direction.allow(
-                    allowance_for(full_s, self.interval_s, direction.allowance), patience
-                )
+                fitting = allowance_for(full_s, self.interval_s, direction.allowance)
+                direction.allow(min(fitting, self.full), patience)
             if link.fields() != before:
                 self._announce(member, link, before, now)
         shares = [self.of(member).up.allowance.share for member in active]
@@ -390,4 +403,4 @@ class Links:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue with the times of `state()`."""
         for name, (up_s, down_s) in state.items():
-            self._links[name] = Link(Direction(full_s=up_s), Direction(full_s=down_s))
+            self._links[name] = Link(Direction(self.full, up_s), Direction(self.full, down_s))

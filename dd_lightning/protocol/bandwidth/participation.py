@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dd_lightning.protocol import holding
-from dd_lightning.protocol.bandwidth.link_plan import FULL, LEAST_S, MOST_LEAD, Participation
+from dd_lightning.protocol.bandwidth.link_plan import LEAST_S, MOST_LEAD, Participation
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
 from dd_lightning.protocol.run_state import RunState
 
@@ -29,7 +29,7 @@ def plan(run: RunState, now: float) -> None:
     for member in run.live:
         link = links.of(member)
         travel_s = links.travel_s(member)
-        thin = (link.up.allowance, link.down.allowance) != (FULL, FULL)
+        thin = links.is_thin(link.up) or links.is_thin(link.down)
         far = travel_s > nearest_s + grace_s
         slow = member.pace.step_s > SLOW * run.step_s > 0 and algorithm.shares_clock
         if not (thin or far or slow):
@@ -91,7 +91,7 @@ def upload_bits(run: RunState, member: Member, fragment: int) -> int:
     if is_whole or holding.is_pulled_as_held(member, fragment):
         return 0
     part = run.links.part(member)
-    bits = part.bits or (FULL.bits if fragment in part.kept else 0)
+    bits = part.bits or (run.links.full.bits if fragment in part.kept else 0)
     return bits if member.versions[fragment][0] == run.epoch else 0
 
 

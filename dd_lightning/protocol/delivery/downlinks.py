@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dd_lightning.protocol.bandwidth.link_plan import FULL
 from dd_lightning.protocol.bandwidth.links import CLEAR_S
 from dd_lightning.protocol.delivery.held_copies import HeldCopies
 from dd_lightning.protocol.layout import SMALL_MODEL
@@ -22,7 +21,7 @@ class Downlinks:
         self.copies = copies
 
     def is_thin(self, member: Member) -> bool:
-        return self.links.of(member).down.allowance != FULL
+        return self.links.of(member).down.allowance != self.links.full
 
     def is_quick(self, member: Member, size: float) -> bool:
         """Whether the downlink can carry every fragment in that size without falling behind."""
@@ -65,7 +64,7 @@ class Downlinks:
             return False
         down = self.links.of(member).down
         last_s = down.samples[-1] if down.samples else 0.0
-        if down.allowance == FULL and last_s > max(CLEAR_S, self.links.interval_s):
+        if down.allowance == self.links.full and last_s > max(CLEAR_S, self.links.interval_s):
             return True
         size = sum(outbox.sizes[sent] for sent in outbox.under_way)
         return self._waited_s(member, now) > down.seconds(size) + member.rtt_s + CLEAR_S

@@ -119,7 +119,7 @@ class Downloads:
                 return self.links.size(fragment, order.bits or FULL_BITS)
         changes = self.copies.changes_behind(held, fragment)
         is_kept = name == MAIN and changes <= KEPT_CHANGES
-        return changes * self.links.size(fragment, FULL_BITS) if is_kept else math.inf
+        return changes * self.links.size(fragment, self.links.full.bits) if is_kept else math.inf
 
     def _gets_rounded(self, member: Member, fragment: int, change_size: float) -> bool:
         """Whether to send rounded weights in place of changes of that size, or of exact weights.

@@ -13,7 +13,12 @@ from dd_lightning.lab.commands.shared_flags import as_settings
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.configuration.site_gpus import read_gpus
 from dd_lightning.lab.launch.configuration.site_settings import sites_of, with_sites
-from dd_lightning.lab.simulate.estimate_plan import SPEED_UPS, loss_efficiency
+from dd_lightning.lab.simulate.estimate_plan import (
+    NANOGPT_SPEED_UP,
+    SPEED_UPS,
+    TWO_BITS_COST,
+    loss_efficiency,
+)
 from tests.pages import DOCS
 from tests.support.stand_in_runs import Vectors, play, settings_of
 from tests.unit.test_launch_settings import resolved
@@ -327,6 +332,7 @@ def test_the_range_of_speed_ups_is_the_benchmarks():
         r"^\| one data centre \| (\d+) \| learners .*\(([\d.]+) to ([\d.]+)\)", table, re.M
     )
     assert {int(count): (float(a), float(b)) for count, a, b in rows} == SPEED_UPS
+    assert loss_efficiency(4) == (SPEED_UPS[4][0] / 4, NANOGPT_SPEED_UP / 4)
     assert loss_efficiency(1) == (1, 1)
     assert loss_efficiency(3)[0] == pytest.approx((SPEED_UPS[2][0] + SPEED_UPS[4][0]) / 2 / 3)
     assert loss_efficiency(64) == (SPEED_UPS[16][0] / 64, SPEED_UPS[16][1] / 64)
@@ -388,3 +394,19 @@ def test_tokens_and_bytes_are_those_of_a_simulated_run(
     ]
     assert sum(run["tokens_per_day"].values()) == pytest.approx(sum(merged), rel=0.1)
     assert 0.9 < found["bytes_per_step"] * steps / sum(summary["bytes"].values()) < most_bytes
+
+
+def test_the_plan_has_the_bill_that_two_bits_would_give(planned, estimate):
+    words = f"{USUAL} --step-s=4 --egress-price=0.1"
+    usual = planned(TWO, words)["plan"]
+    halved = planned(TWO, f"{words} algorithm.codec=auto_int2")["plan"]
+    assert usual["in_two_bits"] == halved["together"]
+    share = halved["together"]["traffic"] / usual["together"]["traffic"]
+    assert share == pytest.approx(2.125 / 4.125, rel=0.005)
+    assert (halved["in_two_bits"], halved["together"]["thin"]) == (None, [])
+    for more in ("", "algorithm.codec=auto_int2"):
+        assert TWO_BITS_COST in estimate(TWO, f"{words} {more}")[1].out
+
+
+def test_two_bits_are_not_offered_where_the_links_allow_no_more(planned):
+    assert planned(TWO, f"{USUAL} network.mbit_s=100")["plan"]["in_two_bits"] is None
