@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pandas as pd
-import study_unequal_sites as unequal
 import tuning
-from benchmark_tables import HOME, NOT_RUN, RESULTS_PAGE, one_machine_in, publish, seeds_cell
+from benchmark_tables import NOT_RUN, RESULTS_PAGE, one_machine_in, publish, seeds_cell
 from stored_runs import Overrides, StoredRuns
 from study_heuristics import CONDITIONS, HEURISTICS, WITHOUT, PatchedRuns
 from study_rates import parser_of
@@ -119,29 +118,10 @@ def table(runs: StoredRuns, names: Collection[str], seeds: Sequence[int] = SEEDS
     return markdown(rows)
 
 
-def headline(folder: Path = RESULTS.parent) -> str:
-    """Return the README's table, which also has the row of the unequal sites."""
-    equal, small = (StoredRuns(folder / one.name, False) for one in (RESULTS, unequal.RESULTS))
-    names, rows = ("alone", "default", "data_parallel"), []
-    fleets = {
-        "four equal ones, 3,840 steps of AdamW": [losses_of(equal, one) for one in names],
-        "a large one and four small ones, 1,920 steps of Muon": [
-            unequal.losses_of(small, one) for one in names
-        ],
-    }
-    for title, losses in fleets.items():
-        cells = zip(
-            ("one alone", "learners", "data-parallel"), map(seeds_cell, losses), strict=True
-        )
-        rows.append({"sites": title, **dict(cells), "our gap to it": gap_cell(*losses[1:])})
-    return markdown(rows)
-
-
 def published(folder: Path = RESULTS.parent) -> dict[tuple[Path, str], str]:
     """Return the manual's tables, by their page and their mark on it."""
     runs = StoredRuns(folder / RESULTS.name, trains=False)
     return {
-        (HOME / "README.md", "long runs"): headline(folder),
         (RESULTS_PAGE, "long runs"): table(runs, METHODS),
         (RESULTS_PAGE, "changes"): table(runs, CHANGES),
     }

@@ -15,7 +15,6 @@ from pathlib import Path
 import pandas as pd
 import tuning
 from benchmark_tables import (
-    HOME,
     RESULTS_PAGE,
     loss_cell,
     one_machine_in,
@@ -170,16 +169,6 @@ def table(runs: pd.DataFrame) -> str:
     return markdown(rows)
 
 
-def headline(runs: pd.DataFrame) -> str:
-    """Return the README's table, with the speed-ups of both methods side by side."""
-    rows = []
-    for part, count in (("short", 4), ("short", 16), ("continents", 4)):
-        both = runs[(runs.part == part) & (runs.machines == count)]
-        cells = {method: speed_up_cell(both[both.method == method]) for method in LABELS}
-        rows.append({"network": PARTS[part].title, "machines": str(count), **cells})
-    return markdown(rows)
-
-
 def draw(runs: pd.DataFrame, file: Path) -> None:
     """Draw a line through the mean speed-ups, a dot for each seed, and an arrow for a bound."""
     with style.house_style():
@@ -211,7 +200,6 @@ def main() -> None:
     if given.publish:
         runs = measure(given.folder, MACHINES, given.seeds, trains=False)
         write_into(RESULTS_PAGE, table(runs), "speed-up")
-        write_into(HOME / "README.md", headline(runs), "speed-up")
         draw(runs[runs.part == "short"], RESULTS.with_name("speed_up.png"))
 
 

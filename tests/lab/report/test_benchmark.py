@@ -116,7 +116,6 @@ def test_the_pages_show_the_stored_runs():
     for table in (loss_table(benchmark_file()), cost_table(benchmark_file())):
         assert table in (ROOT / "docs/benchmark.md").read_text()
     assert speed_up.table(runs) in RESULTS_PAGE.read_text()
-    assert speed_up.headline(runs) in (ROOT / "README.md").read_text()
 
 
 def test_a_heuristic_is_patched_out_for_its_own_runs_only(tmp_path, monkeypatch):

@@ -4,13 +4,14 @@ import pandas as pd
 import pytest
 import study_heuristics as heuristics
 import study_long_runs as long_runs
+import study_nanogpt as nanogpt
 import study_tasks as tasks
 import study_unequal_sites as unequal
 from benchmark_tables import NOT_RUN, RESULTS_PAGE, one_machine_in, publish, with_speed_up
 from stored_runs import StoredRuns, command_of
 
 from dd_lightning.lab.report.stored_rows import benchmark_file
-from dd_lightning.lab.simulate.estimate_plan import worth_of
+from dd_lightning.lab.simulate.estimate_plan import NANOGPT_SPEED_UP, TWO_BITS_COST, worth_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]
 
@@ -35,6 +36,22 @@ def test_the_page_of_the_unequal_sites():
 def test_the_pages_of_the_long_runs():
     for (page, _), table in long_runs.published().items():
         assert table in page.read_text() and NOT_RUN not in table
+
+
+def test_the_headline_and_the_plan_have_the_stored_runs_of_nanogpt():
+    tables = nanogpt.published(StoredRuns(nanogpt.RESULTS, trains=False))
+    for (page, _), table in tables.items():
+        assert table in page.read_text() and NOT_RUN not in table
+    muon = tables[RESULTS_PAGE, "nanogpt"].splitlines()[2]
+    assert muon.startswith("| Muon") and muon.endswith(f" {NANOGPT_SPEED_UP} |")
+    two_bits = tables[RESULTS_PAGE, "variants"].splitlines()[3]
+    assert "int2" in two_bits and two_bits.endswith(f"| {TWO_BITS_COST} |")
+
+
+def test_a_speed_up_is_read_from_the_runs_of_one_machine():
+    alone = pd.Series({1: 3.0, 2: 2.0, 4: 1.0})
+    assert nanogpt.speed_up_cell(pd.Series([1.5, 2.0]), alone) == "2.0 to 2.8"
+    assert nanogpt.speed_up_cell(pd.Series([0.5, 0.9]), alone) == "above 4"
 
 
 def test_a_folder_without_runs_erases_no_published_table(tmp_path):
