@@ -15,7 +15,7 @@ pytestmark = [
 
 
 def train_on_both():
-    from tests.support.small_models import batch_for, fit, loader, small, trainer
+    from tests.small_models import batch_for, fit, loader, small, trainer
 
     warnings.simplefilter("ignore", UserWarning)
     found = {}
@@ -34,7 +34,7 @@ def train_as_by_default():
     import torch
     from lightning.pytorch.callbacks import LambdaCallback
 
-    from tests.support.small_models import conversation_batch, fit, small, talk
+    from tests.small_models import conversation_batch, fit, small, talk
 
     warnings.simplefilter("ignore", UserWarning)
     module, seen = small("vlm", tf32=True), []

@@ -18,7 +18,7 @@ pytestmark = [
 
 def train_from_a_stream():
     from dd_lightning.tasks.streaming import TextStreamDataModule
-    from tests.support.small_models import small, trainer
+    from tests.small_models import small, trainer
     from tests.support.streamed_data import document, write_texts
 
     warnings.simplefilter("ignore", UserWarning)

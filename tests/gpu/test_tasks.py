@@ -8,7 +8,7 @@ import pytest
 from dd_lightning.algorithm import owners
 from tests.gpu.devices import contexts
 from tests.gpu.learners import fit, syncer
-from tests.support.small_models import QUICK, SMALL, batch_for, loader, small
+from tests.small_models import QUICK, SMALL, batch_for, loader, small
 
 pytestmark = [
     pytest.mark.integration,

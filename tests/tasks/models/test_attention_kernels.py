@@ -8,7 +8,7 @@ import torch.nn.functional as F
 
 from dd_lightning.errors import SettingError
 from dd_lightning.tasks.models.attention import use_kernel
-from tests.support.small_models import batch_for, fit, small
+from tests.small_models import batch_for, fit, small
 
 pytestmark = [
     pytest.mark.unit,

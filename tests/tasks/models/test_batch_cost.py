@@ -4,7 +4,7 @@ import pytest
 
 from dd_lightning.tasks.models.cost import count_batch
 from dd_lightning.tasks.models.speed import FlopCounter
-from tests.support.small_models import SMALL, batch_for, small, trainer
+from tests.small_models import SMALL, batch_for, small, trainer
 
 pytestmark = pytest.mark.unit
 

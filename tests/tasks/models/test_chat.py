@@ -13,7 +13,7 @@ from dd_lightning.errors import SettingError
 from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.models.chat import PLAIN_TEMPLATE, ConversationEncoder
 from dd_lightning.tasks.streaming import TextStreamDataModule
-from tests.support.small_models import conversation_batch, small, talk, trainer
+from tests.small_models import conversation_batch, small, talk, trainer
 
 pytestmark = pytest.mark.unit
 EACH, END = "{% for m in messages %}", "{% endfor %}"

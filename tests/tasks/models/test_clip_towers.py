@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 from dd_lightning.errors import SettingError
-from tests.support.small_models import batch_for, fit, small
+from tests.small_models import batch_for, fit, small
 
 pytestmark = [
     pytest.mark.unit,

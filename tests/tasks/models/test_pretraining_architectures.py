@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from dd_lightning.tasks.models import blocks, hub
-from tests.support.small_models import batch_for, small
+from tests.small_models import batch_for, small
 from tests.support.streamed_data import END, word_tokenizer
 
 pytestmark = pytest.mark.unit

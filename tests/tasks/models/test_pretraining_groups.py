@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_map_only
 
 from dd_lightning.learner.shards import local_part
 from dd_lightning.transport import free_pair
-from tests.support.small_models import (
+from tests.small_models import (
     QUICK,
     SMALL,
     batch_for,

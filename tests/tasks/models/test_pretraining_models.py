@@ -16,7 +16,7 @@ from dd_lightning.tasks.models.retrieval import recalls
 from dd_lightning.tasks.models.settings import check_module
 from dd_lightning.tasks.models.speed import FlopCounter, Speedometer
 from dd_lightning.tasks.optimizer import OptimizerConfig
-from tests.support.small_models import (
+from tests.small_models import (
     COLOURS,
     QUICK,
     SMALL,

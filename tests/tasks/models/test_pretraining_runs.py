@@ -18,7 +18,7 @@ from dd_lightning.lab.launch import check_settings, load_trained
 from dd_lightning.lab.report import report_run
 from dd_lightning.records import read_evaluations, read_events
 from tests.simulated_runs import QUICK, Silent, prepare
-from tests.support.small_models import COLOURS, small
+from tests.small_models import COLOURS, small
 from tests.support.streamed_data import encoded, put, tar_of, write_texts
 
 pytestmark = [pytest.mark.integration, pytest.mark.virtual]

@@ -10,7 +10,7 @@ from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.lab.launch.task import precision_here
 from dd_lightning.tasks.models import hub
 from dd_lightning.tasks.models.speed import FlopCounter, peak_flops
-from tests.support.small_models import QUICK, batch_for, conversation_batch, fit, small, talk
+from tests.small_models import QUICK, batch_for, conversation_batch, fit, small, talk
 
 pytestmark = [
     pytest.mark.unit,

@@ -6,7 +6,7 @@ import transformers
 from PIL import Image, ImageColor
 
 from dd_lightning.errors import SettingError
-from tests.support.small_models import (
+from tests.small_models import (
     COLOURS,
     batch_for,
     conversation_batch,

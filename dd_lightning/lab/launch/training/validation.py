@@ -79,6 +79,23 @@ class Validation:
         self._has_worked = False
         self._begin(Stages(once=TrainerFn.VALIDATING) if is_ours else BOTH_STAGES)
 
+    def _begin(self, stages: Stages) -> None:
+        self._stages = stages
+        self._has_copy = False  # of the weights, which `on_fit_start` has made
+        self.module, self.data = self._build()
+        self._trainer = validation_trainer(self._values)
+        self._trainer.callbacks += self._callbacks  # type: ignore[attr-defined]
+        if stages.once == TrainerFn.FITTING:
+            self._trainer.logger = NoLogger(Path.cwd())
+            # Lightning would warn of epochs that are shorter than this.
+            self._trainer.log_every_n_steps = 1  # type: ignore[attr-defined]
+            self._trainer.fit_loop.max_epochs = self._values["trainer"].get("max_epochs") or -1
+            self._trainer.fit_loop.epoch_loop.max_steps = self._values["trainer"]["max_steps"]
+        self._setups = [
+            RepeatedSetup(self.data, stages),
+            RepeatedSetup(self.module, stages, self._load_before_setup),
+        ]
+
     def metrics(self, load: Load = lambda module: None) -> dict[str, float]:
         """Return what the task logs with the weights that `load` puts into its module."""
         self._load = load
@@ -134,23 +151,6 @@ class Validation:
             self._has_copy = _imitate_fit(self._trainer)
         self._load(self.module)
         return loop.run()
-
-    def _begin(self, stages: Stages) -> None:
-        self._stages = stages
-        self._has_copy = False  # of the weights, which `on_fit_start` has made
-        self.module, self.data = self._build()
-        self._trainer = validation_trainer(self._values)
-        self._trainer.callbacks += self._callbacks  # type: ignore[attr-defined]
-        if stages.once == TrainerFn.FITTING:
-            self._trainer.logger = NoLogger(Path.cwd())
-            # Lightning would warn of epochs that are shorter than this.
-            self._trainer.log_every_n_steps = 1  # type: ignore[attr-defined]
-            self._trainer.fit_loop.max_epochs = self._values["trainer"].get("max_epochs") or -1
-            self._trainer.fit_loop.epoch_loop.max_steps = self._values["trainer"]["max_steps"]
-        self._setups = [
-            RepeatedSetup(self.data, stages),
-            RepeatedSetup(self.module, stages, self._load_before_setup),
-        ]
 
     def _validate(self) -> dict[str, float]:
         self._trainer.limit_val_batches = self.limit_batches

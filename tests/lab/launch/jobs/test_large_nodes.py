@@ -8,7 +8,7 @@ import torch
 from dd_lightning import cores, gpus
 from dd_lightning.lab.launch import inner_of
 from dd_lightning.lab.launch.jobs.devices import devices_of
-from tests.support.small_models import small
+from tests.small_models import small
 
 pytestmark = pytest.mark.unit
 
