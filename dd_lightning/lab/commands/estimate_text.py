@@ -49,7 +49,9 @@ def _show_caveats(plan: Plan) -> None:
     """Say where the run differs from the benchmark that gives the time to an equal loss."""
     assert plan.together is not None
     thin, largest = plan.together.thin, largest_of([row.site for row in plan.sites if row.fits])
-    if others := [name for name in thin if name != largest]:
+    if plan.has_two_bits:
+        print("Those runs had 4 bits, so the longer time assumes no gain over the largest site.")
+    elif others := [name for name in thin if name != largest]:
         print(
             f"The longer time assumes no gain from {', '.join(others)}, whose work "
             "is merged less often or in fewer bits than in those runs (see --details)."

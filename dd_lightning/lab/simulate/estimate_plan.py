@@ -133,7 +133,7 @@ class Plan:
     in_vain: str = ""  # why the links leave no gain; `SPEED_UPS` do not hold then
     unmeasured: tuple[str, ...] = ()  # the run's settings that `SPEED_UPS` were not measured with
     in_two_bits: Outcome | None = None  # `together` under `TWO_BITS`, if that saves traffic
-    has_two_bits: bool = False  # whether the run has that codec already
+    has_two_bits: bool = False  # whether the run has chosen 2 bits already
 
 
 def loss_efficiency(learners: float) -> tuple[float, float]:
@@ -172,7 +172,6 @@ def training_bytes(trained: float, frozen: float, machine: Machine) -> float:
 def _unmeasured(config: SyncerConfig) -> tuple[str, ...]:
     preset, every = config.algorithm.preset, config.algorithm.sync_every
     differs = {f"algorithm={preset}": preset != "auto", f"an H of {every}": every > MOST_H}
-    differs["2 bits"] = config.algorithm.codec == TWO_BITS
     return tuple(setting for setting in differs if differs[setting])
 
 
@@ -221,12 +220,15 @@ class Planner:
         ranked = sorted(together.tokens_per_day.items(), key=lambda pair: -pair[1])
         every = [tokens for _, tokens in ranked]
         sure = [every[0], *(tokens for name, tokens in ranked[1:] if name not in together.thin)]
+        codec = run.config.algorithm.codec
+        has_two_bits = codec in (TWO_BITS, "int2")
+        if has_two_bits:  # then every site sends as few bits as a thin one
+            sure = every[:1]
         least, most = worth_of(sure)[0], worth_of(every)[1]
         days = (self.budget / max(most, 1.0), self.budget / max(least, 1.0))
         plan = Plan(tuple(rows), together, alone, places, days, unmeasured=_unmeasured(run.config))
-        codec = run.config.algorithm.codec
         cheaper = self._in_two_bits(sites, together) if codec == AUTO else None
-        return replace(plan, in_two_bits=cheaper, has_two_bits=codec == TWO_BITS), run
+        return replace(plan, in_two_bits=cheaper, has_two_bits=has_two_bits), run
 
     def _in_two_bits(self, sites: Sequence[Candidate], usual: Outcome) -> Outcome | None:
         found, _ = self._together(sites, str(usual.syncer_region), codec=TWO_BITS)

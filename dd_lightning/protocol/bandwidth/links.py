@@ -31,7 +31,7 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     too_few_merges,
 )
 from dd_lightning.protocol.layout import THINNEST_RATE
-from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
+from dd_lightning.protocol.members import JOINING, PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.messages import ContributionHeader
 from dd_lightning.protocol.safeguards.health import WatchedRun
 
@@ -226,6 +226,8 @@ class Links:
     ) -> None:
         """Record a transfer that has taken from `began_s` until now, with one round trip."""
         link = self.of(member)
+        if size < 1 and member.state == JOINING and not member.rtt_s:
+            size = 0.0  # It is not timed, since a small size would magnify the unknown round trip.
         earliest_s = began_s + link.latency_s(direction, member.rtt_s, self.full, self.stretch)
         # A short transfer after a pause may be all slow start. An overloaded link never pauses.
         rtt_s = min(member.rtt_s, link.least_rtt_s)
@@ -366,11 +368,12 @@ class Links:
         if is_news and link.notes < MOST_NOTES:  # other bits, or the beginning or end of turns
             link.notes += 1
             least_s = self._least_down_s(member, now)
-            takes = f"over {least_s:.3g}" if least_s > link.full_s else f"{link.full_s:.3g}"
+            seconds = max(least_s, link.full_s) * self.full.traffic
+            takes = f"over {seconds:.3g}" if least_s > link.full_s else f"{seconds:.3g}"
             self.run.note(
                 f"to fit its link, learner {member.learner} sends {link.up.allowance} and receives "
-                f"{link.down.allowance}. A fragment in 4 bits takes {takes} s in the "
-                f"slower direction, and one is due every {self.interval_s:.3g} s"
+                f"{link.down.allowance}. A fragment in {self.full.bits} bits takes {takes} s "
+                f"in the slower direction, and one is due every {self.interval_s:.3g} s"
             )
 
     # ------------------------------------------------------------------ turns

@@ -404,7 +404,8 @@ def test_the_plan_has_the_bill_that_two_bits_would_give(planned, estimate):
     share = halved["together"]["traffic"] / usual["together"]["traffic"]
     assert share == pytest.approx(2.125 / 4.125, rel=0.005)
     assert (halved["in_two_bits"], halved["together"]["thin"]) == (None, [])
-    for more in ("", "algorithm.codec=auto_int2"):
+    assert halved["days_to_equal_loss"][1] >= halved["alone"]["days"]
+    for more in ("", "algorithm.codec=auto_int2", "algorithm.codec=int2"):
         assert TWO_BITS_COST in estimate(TWO, f"{words} {more}")[1].out
 
 

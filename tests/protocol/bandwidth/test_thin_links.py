@@ -98,3 +98,10 @@ def test_slow_machines_are_not_blamed_on_their_links(tmp_path):
     speeds = "simulate.speeds=[1,0.3,0.3,0.1] simulate.parameters=null trainer.max_steps=240"
     run = play(settings_of([FAST] * 4, speeds), tmp_path)
     assert not [row for row in run.events("warning") if "bandwidth" in row["text"]]
+
+
+def test_latency_alone_does_not_make_the_link_of_a_model_with_tiny_fragments_thin(simulate):
+    words = """algorithm=auto algorithm.fragments=12 algorithm.sync_every=12 trainer.max_steps=12
+    network.rtt_ms=200 simulate.step_s=0.05 task.module.gpt.width=16 task.module.gpt.depth=1"""
+    folder, _ = simulate(*words.split())
+    assert rows_of(folder, "link") == []
