@@ -68,7 +68,7 @@ def _longer(length: int, *optimizers: str) -> Arm:
     return Arm(title, _alone(length), "alone", (1, 0.5), optimizers, [TUNING_SEED])
 
 
-def _variant(name: str, value: object, seeds: Sequence[int] | None = None) -> Arm:
+def _variant(name: str, value: object, seeds: Sequence[int]) -> Arm:
     return Arm(f"`{name}={value}`", {name: value}, "learners", optimizers=["adamw"], seeds=seeds)
 
 
@@ -80,8 +80,8 @@ METHODS = {
 }
 LONGER = {"alone_2x": _longer(2, "muon"), "alone_4x": _longer(4, *OPTIMIZERS)}
 VARIANTS = {
-    "two_bits": _variant("algorithm.codec", "int2"),
-    "twice_h": _variant("algorithm.sync_every", 48),
+    "two_bits": _variant("algorithm.codec", "int2", SEEDS[:2]),
+    "twice_h": _variant("algorithm.sync_every", 48, SEEDS[:2]),
     "former_rule": _variant("algorithm.auto_version", 1, seeds=[1]),
 }
 ARMS = METHODS | LONGER | VARIANTS

@@ -190,11 +190,13 @@ def test_registered_codecs_keep_the_protocol():
         "int2": "delta",
         "int1": "delta",
         "auto": "delta",
+        "auto_int2": "delta",
         "topk": "delta",
     }
     for name in CODECS:
         codec = resolve("codec", name, CODECS)
-        assert codec.name == name.replace("auto", "int4") and isinstance(codec, Codec)
+        on_good_links = {"auto": "int4", "auto_int2": "int2"}.get(name, name)
+        assert codec.name == on_good_links and isinstance(codec, Codec)
 
 
 @pytest.mark.parametrize("codec", [BFloat16Codec(), Int8Codec(), Int4Codec()], ids=lambda c: c.name)
