@@ -527,7 +527,7 @@ class Learner(Pacing):
         `start` writes them once more, since these hooks may initialize the model.
 
         Returns:
-            Whether they were loaded, which `start_weights="script"` prevents.
+            Whether merged weights were loaded, which `start_weights="script"` prevents.
         """
         is_new = not (self.has_checkpoint or self.was_interrupted or self._earlier)
         has_trained = self.welcome.initialized and (self.is_late or self.welcome.clock)
@@ -540,7 +540,8 @@ class Learner(Pacing):
         if self.group is not None:
             reshard(self.adapter.root or self._module)
         self._joined.fetch()
-        return True
+        held = {part.version for syncer in self._joined.syncers for part in syncer.core.fragments}
+        return held != {(1, 0)}  # the run's first weights, which every learner begins with
 
     @quiet_on_sigterm()
     def start(self) -> None:

@@ -27,8 +27,7 @@ class Scored:
     """The state that has earned the metrics "global/*" at `step`.
 
     Attributes:
-        dumped: the learner's own state as the next checkpoint has got it, before the script's
-        hooks.
+        dumped: the learner's own state as a checkpoint has got it, before the script's hooks.
     """
 
     step: int
