@@ -216,6 +216,11 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         """`grace_cap`, or its default."""
         return max(2.0, self.sync_every / 6) if self.grace_cap is None else self.grace_cap
 
+    @property
+    def adapts(self) -> bool:
+        """Whether each learner's traffic is fitted to its link."""
+        return is_adaptive(self.codec) and self.wait == "never"
+
     def averages(self, name: str, is_head: bool = False) -> bool:
         """Whether `average_tensors` takes this tensor: `auto` takes output heads, and any other
         value is a pattern of names. Embeddings are averaged whatever this says."""
@@ -241,8 +246,7 @@ class AlgorithmConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             said.append(
                 f"algorithm.mix_alpha={self.mix_alpha} has no effect under apply={self.apply}"
             )
-        adapts = is_adaptive(self.codec) and self.wait == "never"
-        if self.max_stale != DEFAULT_MAX_STALE and not adapts:
+        if self.max_stale != DEFAULT_MAX_STALE and not self.adapts:
             said.append(
                 f"algorithm.max_stale={self.max_stale} has no effect under codec={self.codec} and "
                 f"wait={self.wait}: it needs codec=auto and wait=never"

@@ -47,7 +47,7 @@ from dd_lightning.protocol import (
     SyncerConfig,
     room_bytes,
 )
-from dd_lightning.protocol.bandwidth.link_plan import RETURN_USE, cost, is_adaptive, too_few_merges
+from dd_lightning.protocol.bandwidth.link_plan import RETURN_USE, cost, too_few_merges
 from dd_lightning.protocol.defaults.merge_cost import USUAL_TENSORS as USUAL_TENSORS
 from dd_lightning.protocol.defaults.merge_cost import MergeCost
 from dd_lightning.protocol.delivery.download_plan import group_of
@@ -179,9 +179,8 @@ def estimate_run(
     learners, size = config.learners or 1, parameters / fragments
     machines = machines or [Machine(step_s, gpu_memory=gpu_memory)] * learners
     step_s = sorted(one.step_s for one in machines)[config.quorum - 1]  # rounds follow this one
-    adapts = is_adaptive(algorithm.codec) and algorithm.wait == "never"
     # The bytes of an adaptive codec are counted in 4 bits, until each link has its allowance.
-    codec = resolve("algorithm.codec", AUTO if adapts else algorithm.codec, CODECS)
+    codec = resolve("algorithm.codec", AUTO if algorithm.adapts else algorithm.codec, CODECS)
     is_both_ways = codec.encodes == "delta" and getattr(codec, "makes_up", False)
     up, whole = size * element_bytes(codec), size * THETA_BYTES
     down = up if is_both_ways else whole

@@ -33,7 +33,6 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     allowance_for,
     cost,
     full_allowance,
-    is_adaptive,
     is_limiting,
     merged_share,
     overwritten_steps,
@@ -177,7 +176,7 @@ class RoundTimes:
         self._quorum, self._step_s, self._work_s = config.quorum, step_s, work_s
         self._steps = algorithm.sync_every / algorithm.fragments  # between two rounds, as planned
         self.waits = algorithm.wait == "overlap"
-        self.adapts = is_adaptive(algorithm.codec) and not self.waits
+        self.adapts = algorithm.adapts
         self.full = full_allowance(algorithm.codec)
         self.ways = list(ways)
         least_s = max(least_s, self._steps * step_s, self._fit_links() if self.adapts else 0.0)

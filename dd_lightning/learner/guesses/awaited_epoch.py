@@ -41,11 +41,8 @@ def _tests_epoch(function: FunctionType) -> bool:
 
 def _first_use(steps: Sequence[dis.Instruction]) -> dis.Instruction:
     for before, step in zip([steps[0], *steps], steps, strict=False):
-        if (before.argval, step.argval) == (
-            "trainer",
-            "max_epochs",
-        ):  # the last epoch is never skipped
-            return step
+        if (before.argval, step.argval) == ("trainer", "max_epochs"):
+            return step  # the last epoch is never skipped
         is_offset = step.opname == "BINARY_OP" and step.argrepr in ("+", "-")
         if not (is_offset or step.opname.startswith("LOAD")):
             return step

@@ -25,7 +25,6 @@ from dd_lightning.protocol.bandwidth.link_plan import (
     allowance_for,
     cost,
     full_allowance,
-    is_adaptive,
     is_limiting,
     round_interval_s,
     too_few_merges,
@@ -170,9 +169,8 @@ class Links:
 
     @property
     def adapts(self) -> bool:
-        """Whether traffic is fitted to the links, which needs `codec=auto` and `wait=never`."""
-        algorithm = self.run.config.algorithm
-        return is_adaptive(algorithm.codec) and algorithm.wait == "never"
+        """Whether traffic is fitted to the links."""
+        return self.run.config.algorithm.adapts
 
     @property
     def full(self) -> Allowance:
