@@ -90,3 +90,13 @@ def test_a_folder_that_holds_a_run_is_not_run_in_again(tmp_path, capsys):
         main([f"hydra.run.dir={tmp_path / 'run'}"])
     assert ended.value.code == 2
     assert "which holds a run already" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("settings", [[], ["mode=simulate"]])
+def test_a_resume_is_not_advised_for_a_simulation(tmp_path, capsys, settings):
+    (tmp_path / "tape.jsonl").write_text("")
+    with pytest.raises(SystemExit):
+        main([f"hydra.run.dir={tmp_path}", *settings])
+    said = capsys.readouterr().err
+    assert "holds a run already" in said
+    assert ("launcher.resume=last" in said) == (not settings)

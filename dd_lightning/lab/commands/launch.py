@@ -63,7 +63,7 @@ from dd_lightning.lab.launch.configuration.site_settings import SITES, with_site
 from dd_lightning.lab.launch.jobs.devices import take_gpu_for_job
 from dd_lightning.lab.launch.jobs.syncers import make_folders
 from dd_lightning.lab.launch.resuming.extension import refuse_unknown
-from dd_lightning.lab.launch.resuming.own_code import own_code
+from dd_lightning.lab.launch.resuming.own_code import MOST_MODULES, own_code, partly_read
 from dd_lightning.lab.launch.resuming.resumed_changes import (
     check_changed_task,
     completed,
@@ -271,7 +271,11 @@ def _play_job(folder: Path, values: dict[str, Any]) -> Any:
 def _play(folder: Path, values: dict[str, Any]) -> Any:
     """Start or resume the run in `folder`; returns as `_conclude`."""
     settings = _settings_of(folder, values)
-    record_code(folder, own_code(settings.values), is_resumed=settings.resume is not None)
+    code = own_code(settings.values)
+    for package in partly_read(code):
+        note = f"note: edits of {package} are noticed only in its nearest {MOST_MODULES} modules."
+        print(note, file=sys.stderr)
+    record_code(folder, code, is_resumed=settings.resume is not None)
     try:
         outcome = _execute(settings, folder)
     except ChildFailed as error:  # before anything runs: its data could not be made
@@ -358,10 +362,11 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
         values = with_choices(values, HydraConfig.get().runtime.choices, own_code(values))
     settings = check_settings(values)
     if settings.resume is None and (folder / TAPE).exists():
+        allowed = "another one (hydra.run.dir, or --folder of `dd-lightning run`)"
+        if settings.experiment.mode != "simulate":  # a simulation cannot be resumed
+            allowed += ", or launcher.resume=last to go on with that run"
         raise SettingError(
-            f"the run's folder is {str(folder)!r}, which holds a run already; allowed: another "
-            "one (hydra.run.dir, or --folder of `dd-lightning run`), or "
-            "launcher.resume=last to go on with that run."
+            f"the run's folder is {str(folder)!r}, which holds a run already; allowed: {allowed}."
         )
     if settings.resume is not None and settings.experiment.mode != "simulate":
         make_folders(folder, settings.experiment.syncers)

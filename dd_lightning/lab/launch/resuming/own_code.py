@@ -14,6 +14,7 @@ import importlib.util
 import inspect
 import json
 import sys
+from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from functools import cache
 from importlib.machinery import PathFinder
@@ -24,6 +25,7 @@ from typing import Any
 
 MAIN = "__main__"
 INSTALLED = {"site-packages", "dist-packages"}
+MOST_MODULES = 100  # of each package, since a large library can be installed from its source too
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 
 # A simulated sweep imports a module once, so its later jobs do not see an edit of the file.
@@ -33,7 +35,8 @@ _sources: dict[Path, bytes] = {}
 def own_code(values: Mapping[str, Any]) -> dict[str, str]:
     """Return a digest of each of the user's modules that a run would use, by the module's name."""
     digests: dict[str, str] = {}
-    waiting = set(targets_in(values))
+    waiting = deque(sorted(set(targets_in(values))))
+    counts: Counter[str] = Counter()
     folder = Path.cwd()
     for target in waiting:
         if target.startswith(f"{MAIN}."):
@@ -44,20 +47,28 @@ def own_code(values: Mapping[str, Any]) -> dict[str, str]:
         if script.is_file():
             folder = script.resolve().parent
             digests[script.name], imports = _parse(script.read_bytes(), "")
-            waiting.update(imports)
+            waiting.extend(imports)
         elif script.name == "-m":
-            waiting.update(f"{name}.{MAIN}" for name in (task.get("arguments") or ())[:1])
+            waiting.extend(f"{name}.{MAIN}" for name in (task.get("arguments") or ())[:1])
     while waiting:
-        for module, file in _own_modules(waiting.pop(), folder):
-            if module in digests:
+        for module, file in _own_modules(waiting.popleft(), folder):
+            root = module.partition(".")[0]
+            if module in digests or counts[root] == MOST_MODULES:
                 continue
+            counts[root] += 1
             is_imported = values.get("mode") == "simulate" and module in sys.modules
             if not is_imported or file not in _sources:
                 _sources[file] = file.read_bytes()
             package = module if file.stem == "__init__" else module.rpartition(".")[0]
             digests[module], imports = _parse(_sources[file], package)
-            waiting.update(imports)
+            waiting.extend(imports)
     return dict(sorted(digests.items()))
+
+
+def partly_read(code: Mapping[str, str]) -> list[str]:
+    """Return the packages of which `own_code` has read only the modules nearest to the run."""
+    counts = Counter(module.partition(".")[0] for module in code)
+    return [root for root, count in counts.items() if count >= MOST_MODULES]
 
 
 def reread_code(values: Mapping[str, Any]) -> list[str]:
@@ -121,16 +132,16 @@ def _installed_from_folders(site: Path) -> set[Path]:
 
 
 @cache
-def _parse(source: bytes, package: str) -> tuple[str, frozenset[str]]:
+def _parse(source: bytes, package: str) -> tuple[str, tuple[str, ...]]:
     """Return a digest that ignores comments, docstrings and layout, and the imported names."""
     try:
         tree = ast.parse(source)
-    except (
-        SyntaxError,
-        ValueError,
-    ):  # If the run imports this file, Python will say what is wrong.
-        return _digest(repr(source)), frozenset()
+    except (SyntaxError, ValueError, RecursionError):
+        return _digest(repr(source)), ()  # If the run imports this file, Python says what is wrong.
     imports: set[str] = set()
+    for statement in tree.body:
+        if isinstance(statement, ast.If) and _is_for_type_checkers(statement.test):
+            statement.body = [ast.Pass()]
     for node in ast.walk(tree):
         if isinstance(node, DOCUMENTED) and ast.get_docstring(node) is not None:
             del node.body[0]
@@ -141,7 +152,15 @@ def _parse(source: bytes, package: str) -> tuple[str, frozenset[str]]:
             with contextlib.suppress(ImportError):  # It leads out of its package.
                 parent = importlib.util.resolve_name(relative, package)
                 imports.update(f"{parent}.{alias.name}" for alias in node.names)
-    return _digest(ast.unparse(tree)), frozenset(imports)
+    try:
+        text = ast.unparse(tree)
+    except (ValueError, RecursionError):  # Python cannot print all the code that it can run.
+        text = repr(source)
+    return _digest(text), tuple(sorted(imports))
+
+
+def _is_for_type_checkers(condition: ast.expr) -> bool:
+    return "TYPE_CHECKING" in (getattr(condition, "id", ""), getattr(condition, "attr", ""))
 
 
 def _digest_of_definition(target: str) -> str:

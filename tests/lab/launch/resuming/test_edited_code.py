@@ -132,3 +132,32 @@ def test_each_version_of_a_method_is_compared_with_the_unedited_baseline(tmp_pat
     study, rows, _ = read(tmp_path, baseline="base")
     assert list(map(study.name_of, study.groups)) == ["base", "mine, rules v1", "mine, rules v2"]
     assert [row["behind base"] for row in rows] == ["–", "1.0000", "2.0000"]
+
+
+@pytest.mark.parametrize(
+    "line", ["print(f\"{'1\u202f000'}\")", "TOTAL = " + "+".join("1" * 400)], ids=["space", "sum"]
+)
+def test_code_that_python_runs_but_cannot_print_is_followed(project, line):
+    values = {"task": {"script": "train.py"}}
+    (project / "train.py").write_text(f"import loose.rates\n{line}")
+    before = own_code(values)
+    assert list(before) == ["loose.rates", "train.py"]
+    (project / "train.py").write_text(f"import loose.rates\n{line}\nMORE = 1")
+    assert own_code(values) != before
+
+
+@pytest.mark.parametrize(("condition", "count"), [("True", 100), ("typing.TYPE_CHECKING", 1)])
+def test_a_large_library_in_a_checkout_is_read_only_in_part(
+    project, sweep, capsys, condition, count
+):
+    (project / "large").mkdir()
+    names = [f"model_{number}" for number in range(150)]
+    for name in names:
+        (project / f"large/{name}.py").touch()
+    (project / "large/__init__.py").write_text(f"if {condition}: from . import {', '.join(names)}")
+    own = own_code(VALUES).keys()
+    (project / "mine/task.py").write_text(FILES["mine/task.py"] + "import large\n")
+    found = own_code(VALUES).keys()
+    assert own <= found and len(found - own) == count
+    sweep("1")
+    assert ("edits of large are noticed only" in capsys.readouterr().err) == (count == 100)
