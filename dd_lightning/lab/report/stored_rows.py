@@ -20,6 +20,7 @@ from dd_lightning.yaml_files import read_text
 
 BENCHMARK = "benchmark"  # as `study.stored`: the rows that come with the package
 FIXED = "fixed"  # the column with the values of `study.fixed`, as JSON
+ADDED_LATER = ("network.rtt_ms", "network.mbit_s")  # they were null for stored runs that lack them
 FORMULA = re.compile(r"['\s]*[=+@-]")  # a spreadsheet would compute a text that begins so
 
 
@@ -51,8 +52,8 @@ def stored_beside(own: Sequence[StudyRun], plan: StudyPlan) -> tuple[list[StudyR
         return [], []
     stored = read_rows(benchmark_file() if plan.stored == BENCHMARK else Path(plan.stored), plan)
     tasks = [fixed_settings(one, plan) for one in stored]
-    # A fixed setting that the stored runs lack was added later, and was null for them.
-    tasks = [dict.fromkeys(plan.fixed) | task if task else task for task in tasks]
+    added = dict.fromkeys(name for name in ADDED_LATER if is_below(name, plan.fixed))
+    tasks = [added | task if task else task for task in tasks]
     for run in own:
         task = fixed_settings(run, plan)
         differences = (

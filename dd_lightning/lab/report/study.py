@@ -368,8 +368,8 @@ def compare(study: Study) -> list[Compared]:
         return []
     holders = (
         name
-        for name in (study.x, *study.swept)
-        if any(group.settings.get(name) == baseline for group in study.groups)
+        for name in (study.plan.x, *study.swept)
+        if name and any(group.settings.get(name) == baseline for group in study.groups)
     )
     setting = next(holders, study.x)
     given = list(dict.fromkeys(group.settings.get(setting) for group in study.groups))

@@ -84,13 +84,14 @@ def test_learners_with_the_same_data_are_named(tmp_path):
 
 
 @pytest.mark.parametrize(("rtt_ms", "rows"), [(None, 3), (100, 1)])
-def test_a_setting_that_stored_rows_lack_must_be_null(tmp_path, rtt_ms, rows):
+def test_only_a_setting_that_is_newer_than_the_stored_rows_must_be_null(tmp_path, rtt_ms, rows):
     for method in "ab":
         add_run(tmp_path / "then", f"method={method}", steps=9)
     file = tmp_path / "stored.csv"
     file.write_text(runs_csv(read(tmp_path / "then", fixed=["steps"])[0]))
-    add_run(tmp_path / "now", "method=c", steps=9, rtt_ms=rtt_ms)
-    assert len(read(tmp_path / "now", stored=str(file), fixed=["steps", "rtt_ms"])[1]) == rows
+    add_run(tmp_path / "now", "method=c", steps=9, width=4, network={"rtt_ms": rtt_ms})
+    fixed = ["steps", "width", "network.rtt_ms"]
+    assert len(read(tmp_path / "now", stored=str(file), fixed=fixed)[1]) == rows
 
 
 @pytest.mark.parametrize(
@@ -106,3 +107,11 @@ def test_a_direction_that_a_name_suggests_is_stated(tmp_path, metric, best):
     assert f"rate={best} had the" in said and "assumes from its name" in said
     said = study_answer(read(tmp_path, measures=names, minimize=names)[0])
     assert "rate=0 had the lowest" in said and "assumes" not in said
+
+
+def test_a_baseline_is_of_the_first_swept_setting_that_has_its_value(tmp_path):
+    for momentum, decay in itertools.product((0, "auto"), (0, 0.1)):
+        loss = (2.0 if momentum else 3.0) + decay
+        add_run(tmp_path, f"momentum={momentum} decay={decay}", loss=loss)
+    behind = [row["behind 0"] for row in read(tmp_path, baseline=0)[1]]
+    assert behind == ["–", "–", "-1.0000", "-1.0000"]
