@@ -34,7 +34,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     accounts: dict[AccountFile, dict[str, Any]] = {}
     warnings: tuple[Line, ...] = ()
     problem: Line = ""  # that lasts, such as a full disk; "" ends the one before
-    # A syncer of 0.7.0 ignores the fields below.
+    # A syncer of 0.7.0 ignores the fields below, so `warnings` repeats their texts.
     logged: tuple[Line, ...] = ()  # warnings in its learner's log, which may be long outdated
     state: Line = ""  # of a learner that is not connected, as in `protocol/sites/attendance.py`
 
@@ -82,8 +82,9 @@ class SiteReports:
             raise ValueError(f"a site may send {MOST_FILES} data accounts")
         self._files[site] |= accounts.keys()
         remarks = {one.partition(": ")[2] for one in self._known() if one.startswith("learner ")}
+        repeated = {*report.logged, report.reason} if report.state else set(report.logged)
         for text in report.warnings:
-            if text not in remarks:
+            if text not in remarks | repeated:
                 self._warn_once(site, text)
         for text in report.logged:
             if text not in remarks and _is_news(self._noted[site], text):

@@ -14,6 +14,7 @@ import msgspec
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.lab.launch.configuration.site_settings import RUN_DATASET
 from dd_lightning.masking import mask_text
+from dd_lightning.protocol.sites.site_states import QUEUED
 from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.records.site_reports import (
     MOST_CHARACTERS,
@@ -82,12 +83,14 @@ class Uplink:
         """
         warnings, self.status = dict(self._unsent), {}
         logged = dict(self._logged)
+        reason = mask_text(reason)[:MOST_CHARACTERS]
+        failures = [reason] if reason and state not in ("", QUEUED) else []
         report = msgspec.structs.replace(
             self._about(),
             exit_code=exit_code,
-            reason=mask_text(reason)[:MOST_CHARACTERS],
+            reason=reason,
             accounts=self._own_accounts(),
-            warnings=tuple(warnings.values()),
+            warnings=(*warnings.values(), *logged.values(), *failures),
             logged=tuple(logged.values()),
             state=state,
         )
