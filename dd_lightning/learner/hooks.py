@@ -38,6 +38,7 @@ from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.exchange.meaning import with_datamodule
 from dd_lightning.learner.folders import Places
 from dd_lightning.learner.group import Group
+from dd_lightning.learner.guesses.code import home_of
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import (
     SIGTERMException,
@@ -297,17 +298,19 @@ class LearnerHooks(Strategy):
         self._tell_launcher()
 
     def _tell_launcher(self) -> None:
-        """Call `on_joined` of a launcher's callbacks: the slot is known, and no data is made yet.
+        """Call `on_joined` of the callbacks: the slot is known, and no data is made yet.
 
-        They are not the script, so their reading of the slot changes nothing.
+        Our own callbacks are not the script, so their reading of the slot changes nothing.
         """
-        knew_slot = SCRIPT.knows_slot
-        divided_streams = self._divides_streams
         for callback in self._trainer.callbacks:
-            if hasattr(callback, "on_joined"):
-                callback.on_joined(self._trainer)
-        SCRIPT.knows_slot = knew_slot
-        self._divides_streams = divided_streams
+            if not hasattr(callback, "on_joined"):
+                continue
+            knew_slot = SCRIPT.knows_slot
+            divided_streams = self._divides_streams
+            callback.on_joined(self._trainer)
+            if home_of(callback.on_joined).startswith("dd_lightning."):
+                SCRIPT.knows_slot = knew_slot
+                self._divides_streams = divided_streams
 
     def _take_over_loops(self) -> None:
         trainer, learner = self._trainer, self._joined

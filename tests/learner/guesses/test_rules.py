@@ -290,3 +290,23 @@ def test_a_global_monitor_respects_the_scripts_save_hook_and_periodic_files():
     assert first.sum().item() == pytest.approx(best.best_model_score.item(), abs=1e-6)
     periodic, *_ = torch.load(saver.best_model_path)["state_dict"].values()
     assert periodic.equal(live[7]) and not periodic.equal(first)
+
+
+def test_a_stream_that_a_scripts_on_joined_divides_is_not_divided_again():
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(rows[self.slot :: 2])
+
+    class Divides(pl.Callback):
+        def on_joined(self, trainer):
+            Stream.slot = trainer.strategy.given_slot
+
+        def on_train_batch_start(self, trainer, module, batch, index):
+            seen.append(batch[0].tolist())
+
+    rows = list(loader())
+    seen = []
+    strategy = DecoupledDiLoCoStrategy(ADDRESS, "0", data="shard")
+    trainer = pl.Trainer(**QUIET, strategy=strategy, max_steps=4, callbacks=[Divides()])
+    trainer.fit(Regression(lr=0.01), DataLoader(Stream(), batch_size=None))
+    assert seen == [inputs.tolist() for inputs, _ in rows[:8:2]]
