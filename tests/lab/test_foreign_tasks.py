@@ -202,3 +202,8 @@ def test_a_module_that_takes_a_dictconfig_is_exported(launch):
     launch("contrastive", "mode=simulate")
     assert main(["export", "run", "--format", "lightning", "--out", "model.ckpt"]) == 0
     assert Path("model.ckpt").exists()
+
+
+def test_a_copied_trainer_config_may_name_its_one_node(launch):
+    launch("seeded", "mode=simulate +trainer.num_nodes=1")
+    assert summary("run")["status"] == "finished"

@@ -44,6 +44,7 @@ USED = (  # each with all that is below it
     *(f"launcher.learner.{name}" for name in SHAPE),
 )
 OF_SIMULATION = tuple(f"simulate.{n}" for n in ("step_s", "speeds", "parameters", "syncer_cores"))
+WITHOUT_AUTOCAST = ("-true", "32", "64")  # how these values of `trainer.precision` end
 
 
 def given_keys(overrides: Iterable[str]) -> list[str]:
@@ -162,6 +163,7 @@ def candidates_of(
             egress_price=egress_price if site.egress_price is None else site.egress_price,
             work=work,
             mbit_s=site.mbit_s,
+            autocasts=not str(own["trainer"].get("precision")).endswith(WITHOUT_AUTOCAST),
         )
         found.append(candidate)
     said += places.assumptions * (len(sites) > 1)

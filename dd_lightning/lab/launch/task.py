@@ -215,6 +215,8 @@ def _check_trainer(
 ) -> None:
     """A login node or the syncer's machine has not the learners' hardware, and does not need it."""
     for name in sorted(arguments.keys() & SET_BY_THE_LAUNCHER.keys()):
+        if (name, arguments[name]) == ("num_nodes", 1):  # Lightning's default
+            continue
         fix = f"Remove it, and use {SET_BY_THE_LAUNCHER[name]}."
         raise refuse(f"trainer.{name}", arguments[name], "none, since the launcher sets it", fix)
     built = trainer_arguments(arguments, module)

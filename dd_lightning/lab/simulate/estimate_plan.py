@@ -73,6 +73,7 @@ class Candidate:
     egress_price: float | None  # of a GB that leaves its region
     work: Workload = Workload(None, 0.0)
     mbit_s: float | None = None  # of its own line
+    autocasts: bool = True
 
     @property
     def machine(self) -> Machine:
@@ -160,13 +161,16 @@ def largest_of(sites: Sequence[Candidate]) -> str | None:
     return None if equals else first
 
 
-def training_bytes(trained: float, frozen: float, machine: Machine) -> float:
-    """Return the bytes that training in mixed precision takes on each GPU, without activations."""
+def training_bytes(
+    trained: float, frozen: float, machine: Machine, autocasts: bool = True
+) -> float:
+    """Return the bytes that training takes on each GPU, without activations."""
     state = STATE_BYTES * trained + FROZEN_BYTES * frozen
     if machine.is_sharded:  # FSDP casts and reduces one layer at a time.
         return state / machine.ranks
     buckets = BUCKET_BYTES * trained if machine.ranks > 1 else 0.0
-    return state + buckets + AUTOCAST_BYTES * (trained + frozen)
+    copies = AUTOCAST_BYTES * (trained + frozen) if autocasts else 0.0
+    return state + buckets + copies
 
 
 def _unmeasured(config: SyncerConfig) -> tuple[str, ...]:
@@ -240,7 +244,8 @@ class Planner:
         algorithm = self.config_for(1, steps, site.gpus.memory_gb).algorithm
         for learner in (site.learner,) if site.learner else ("ddp", "fsdp2"):
             machine = (site := replace(site, learner=learner)).machine
-            needed = training_bytes(self.parameters, site.work.frozen_parameters, machine)
+            frozen = site.work.frozen_parameters
+            needed = training_bytes(self.parameters, frozen, machine, site.autocasts)
             needed += device_memory(algorithm, self.parameters, machine)[0]
             free = max(site.work.activation_bytes, LEAST_FREE * machine.gpu_memory)
             if fits := needed + free <= machine.gpu_memory:

@@ -411,3 +411,11 @@ def test_the_plan_has_the_bill_that_two_bits_would_give(planned, estimate):
 
 def test_two_bits_are_not_offered_where_the_links_allow_no_more(planned):
     assert planned(TWO, f"{USUAL} network.mbit_s=100")["plan"]["in_two_bits"] is None
+
+
+@pytest.mark.parametrize(("precision", "fits"), [("bf16-true", True), ("bf16-mixed", False)])
+def test_a_true_precision_has_no_copies_for_autocast(estimate, precision, fits):
+    words = f"--parameters=4e9 budget.tokens=1e11 trainer.precision={precision} --json"
+    _, printed = estimate("lone: {gpus: H100:1}", words)
+    (site,) = json.loads(printed.out)["plan"]["sites"]
+    assert site["fits"] == fits
