@@ -7,12 +7,14 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 
 import pytest
 import torch.distributed as dist
 
 from dd_lightning.cli import main
 from dd_lightning.commands.doctor import TRAINED_CASES
+from dd_lightning.commands.proof.training import Worker
 from dd_lightning.learner import ModelValues, transfers
 from tests.gpu.devices import IS_REAL
 
@@ -57,6 +59,21 @@ def test_it_passes_on_gpus(count, case, ranks, gpus):
     code, found = gpus.run(prove, count, case)
     assert (code, found["result"], found["ranks"]) == (0, "passed", ranks), found
     assert found["learners"]["peak_mib"] > 0 and found["plain"]["steps_per_s"] > 0
+
+
+def delay_the_second_learner():
+    fit = Worker._fit_as_learner
+
+    def fit_later(worker, *arguments):
+        time.sleep(4 * worker.learner)
+        fit(worker, *arguments)
+
+    Worker._fit_as_learner = fit_later
+
+
+def test_it_passes_if_one_learner_is_slow_to_start(gpus):
+    code, found = gpus.run(prove, 1, "float32", delay_the_second_learner)
+    assert (code, found["result"]) == (0, "passed"), found
 
 
 def apply_no_merge():

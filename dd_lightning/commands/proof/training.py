@@ -184,6 +184,24 @@ class WatchMerges(pl.Callback):
         return torch.cat([local_part(weight.detach()).flatten() for weight in module.parameters()])
 
 
+class BeginTogether(pl.Callback):
+    """Holds back the first step until both learners have joined.
+
+    A learner that joined later would weigh less in the first merge, or miss most of so short a run.
+    """
+
+    def __init__(self, fit: str, learner: int) -> None:
+        self._own = Path(f"joined-{fit}-{learner}")
+        self._other = Path(f"joined-{fit}-{1 - learner}")
+
+    def on_joined(self, trainer: pl.Trainer) -> None:
+        self._own.touch()
+
+    def on_train_batch_start(self, *_: Any, **__: Any) -> None:
+        while not self._other.exists():  # the case's timeout ends this
+            time.sleep(0.05)
+
+
 @dataclass(frozen=True, slots=True)
 class Worker:
     """One rank of learner 0 or 1, on `gpus`, or on the CPU if there are none."""
@@ -203,7 +221,7 @@ class Worker:
     def default(self, syncer: str, has_returned: bool = False) -> Record:
         """Fit as a learner of the default algorithm."""
         record = Record()
-        callbacks: list[pl.Callback] = [Measure(record)]
+        callbacks = [BeginTogether("default", self.learner), Measure(record)]
 
         def around_the_kill(trainer: pl.Trainer, *_: Any) -> None:
             if has_returned:
@@ -223,7 +241,8 @@ class Worker:
     def exact(self, syncer: str) -> Record:
         """Fit as a learner that waits for each merge, which is then the plain mean of both."""
         record = Record()
-        self._fit_as_learner(syncer, EXACT_EVERY * EXACT_MERGES + 1, [WatchMerges(record)])
+        callbacks = [BeginTogether("exact", self.learner), WatchMerges(record)]
+        self._fit_as_learner(syncer, EXACT_EVERY * EXACT_MERGES + 1, callbacks)
         return record
 
     def _fit_as_learner(self, syncer: str, steps: int, callbacks: list[pl.Callback]) -> None:
