@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import math
 import re
 from collections.abc import Iterator, Sequence
 
+from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import SEED, UNSET
 from dd_lightning.lab.report.measures import (
     LOSS,
@@ -28,6 +31,7 @@ from dd_lightning.lab.report.study_best import (
 from dd_lightning.lab.report.study_effects import settings_without_effect
 
 SAME_COST = 0.02  # tokens, times and bytes that differ by a smaller share count as equal
+SAME_LOSS = 1e-3  # two evaluations of one model on the same samples differ by a smaller share
 LATE_SHARE = 0.1  # of the run: a learner that begins later has missed a part that matters
 SAME_DATA = re.compile("(train on|read) the same (batches|samples)")  # in a run's warning
 NOTES_BY_WARNING = {
@@ -165,6 +169,7 @@ def study_notes(study: Study) -> list[str]:
         settings_without_effect,
         _absent_learners,
         _warned,
+        _unequal_validation,
         _moved,
         _unequal_tokens,
         _late_learners,
@@ -201,6 +206,26 @@ def _warned(study: Study) -> Iterator[str]:
         ]
         if names:
             yield f"With {listed(names)}, {note}. The reports of these runs say what to change."
+
+
+def _unequal_validation(study: Study) -> Iterator[str]:
+    """Runs of one task and seed begin with the same weights, and so must with the same loss."""
+    first: dict[str, tuple[Group, float]] = {}
+    for group in study.groups:
+        for run in group.runs:
+            loss = measure_of("initial_loss").of(run)
+            if loss is None or group.is_stored:
+                continue
+            precision = (run.config.get("trainer") or {}).get("precision")
+            start = (run.summary[SEED], run.config.get("task"), precision, group.settings.get(CODE))
+            other, expected = first.setdefault(json.dumps(start, default=str), (group, loss))
+            if not math.isclose(loss, expected, rel_tol=SAME_LOSS):
+                yield (
+                    f"With the same task and seed, {study.name_of(other)} began at a validation "
+                    f"loss of {expected:.4g} and {study.name_of(group)} at {loss:.4g}, so they may "
+                    "be scored on different samples. Give a random split a seed of its own."
+                )
+                return
 
 
 def _moved(study: Study) -> Iterator[str]:

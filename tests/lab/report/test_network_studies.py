@@ -109,6 +109,17 @@ def test_a_direction_that_a_name_suggests_is_stated(tmp_path, metric, best):
     assert "rate=0 had the lowest" in said and "assumes" not in said
 
 
+@pytest.mark.parametrize(
+    ("seed", "initial", "is_noted"), [(1, 9.5, True), (1, 9.0001, False), (2, 9.5, False)]
+)
+def test_arms_that_may_hold_out_different_samples_are_named(tmp_path, seed, initial, is_noted):
+    add_run(tmp_path, "algorithm=auto")
+    add_run(tmp_path, "algorithm=data_parallel", seed)
+    for job, loss in enumerate((9.0, initial)):
+        change_summary(tmp_path / str(job), loss={"initial": loss, "validation": 2.0})
+    assert ("scored on different samples" in read(tmp_path)[2]) == is_noted
+
+
 def test_a_baseline_is_of_the_first_swept_setting_that_has_its_value(tmp_path):
     for momentum, decay in itertools.product((0, "auto"), (0, 0.1)):
         loss = (2.0 if momentum else 3.0) + decay
