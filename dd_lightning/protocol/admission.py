@@ -171,6 +171,8 @@ class Admission:
                 f"it speaks protocol {message.protocol}, this syncer {PROTOCOL_VERSION}: "
                 "run one version of dd_lightning everywhere"
             )
+        if message.release == "0.7.0" and run.config.algorithm.codec == "auto_int2":
+            return "its dd_lightning 0.7.0 lacks algorithm.codec=auto_int2: install 0.8.0 or newer"
         if message.run_id and message.run_id != run.run_id:
             return self._other_run(message)
         if objection := self._wrong_part(message):

@@ -371,6 +371,7 @@ def _learner(member: Member, run: RunState, now: float) -> dict[str, Any]:
         "finished": member.learner in run.finished_learners,
         "generation": member.generation,
         "joins": run.joins.get(member.learner, member.generation),
+        "release": member.join.release,
         "step": member.step,
         "position": member.pace.position,
         "learning_rate": member.pace.rate,

@@ -427,3 +427,13 @@ def test_a_pull_for_values_is_repeated_as_one_for_values() -> None:
     core.receive("0", replace(core.contribution("0", 1), base=(0, 0), payload=delta), payload="x")
     core.receive("0", msg.Contributed(generation=1, epoch=1, round=1, fragment=0, times=1))
     assert [pull.values for pull in core.sent("0", msg.Pull)] == [False, True, True]
+
+
+def test_a_release_that_lacks_the_codec_is_told_to_upgrade() -> None:
+    core = ScriptedCore(learners=2, codec="auto_int2")
+    core.join("0", release="0.7.0")
+    (refused,) = core.sent("0", msg.Refused)
+    assert refused.fatal and "install 0.8.0" in refused.reason
+    core = ScriptedCore(learners=2, codec="auto")
+    core.join("0", release="0.7.0")
+    assert core.core.status(core.now)["learners"]["0"]["release"] == "0.7.0"
