@@ -1,5 +1,6 @@
 """Learners read different shards of a webdataset, and other streams are compared by samples."""
 
+import inspect
 import itertools
 import os
 import pickle
@@ -20,6 +21,8 @@ from dd_lightning.protocol.data.data_comparison import repeated_share
 
 pytestmark = [pytest.mark.unit, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 SHARDS = 24
+# The lowest version of webdataset takes no seed.
+SEED = {"seed": 1} if "seed" in inspect.signature(wds.WebDataset).parameters else {}
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +50,7 @@ FINITE = {
     "in order": lambda urls: fluent(urls, shardshuffle=False),
     "shuffled": lambda urls: fluent(urls, shardshuffle=100),
     "seeded": lambda urls: staged(wds.SimpleShardList(urls), wds.detshuffle(), wds.split_by_node),
-    "loader": lambda urls: wds.WebLoader(fluent(urls, shardshuffle=9, seed=1), batch_size=None),
+    "loader": lambda urls: wds.WebLoader(fluent(urls, shardshuffle=9, **SEED), batch_size=None),
     "mix": lambda urls: wds.RoundRobin(
         [fluent(one, shardshuffle=9) for one in (urls[:12], urls[12:])]
     ),
@@ -90,11 +93,10 @@ def test_short_epochs_come_to_all_parts_also_in_workers_that_end(urls):
     assert len(list(pickle.loads(pickle.dumps(stream)))) == 4
 
 
+@pytest.mark.filterwarnings("ignore:.*with_length")
 def test_shards_that_are_drawn_without_end(urls):
     def stream():
-        return (
-            staged(wds.ResampledShards(urls, deterministic=True)).with_epoch(8).with_length(8, True)
-        )
+        return staged(wds.ResampledShards(urls, deterministic=True)).with_epoch(8).with_length(8)
 
     for index in range(2):
         stagger(whole := stream(), index, 2, 1)
@@ -133,7 +135,8 @@ def is_warned(first, second, is_part=False):
 
 
 def buffered(size, seed, length=4096, first=0):
-    return list(wds.shuffle(size, size, seed=seed)(iter(range(first, first + 9000))))[:length]
+    shuffle = wds.shuffle(size, size, rng=random.Random(seed))
+    return list(shuffle(iter(range(first, first + 9000))))[:length]
 
 
 @pytest.mark.parametrize("size", [1, 100, 1000])
