@@ -12,7 +12,7 @@ from dd_lightning.cli import main
 from dd_lightning.learner.clock.schedulers import NOT_BY_STEP
 from dd_lightning.syncer.history import checkpoint_at, read_history
 from tests.draws import each_seed
-from tests.support.drawn_scripts import SECOND_PHASE, STEPS, Script, training_of
+from tests.support.drawn_scripts import BATCHES, SECOND_PHASE, STEPS, Script, training_of
 from tests.support.virtual_scripts import Events, VirtualRun
 
 pytestmark = [
@@ -58,14 +58,18 @@ def wrong_rates(run, alone, excuses=()):
     wrong = []
     for learner in (0, 1):
         has_strayed = False
+        shown_from = 1  # the epoch by which the loop has shown how often it steps a scheduler
         for step in run.rates(learner):
             has_strayed |= step.position != step.made
-            has_strayed |= bool(learner) and step.made == run.events.interrupt_at
+            if learner and step.made == run.events.interrupt_at:
+                has_strayed = True
+                if run.script.loop == "manual" and step.made % BATCHES:
+                    shown_from = step.epoch + 2  # Lightning begins this one again, so it is longer
             plain = alone.rates[step.position]
             is_later = max(step.epoch, plain.epoch) >= SECOND_PHASE
             own, right = step.rates, plain.rates
             named = set(excuses if has_strayed else ())
-            if "told_epoch" in named or ("epoch" in named and not step.epoch):
+            if "told_epoch" in named or ("epoch" in named and step.epoch < shown_from):
                 continue
             if is_later and named & {"new_optimizer", "shorter_epochs"}:
                 continue
@@ -117,7 +121,7 @@ def check(run, alone):
             assert len(run.rates(0)) - reloaded >= STEPS - rollback["to_step"] - 2 * NEAR
 
 
-@each_seed(quick=3, slow=8)
+@each_seed(quick=3, slow=8, once_failed=[1798941625])
 def test_a_drawn_script_trains_as_it_would_alone(play, seed):
     rng = random.Random(seed)
     script, events = Script.draw(rng), Events.draw(rng)
