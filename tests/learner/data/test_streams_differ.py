@@ -31,11 +31,13 @@ def urls(tmp_path_factory):
     for number in range(SHARDS):
         with wds.TarWriter(f"{folder}/{number:02}.tar") as writer:
             writer.write({"__key__": str(number), "txt": ""})
+            # The lowest webdataset fails if a shard of one sample is drawn twice in a row.
+            writer.write({"__key__": "dropped", "txt": ""})
     return sorted(map(str, folder.iterdir()))
 
 
 def key(sample):
-    return int(sample["__key__"])
+    return None if sample["__key__"] == "dropped" else int(sample["__key__"])
 
 
 def fluent(urls, **options):
