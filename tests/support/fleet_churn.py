@@ -408,12 +408,14 @@ class Churn:
         """No batch is skipped, and the model holds none twice unless the run has said so."""
         assert all(not batch or (slot, batch - 1) in self.drawn for slot, batch in self.drawn)
         held = torch.stack([t for one in self.syncers for t in one.theta]).amax(0)
+        spans = self.named(r"from about (\d+) to (\d+), which the other parts now train twice")
+        named = len({step for first, last in spans for step in range(first, last)})
         for name, machine in self.machines.items():
             own = [names for names in self.drawn.values() if name in names]
             once = sum(names[-1] == name for names in own)
             # A merge divides a machine's steps by the number of machines, or by less.
             twice = (held @ machine.own).item() - once
-            assert twice < self.sync_every or self.said(SAYS_REPEAT), (name, twice)
+            assert twice < self.sync_every + named or self.said(SAYS_REPEAT), (name, twice)
 
 
 def drawn_churn(seed, steps=400, blows=3):
