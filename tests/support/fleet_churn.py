@@ -189,6 +189,7 @@ class Syncer(LinkFleet):
     def restart_syncer(self, older=0):
         if self.syncer_up or self.done:
             return
+        self.resumes_after_s = None  # a crash may have cut a stop short
         start = Start(rebuilt_ms=1, weights_from=("self",)) if self.is_rebuilt else None
         super().restart_syncer(older, start=start)
 

@@ -220,6 +220,14 @@ def test_syncers_that_may_save_more_often_than_they_merge_save_at_common_steps(s
     assert len(set.intersection(*saved)) >= 2
 
 
+def test_a_run_whose_syncer_crashes_while_it_stops_goes_on_to_its_end():
+    churn = Churn([GOOD], steps=80).run(30)
+    churn.slow_down_disk(0, 5)
+    churn.stop_and_resume(5)
+    churn.restart_syncer(0, 5)
+    churn.run().check()
+
+
 def play(seed, monkeypatch, **size):
     if seed % 2:  # as in a large run
         monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
