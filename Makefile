@@ -133,7 +133,7 @@ test-floors: $(FLOORS)/.installed
 	$(FLOORS)/bin/python -m pip uninstall --quiet --yes datasets
 	$(FLOORS_INSTALL) transformers==4.57.1
 	$(FLOORS_PYTEST) $(LIBRARY) --deselect $(NEEDS_DATASETS)
-	$(FLOORS_INSTALL) transformers==5.0.0 datasets==4.7.0
+	$(FLOORS_INSTALL) transformers==5.0.0 datasets==4.7.0 botocore
 	$(FLOORS_PYTEST) $(TASKS) $(NEEDS_DATASETS)
 
 # --- Installing ---
