@@ -213,8 +213,8 @@ def _unequal_validation(study: Study) -> Iterator[str]:
     first: dict[str, tuple[Group, float]] = {}
     for group in study.groups:
         for run in group.runs:
-            loss = measure_of("initial_loss").of(run)
-            if loss is None or group.is_stored:
+            loss = run.summary.get("loss", {}).get("initial")  # a stored row has none
+            if loss is None:
                 continue
             precision = (run.config.get("trainer") or {}).get("precision")
             start = (run.summary[SEED], run.config.get("task"), precision, group.settings.get(CODE))
