@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -84,9 +85,10 @@ class Unattended:
     def events(self, kind: str, index: int = 0) -> list[dict]:
         """Of the syncer's latest start."""
         tape, found = self.part(index) / "tape.jsonl", []
-        for event in read_tape(tape) if tape.exists() else ():
-            found = [] if event["event"] == "syncer_start" else found
-            found += [event] * (event["event"] == kind)
+        with contextlib.suppress(FileNotFoundError):  # a start may be replacing another run's tape
+            for event in read_tape(tape):
+                found = [] if event["event"] == "syncer_start" else found
+                found += [event] * (event["event"] == kind)
         return found
 
     def status(self, index: int = 0) -> dict:
