@@ -240,8 +240,8 @@ def _next_step(run: Path, file: SiteFile, ssh: str | None) -> str:
     path = site_path(run, file.name)
     step = f"copy {path} there and run `dd-lightning join {path.name}`"
     step += f", which connects to {file.address}"
-    reads = "" if "script" in file.settings["task"] else f"; it reads {file.share}"
-    return f"site {file.name}: {f'the launcher starts it on {ssh}' if ssh else step}{reads}"
+    start = f"the launcher starts it on {ssh}" if ssh else step
+    return f"site {file.name}: {start}{file.share_clause}"
 
 
 def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:

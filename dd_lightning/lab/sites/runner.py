@@ -118,10 +118,8 @@ class SiteRunner:
 
     def _run(self, once: bool) -> int:
         if self.site.rank == 0:
-            reads = (
-                "" if self._updates.experiment.is_script else f"; it reads {self.site.file.share}"
-            )
-            self.site.say(f"joins {self.site.file.address} from {self.site.folder}{reads}")
+            file = self.site.file
+            self.site.say(f"joins {file.address} from {self.site.folder}{file.share_clause}")
         self._uplink.report(self._wait_s, gives_up=self.is_told_to_end, state=STARTING)
         if once:
             code, reason = self._start()

@@ -114,6 +114,14 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         """The part of its data files that the site reads."""
         return read_struct(Share, self.settings["learner"].get("share"), "learner.share.")
 
+    @property
+    def share_clause(self) -> str:
+        """A clause that names the site's part, or "" if the user's code decides what it reads."""
+        division = self.settings["learner"].get("data")
+        if "script" in self.settings["task"] or division in ("seed", "none"):
+            return ""
+        return f"; it reads {self.share}"
+
     def changed(self, site: Site) -> SiteFile:
         """Return a copy in which the settings of `site` replace the file's own."""
         values = with_site(self.settings, self.name, site)

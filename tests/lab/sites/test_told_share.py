@@ -1,0 +1,24 @@
+"""A site's part of the data is named only where the run divides the data."""
+
+import pytest
+
+from dd_lightning.lab.sites.home import add_site
+from tests.sites import write_run
+
+pytestmark = pytest.mark.unit
+
+
+@pytest.mark.parametrize(
+    ("settings", "told"),
+    [
+        ([], "part 2 of 2 of the files of the run"),
+        (["+learner.data=shard"], "part 2 of 2 of the files of the run"),
+        (["+learner.data=seed"], ""),
+        (["+learner.data=none"], ""),
+        (["task=script", "task.script=train.py"], ""),
+    ],
+)
+def test_what_a_site_is_said_to_read(tmp_path, settings, told):
+    write_run(tmp_path, ["oslo"], "algorithm.max_learners=2", *settings)
+    (line,) = add_site(tmp_path, "lima", {"address": "tcp://127.0.0.1:29500"})
+    assert line.partition("; it reads ")[2] == told
