@@ -29,6 +29,8 @@ for folder in ("benchmarks", "studies", ""):
 os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Ray stays on loopback; read at its import
 # By default Hypothesis fails an example that takes 200 ms, which depends on the machine's load.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+if os.environ.get("TEST_SEED"):  # On a CI server, Hypothesis would ignore the seed.
+    UNTIMED = settings(UNTIMED, derandomize=False)
 settings.register_profile("untimed", UNTIMED)
 settings.register_profile("quick", UNTIMED, max_examples=20)  # `make test`, for what is expensive
 settings.load_profile("untimed")

@@ -1,5 +1,8 @@
 """The rule that says which `make` target runs a test."""
 
+import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -55,3 +58,12 @@ def test_every_value_has_a_pair_and_more_draws_give_all_pairs(monkeypatch):
     assert in_turn("abc", (1, 2)) == [("a", 1), ("b", 2), ("c", 1)]
     monkeypatch.setenv("TEST_DRAWS", "10")
     assert sorted(in_turn("abc", (1, 2))) == [(one, other) for one in "abc" for other in (1, 2)]
+
+
+def test_hypothesis_takes_the_weekly_seed_on_a_ci_server():
+    code = "import tests.conftest, hypothesis; print(hypothesis.settings.default.derandomize)"
+    environment = os.environ | {"CI": "true", "TEST_SEED": "7"}
+    printed = subprocess.check_output(
+        [sys.executable, "-c", code], cwd=suites.TESTS.parent, env=environment, timeout=120
+    )
+    assert printed.split() == [b"False"]

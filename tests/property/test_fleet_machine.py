@@ -25,10 +25,11 @@ QUIET = settings(
 )
 
 
-def test_any_order_of_faults() -> None:
+def test_any_order_of_faults(pytestconfig) -> None:
+    has_seed = pytestconfig.getoption("--hypothesis-seed") is not None
     examples = settings.default.max_examples // 2
     run_state_machine_as_test(
-        FleetMachine, settings=settings(QUIET, max_examples=examples, derandomize=True)
+        FleetMachine, settings=settings(QUIET, max_examples=examples, derandomize=not has_seed)
     )
 
 
