@@ -21,6 +21,11 @@ NOT_BY_STEP = (
     "its scheduler {name} is not stepped with each optimizer step, so it follows the run only once "
     "the loop has shown how often it steps it; until then its rate may differ from the others'."
 )
+UNEVEN = (
+    "its scheduler {name} was stepped after {before} optimizer steps, and then after {now}, as "
+    "when a loop begins an interrupted epoch again. Its rate may differ from the others' for the "
+    "rest of the run. Use a schedule by steps."
+)
 REPEATS = 3  # a loop must step a scheduler equally often so many times before that is its habit
 Attributes = list[dict[str, Any]]
 
@@ -33,7 +38,7 @@ class Schedule:
         most: the number of steps beyond which it raises an error.
         obstacle: why the scheduler cannot follow the run's progress; empty if it can.
         doubt: a warning that the learning rates may still be wrong; usually empty.
-        has_surprised: whether the loop has omitted an expected scheduler step, which slower
+        has_surprised: whether the loop has omitted a scheduler step or made it early, which slower
             learners cannot know yet.
     """
 
@@ -241,6 +246,7 @@ class WatchedSchedule(Schedule):
         """
         habit = self._habit
         before = (habit.size, habit.period)
+        is_early = habit.was_called and 0 < made - habit.called_at < (habit.period or 0)
         habit.calls += habit.size
         self._sizes = [*self._sizes, size][-REPEATS:]
         if self._sizes == [size] * REPEATS:
@@ -253,7 +259,10 @@ class WatchedSchedule(Schedule):
                 self._lacks_past = False
         habit.called_at = made
         habit.was_called = True
-        if (habit.size, habit.period) != before:
+        if is_early:
+            self.has_surprised = True
+            self.doubt = UNEVEN.format(name=self.name, before=before[1], now=habit.period)
+        elif (habit.size, habit.period) != before:
             self.doubt = NOT_BY_STEP.format(name=self.name)
 
     def _read_signs(self) -> Any:

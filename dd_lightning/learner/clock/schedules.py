@@ -174,6 +174,8 @@ class Schedules:
                 if not setters:
                     self._set_by_hand.add(place)
                     self._name(SETS_RATE, made, is_for_peers=made > 1)  # all make two steps
+            elif rate is not None and _is_overruled(stepped, place[1], group):
+                self._name(SETS_RATE, made, is_for_peers=made > 1)
             self._rates[place] = rate
         return by_script
 
@@ -335,6 +337,12 @@ def _set_options(place: Place, options: Options) -> None:
     optimizer, index = place
     for name, value in options.items():
         set_option(optimizer.param_groups[index], name, value)
+
+
+def _is_overruled(stepped: Sequence[Schedule], index: int, group: Options) -> bool:
+    """Return whether schedulers have just set the group's rate, and it is none of theirs."""
+    drivers = [each for each in stepped if not each.obstacle and each.drives(index, group)]
+    return bool(drivers) and not any(schedule.has_set(index, group) for schedule in stepped)
 
 
 def _drives(schedules: Sequence[Schedule], place: Place) -> bool:

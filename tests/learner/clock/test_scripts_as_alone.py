@@ -9,7 +9,7 @@ import zipfile
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.learner.clock.schedulers import NOT_BY_STEP
+from dd_lightning.learner.clock.schedulers import NOT_BY_STEP, UNEVEN
 from dd_lightning.syncer.history import checkpoint_at, read_history
 from tests.draws import each_seed
 from tests.support.drawn_scripts import BATCHES, SECOND_PHASE, STEPS, Script, training_of
@@ -71,6 +71,8 @@ def wrong_rates(run, alone, excuses=()):
             named = set(excuses if has_strayed else ())
             if "told_epoch" in named or ("epoch" in named and step.epoch < shown_from):
                 continue
+            if "repeated_epoch" in named and shown_from > 1:
+                continue
             if is_later and named & {"new_optimizer", "shorter_epochs"}:
                 continue
             if "new_group" in named:
@@ -110,6 +112,7 @@ def check(run, alone):
     if not (by_epochs and run.events.rollback):
         assert max(row["step"] for row in merged if row["learner"] == "0") == len(run.rates(0))
     named = [habit for habit, words in script.excuses.items() if words in str(run.warnings)]
+    named += ["repeated_epoch"] * ("begins an interrupted epoch again" in str(run.warnings))
     assert wrong_rates(run, alone, named) == []
     check_last_hooks(run, alone)
     if not script.excuses:
@@ -121,7 +124,7 @@ def check(run, alone):
             assert len(run.rates(0)) - reloaded >= STEPS - rollback["to_step"] - 2 * NEAR
 
 
-@each_seed(quick=3, slow=8, once_failed=[1798941625])
+@each_seed(quick=3, slow=8, once_failed=[1798941625, 1798962549, 1798962550, 1798962596])
 def test_a_drawn_script_trains_as_it_would_alone(play, seed):
     rng = random.Random(seed)
     script, events = Script.draw(rng), Events.draw(rng)
@@ -147,11 +150,21 @@ def test_a_scheduler_that_lags_after_an_interrupt_within_an_epoch_is_warned_of(p
     script = Script("manual", "halving", "epoch")
     run, plain = play(script, Events(interrupt_at=35)), training_of(script).run()
     warned = [text for text in run.warnings if "train on the same batches" not in text]
-    assert warned == ["learner 1: " + NOT_BY_STEP.format(name="StepLR")]
+    expected = NOT_BY_STEP.format(name="StepLR"), UNEVEN.format(name="StepLR", before=15, now=10)
+    assert warned == [f"learner 1: {text}" for text in expected]
     # Lightning begins the epoch again, so the script steps its scheduler five steps later
     wrong = [(learner, step.position, step.rates) for learner, step, _ in wrong_rates(run, plain)]
     late = (*range(40, 45), *range(50, 55))
     assert wrong == [(1, position, plain.rates[position - 5].rates) for position in late]
+
+
+def test_a_rate_set_by_hand_is_warned_of_although_it_equals_the_last_steps(play):
+    script = Script("plain", "restarts", "epoch", ("rate_by_hand",))
+    run, plain = play(script, Events()), training_of(script).run()
+    before, after = plain.rates[SECOND_PHASE * BATCHES - 1 :][:2]
+    assert before.rates == after.rates  # the scheduler doubles the rate, and the script halves it
+    assert any("sets a learning rate by hand" in text for text in run.warnings)
+    assert wrong_rates(run, plain) == []
 
 
 @pytest.mark.slow
