@@ -13,6 +13,7 @@ EPOCH_HOOKS = ("on_train_epoch_start", "on_train_epoch_end")
 # Lightning's own callbacks that act when a certain epoch begins or ends
 BY_EPOCH = {"BaseFinetuning", "StochasticWeightAveraging", "ModelPruning"}
 TESTS = ("CONTAINS_OP", "POP_JUMP", "TO_BOOL", "UNARY_NOT")  # instructions
+LITERALS = ("LOAD_CONST", "LOAD_SMALL_INT")
 
 
 def may_await_epoch(owner: Any) -> bool:
@@ -25,13 +26,21 @@ def may_await_epoch(owner: Any) -> bool:
 
 
 def _tests_epoch(function: FunctionType) -> bool:
-    """Return whether `==`, `!=`, `in` or `not` tests the epoch, or a variable that holds it."""
+    """Return whether `==`, `!=`, `in` or `not` tests the epoch.
+
+    Behind an offset or a variable, only a test against literals counts. A named number there is
+    mostly the length of the training, as in `EPOCHS - 1`, and the last epoch is never skipped.
+    """
     steps = [step for step in dis.get_instructions(function) if step.opname != "EXTENDED_ARG"]
     names = {"current_epoch"}
     for index, step in enumerate(steps):
         if "LOAD" not in step.opname or names.isdisjoint(_names_of(step)):
             continue
-        use = _first_use(steps[index + 1 :])
+        *before, use = _up_to_use(steps[index + 1 :])
+        is_direct = step.argval == "current_epoch" and not any(map(_is_offset, before))
+        are_literal = (_is_offset(other) or other.opname in LITERALS for other in before)
+        if not (is_direct or (all(are_literal) and len(_names_of(step)) == 1)):
+            continue
         if use.argval in ("==", "!=") or use.opname.startswith(TESTS):
             return True
         if use.opname.startswith("STORE_FAST"):
@@ -39,14 +48,16 @@ def _tests_epoch(function: FunctionType) -> bool:
     return False
 
 
-def _first_use(steps: Sequence[dis.Instruction]) -> dis.Instruction:
-    for before, step in zip([steps[0], *steps], steps, strict=False):
-        if (before.argval, step.argval) == ("trainer", "max_epochs"):
-            return step  # the last epoch is never skipped
-        is_offset = step.opname == "BINARY_OP" and step.argrepr in ("+", "-")
-        if not (is_offset or step.opname.startswith("LOAD")):
-            return step
-    return steps[-1]
+def _up_to_use(steps: Sequence[dis.Instruction]) -> Sequence[dis.Instruction]:
+    """Return the steps up to the first that neither loads a value nor adds or subtracts one."""
+    for count, step in enumerate(steps, 1):
+        if not (_is_offset(step) or step.opname.startswith("LOAD")):
+            return steps[:count]
+    return steps
+
+
+def _is_offset(step: dis.Instruction) -> bool:
+    return step.opname == "BINARY_OP" and step.argrepr in ("+", "-")
 
 
 def _names_of(step: dis.Instruction) -> list[str]:

@@ -126,6 +126,11 @@ def by_variable(trainer, _):
     return finished == 2
 
 
+def is_last_by_variable(trainer, module):
+    finished = trainer.current_epoch + 1
+    return finished == module.epochs
+
+
 @pytest.mark.parametrize(
     ("hook", "waits"),
     [
@@ -136,6 +141,10 @@ def by_variable(trainer, _):
         (lambda trainer, _: trainer.current_epoch >= 1, False),
         (lambda trainer, _: (trainer.current_epoch + 1) % 5 == 0, False),
         (lambda trainer, _: trainer.current_epoch + 1 == trainer.max_epochs, False),
+        (lambda trainer, _: trainer.current_epoch == trainer.max_epochs - 1, False),
+        (lambda trainer, _: trainer.current_epoch == STEPS - 1, False),
+        (lambda trainer, module: trainer.current_epoch + 1 == module.epochs, False),
+        (is_last_by_variable, False),
         (lambda trainer, warm_up: trainer.current_epoch == warm_up.max_epochs, True),
         (lambda trainer, _: print(trainer.current_epoch), False),
     ],
