@@ -1,12 +1,13 @@
 """Notices the moment before a `prepare_data` destroys a file that another process may be reading.
 
 Python reports its file operations as audit events. `torch.save` and the workers that
-`multiprocessing` spawns raise none, so they are wrapped. Other native writers, such as h5py, are
-noticed only while they write.
+`multiprocessing` or joblib spawn raise none, so they are wrapped. Other native writers, such as
+h5py, are noticed only while they write.
 """
 
 from __future__ import annotations
 
+import _posixsubprocess
 import contextlib
 import functools
 import multiprocessing.spawn
@@ -27,6 +28,12 @@ SPAWN = "dd_lightning.spawn"
 DESTROYING = {"os.remove", "os.rename", "os.truncate", "shutil.rmtree", TORCH_SAVE}
 # Another process could write anywhere.
 STARTING = {"os.fork", "os.posix_spawn", "os.system", "subprocess.Popen", SPAWN}
+# These functions raise no audit event of their own.
+UNREPORTED = [
+    (torch.serialization, "_open_zipfile_writer", TORCH_SAVE),
+    (multiprocessing.spawn, "get_preparation_data", SPAWN),  # for "spawn" and "forkserver"
+    (_posixsubprocess, "fork_exec", SPAWN),  # for joblib
+]
 _watches: list[_Watch] = []
 
 
@@ -40,12 +47,9 @@ def before_first_overwrite(action: Callable[[], None]) -> Iterator[list[str]]:
         A list that gets the file for which `action` came late, since native code had opened it.
     """
     _install_audit_hook()
-    names = vars(torch.serialization)
-    open_writer = names["_open_zipfile_writer"]
-    names["_open_zipfile_writer"] = functools.partial(_audited, TORCH_SAVE, open_writer)
-    spawning = vars(multiprocessing.spawn)  # the start methods "spawn" and "forkserver" use it
-    prepare_child = spawning["get_preparation_data"]
-    spawning["get_preparation_data"] = functools.partial(_audited, SPAWN, prepare_child)
+    originals = [getattr(module, name) for module, name, _ in UNREPORTED]
+    for (module, name, event), original in zip(UNREPORTED, originals, strict=True):
+        setattr(module, name, functools.partial(_audited, event, original))
     watch = _Watch(action)
     _watches.append(watch)
     try:
@@ -53,8 +57,8 @@ def before_first_overwrite(action: Callable[[], None]) -> Iterator[list[str]]:
             yield watch.noticed_late
     finally:
         _watches.remove(watch)
-        names["_open_zipfile_writer"] = open_writer
-        spawning["get_preparation_data"] = prepare_child
+        for (module, name, _), original in zip(UNREPORTED, originals, strict=True):
+            setattr(module, name, original)
 
 
 class _Watch:
@@ -68,6 +72,8 @@ class _Watch:
         self._other_threads = set(threading.enumerate()) - {threading.current_thread()}
 
     def see(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == SPAWN and "resource_tracker" in str(arguments[0]):
+            return  # this helper writes nothing, and a progress bar's lock can start it
         is_harmful = event in STARTING or self._destroys(event, arguments)
         if not is_harmful or threading.current_thread() in self._other_threads:
             return
@@ -107,9 +113,9 @@ class _Watch:
         return size > 0  # an empty file is a lock or a marker
 
 
-def _audited(event: str, function: Callable[[Any], Any], argument: Any) -> Any:
-    sys.audit(event, argument)
-    return function(argument)
+def _audited(event: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    sys.audit(event, *arguments)
+    return function(*arguments)
 
 
 @functools.cache

@@ -2,7 +2,7 @@
 
 import ctypes
 import dataclasses
-import multiprocessing
+import multiprocessing.resource_tracker
 import os
 import shutil
 import subprocess
@@ -14,6 +14,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
+from joblib.externals import loky
 from lightning.fabric import Fabric
 
 import dd_lightning
@@ -116,6 +117,18 @@ def in_a_spawned_process():
     worker.join(60)
 
 
+def in_a_worker_of_joblib():
+    with loky.ProcessPoolExecutor(1) as pool:
+        pool.submit(os.remove, "data/old").result(60)
+
+
+def start_resource_tracker():
+    """From Python 3.14 on, the lock of a progress bar does so."""
+    tracker = multiprocessing.resource_tracker.ResourceTracker()
+    tracker.ensure_running()
+    tracker._stop()
+
+
 def in_a_thread():
     run_threads(lambda: Path("data/old").write_text("new"))
 
@@ -129,6 +142,8 @@ def in_a_thread():
         (lambda: subprocess.run(["rm", "data/old"], check=True), True),
         (in_a_thread, True),
         (in_a_spawned_process, True),
+        (in_a_worker_of_joblib, True),
+        (start_resource_tracker, False),
         (lambda: Path("data/old").read_text(), False),
         (lambda: os.makedirs("data", exist_ok=True), False),
         (lambda: (torch.save(1, "new"), torch.save(2, "new"), os.rename("new", "data/old")), False),
