@@ -56,7 +56,7 @@ class DataOrder:
         self.division: Division | None = None
         self.staggered: Any = None
         self._options = options
-        self._latest: Any = None  # the loader
+        self._latest: dict[int, Any] = {}  # the loader and its samplers, by their ids
         self._has_stream = False  # one that is left as the script has made it
         self._has_reordered = False
         self._may_divide_later = False  # the script, which would need the order that was changed
@@ -67,10 +67,11 @@ class DataOrder:
     ) -> None:
         """Change the loader's seeds and the order of its shards, in place."""
         choice = self._options.own_order
-        if not choice or loader is self._latest:
+        parts = {id(part): part for part in parts_of(loader)}
+        if not choice or parts.keys() == self._latest.keys():
             return
-        self._latest = loader
-        replicas = (getattr(part, "num_replicas", None) for part in parts_of(loader))
+        self._latest = parts
+        replicas = (getattr(part, "num_replicas", None) for part in parts.values())
         self._has_more_replicas |= any(type(count) is int and count > ranks for count in replicas)
         division = None
         if choice == "auto" and has_own_seed(loader):
@@ -110,7 +111,7 @@ class DataOrder:
             return UNTRIED
         if self._may_divide_later:
             return MAY_DIVIDE
-        if self._latest is not None:
+        if self._latest:
             return UNDIVIDED if self._has_stream and counts_streams else ""
         if _is_reading_stream():
             return UNDIVIDED
@@ -131,7 +132,7 @@ class DataOrder:
             return f"all shards, beginning with part {slot.index + 1}"
         if self._has_stream:
             return "the stream as the script has made it"
-        if self._latest is None:
+        if not self._latest:
             return "what its loop draws, since no loader was passed to `prepare`"
         return (
             "all that its loader gives, in an order of its own if it shuffles by `seed`, "

@@ -12,7 +12,7 @@ import math
 import random
 import sys
 from collections.abc import Iterable, Iterator
-from types import CellType, FunctionType
+from types import CellType, FunctionType, MethodType
 from typing import Any
 
 import torch
@@ -195,15 +195,25 @@ def _splitters(stages: list[Any], ranks: int) -> list[int]:
 
 
 def _copy_of(stage: Any) -> Any:
-    """Return a stage with its own counters. `deepcopy` would share those of a closure."""
+    """Return a stage with its own counters.
+
+    `deepcopy` would share those of a closure, and copy all that a method's object can reach,
+    such as the Trainer and its model.
+    """
+    if isinstance(stage, MethodType) and not isinstance(stage.__self__, type):
+        attributes = {name: _own(value) for name, value in vars(stage.__self__).items()}
+        return MethodType(stage.__func__, copy_with(stage.__self__, **attributes))
     if not isinstance(stage, FunctionType):
         return copy.deepcopy(stage)
-    values = (cell.cell_contents for cell in stage.__closure__ or ())
-    own = (value.copy() if isinstance(value, dict | list | set) else value for value in values)
-    cells = tuple(map(CellType, own))
+    cells = tuple(CellType(_own(cell.cell_contents)) for cell in stage.__closure__ or ())
     twin = FunctionType(stage.__code__, dict(stage.__globals__), None, stage.__defaults__, cells)
     twin.__kwdefaults__ = stage.__kwdefaults__
     return twin
+
+
+def _own(value: Any) -> Any:
+    is_state = isinstance(value, dict | list | set | random.Random)
+    return copy.copy(value) if is_state else value
 
 
 def _stride(stage: Any, readers: int) -> int:
@@ -235,13 +245,15 @@ def divide(data: Any, index: int, count: int, ranks: int, loader_workers: int) -
     if _is_sliced(data):
         log.warning(SLICED)
         return None
+    # A mix ends with its first source, so a worker must rest in all of them or in none.
+    are_alike = len({len(set(_urls(pipeline))) for pipeline, _ in found}) == 1
     for pipeline, workers in found:
         shards = len(set(_urls(pipeline)))
         readers = count * ranks * workers
         is_dealt = not hasattr(pipeline.pipeline[0], "nshards")  # else each reader draws its own
         is_uneven = ranks > 1 and pipeline.repetitions == 1 and shards % (count * ranks)
         # Workers without a shard may rest, so that sites with other numbers of them divide alike.
-        may_rest = pipeline.repetitions == 1 and shards % (count * ranks) == 0
+        may_rest = are_alike and pipeline.repetitions == 1 and shards % (count * ranks) == 0
         lacks_shards = shards < readers and not may_rest
         if shards < count or (is_dealt and (lacks_shards or is_uneven)):
             log.warning(BY_SAMPLES, shards, count, ranks, workers, readers)

@@ -50,14 +50,15 @@ def find_division(loader: Any, ranks: int, slots: int, knows_slot: bool) -> Divi
     if not indices:
         return Division()
     indices = [index for index, _ in itertools.groupby(indices)]  # for repeated augmentation
-    if batches := length_of(loader):
-        is_part = batches * len(indices) / draws < NEARLY * whole
-    else:  # without a length, a pass is over when the first sample comes again
-        fresh = _until_repeated(indices)
-        has_replacement = len(fresh) < min(len(indices), share / 2)
-        is_part = len(fresh) < NEARLY * whole and not has_replacement
-        indices = fresh
-    return Division(tuple(indices)) if is_part else None
+    batches = length_of(loader)
+    if batches and batches * len(indices) / draws < NEARLY * whole:
+        return Division(tuple(indices))
+    fresh = _until_repeated(indices)  # a pass is over when a sample comes again
+    if batches and len(fresh) == len(indices):
+        return None
+    has_replacement = len(fresh) < min(len(indices), share / 2)
+    is_part = len(fresh) < NEARLY * whole and not has_replacement
+    return Division(tuple(fresh)) if is_part else None
 
 
 def _draw(loader: Any, most: int) -> tuple[list[int], int]:

@@ -51,7 +51,15 @@ def drawn(sampler, index, learners, samples=240, **options):
     return tuple(itertools.islice(itertools.chain.from_iterable(loader), samples))
 
 
-@pytest.mark.parametrize("kind", [Sized, Unsized, Endless])
+class ThreePasses(Endless):
+    def __len__(self):
+        return 3 * len(ROWS[self.part]) // self.size
+
+    def __iter__(self):
+        return itertools.islice(super().__iter__(), len(self))
+
+
+@pytest.mark.parametrize("kind", [Sized, Unsized, Endless, ThreePasses])
 def test_whole_orders_differ_whether_or_not_the_slot_was_read(kind):
     for learners, size in itertools.product([2, 3, 4, 8], [1, 2, 3, 4, 8]):
         orders = set()
@@ -62,7 +70,7 @@ def test_whole_orders_differ_whether_or_not_the_slot_was_read(kind):
         assert all(sorted(order) == ROWS for order in orders)
 
 
-@pytest.mark.parametrize("kind", [Sized, Unsized, Endless])
+@pytest.mark.parametrize("kind", [Sized, Unsized, Endless, ThreePasses])
 @pytest.mark.parametrize("own_order", ["auto", False])
 def test_parts_of_one_order_stay_disjoint(kind, own_order):
     SCRIPT.knows_slot = own_order == "auto"
@@ -157,3 +165,45 @@ def test_trying_a_stage_does_not_use_up_its_counter():
     stream = webdataset.DataPipeline(names, resume, webdataset.split_by_worker)
     DataOrder(Options.of()).apply(stream, RandomStreams(), DataSlot(0, 2), 2, 1)
     assert len(list(stream)) == 5
+
+
+def test_a_stage_that_is_a_method_is_tried_without_a_copy_of_the_model():
+    webdataset = pytest.importorskip("webdataset")
+    copies = []
+
+    class Model:
+        def __deepcopy__(self, memo):
+            copies.append(self)
+
+    class Data:
+        def __init__(self):
+            self.model = Model()
+            self.to_skip = 3
+
+        def resume(self, shards):
+            skipped, self.to_skip = self.to_skip, 0
+            yield from itertools.islice(shards, skipped, None)
+
+    names = webdataset.SimpleShardList("{0..7}.tar")
+    stream = webdataset.DataPipeline(names, Data().resume, webdataset.split_by_worker)
+    DataOrder(Options.of()).apply(stream, RandomStreams(), DataSlot(0, 2), 2, 1)
+    assert len(list(stream)) == 5 and not copies
+
+
+def test_a_new_sampler_in_a_known_loader_gets_the_learners_seed():
+    def second_epoch(index):
+        order = DataOrder(Options.of())
+        streams = RandomStreams(loader_salt=str(index))
+        loader = DataLoader(ROWS, 4, collate_fn=list)
+        for epoch in range(2):
+            loader.batch_sampler.sampler = DistributedSampler(ROWS, 1, 0, seed=epoch)
+            order.apply(loader, streams, DataSlot(index, 2), 2, 1)
+        return list(loader)
+
+    assert second_epoch(0) != second_epoch(1)
+
+
+def test_a_whole_order_that_is_longer_than_the_trial_differs(monkeypatch):
+    monkeypatch.setattr("dd_lightning.learner.guesses.own_division.MOST_DRAWN", 120)
+    SCRIPT.knows_slot = True
+    assert drawn(Sized(4), 0, 2) != drawn(Sized(4), 1, 2)

@@ -199,3 +199,13 @@ def test_a_fixed_order_of_shards_is_kept_on_request_and_never_lost_silently(urls
     order.apply(stream, RandomStreams(), DataSlot(0, 2), 2, 1)
     assert (list(stream) == list(range(SHARDS))) == (not own_order)
     assert ("own_order=False" in order.warning(True, True)) == (own_order == "auto")
+
+
+def test_a_mix_loses_no_shard_where_one_source_has_too_few_for_the_workers(urls):
+    def part(index):
+        sources = [fluent(urls[:4], shardshuffle=False), fluent(urls[4:6], shardshuffle=False)]
+        sources[1] = sources[1].compose(lambda keys: (one for key in keys for one in (key, -key)))
+        loader = DataLoader(wds.RoundRobin(sources), None, num_workers=2)
+        return list(DataSlot(index, 2).shard(loader))
+
+    assert sorted(part(0) + part(1)) == [-5, -4, 0, 1, 2, 3, 4, 5]
