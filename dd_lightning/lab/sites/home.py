@@ -18,6 +18,7 @@ from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.configuration.site_settings import (
     SITES,
+    Site,
     read_site,
     shares_of,
     sites_of,
@@ -204,7 +205,7 @@ class HomeHost(HeadHost):
             else:
                 self._names.append(name)
             file = write_site_file(self._folder, values, name)
-            self._say(_next_step(self._folder, file, site.ssh))
+            self._say(_next_step(self._folder, file, site))
             if name in self._remote:
                 self._remote[name].begin(ATTACH)
             elif site.ssh is not None:
@@ -236,12 +237,22 @@ def _wait(
             site.poll()
 
 
-def _next_step(run: Path, file: SiteFile, ssh: str | None) -> str:
+def _next_step(run: Path, file: SiteFile, site: Site) -> str:
     path = site_path(run, file.name)
     step = f"copy {path} there and run `dd-lightning join {path.name}`"
     step += f", which connects to {file.address}"
-    start = f"the launcher starts it on {ssh}" if ssh else step
-    return f"site {file.name}: {start}{file.share_clause}"
+    start = f"the launcher starts it on {site.ssh}" if site.ssh else step
+    return f"site {file.name}: {start}{_idle_gpus_clause(file, site)}{file.share_clause}"
+
+
+def _idle_gpus_clause(file: SiteFile, site: Site) -> str:
+    gpus = site.own_gpus
+    if gpus is None or "script" in file.settings["task"]:
+        return ""
+    used = file.settings["learner"]["devices"] * site.nodes
+    if used >= gpus.number:
+        return ""
+    return f"; it uses {used} of its {gpus.number} GPUs (learner.devices)"
 
 
 def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
@@ -259,7 +270,7 @@ def add_site(run: Path, name: str, entry: Mapping[str, Any]) -> list[str]:
     file = write_site_file(run, values, name)
     text = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
     write_atomically(run / CONFIG, text, private=True)
-    said, share = [_next_step(run, file, site.ssh)], file.share
+    said, share = [_next_step(run, file, site)], file.share
     if share.slot is None and values["algorithm"].get("max_learners"):
         said += ["warning: algorithm.max_learners is reached, so it is let in once a site is gone"]
     if share.count == 1 and any(other.dataset == share.dataset for other in others):

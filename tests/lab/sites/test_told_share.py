@@ -22,3 +22,11 @@ def test_what_a_site_is_said_to_read(tmp_path, settings, told):
     write_run(tmp_path, ["oslo"], "algorithm.max_learners=2", *settings)
     (line,) = add_site(tmp_path, "lima", {"address": "tcp://127.0.0.1:29500"})
     assert line.partition("; it reads ")[2] == told
+
+
+@pytest.mark.parametrize(("gpus", "is_told"), [("H100:8", True), ("H100:2", False)])
+def test_a_site_that_leaves_gpus_idle_is_named(tmp_path, gpus, is_told):
+    write_run(tmp_path, ["oslo"], "algorithm.max_learners=2", "learner=ddp")
+    entry = {"address": "tcp://127.0.0.1:29500", "gpus": gpus, "learner": {"devices": 2}}
+    (line,) = add_site(tmp_path, "lima", entry)
+    assert ("it uses 2 of its" in line) == is_told

@@ -20,7 +20,7 @@ def values_of(config: DictConfig, throw_on_missing: bool = False) -> Any:
     values: Any = OmegaConf.to_container(config, resolve=True, throw_on_missing=throw_on_missing)
     if OmegaConf.select(config, "launcher.name") == SITES:
         written: Any = OmegaConf.to_container(config.learner)
-        if written["devices"] not in ("${oc.decode:'1'}", "${oc.decode:'2'}"):
+        if written.get("devices") not in (None, "${oc.decode:'1'}", "${oc.decode:'2'}"):
             values["launcher"]["ranks"] = {key: values["learner"][key] for key in RANKS}
     return values
 

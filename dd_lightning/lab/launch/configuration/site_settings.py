@@ -20,7 +20,7 @@ from dd_lightning.transport import parse_address
 from dd_lightning.yaml_files import parse_yaml, read_yaml
 
 SITES = "sites"  # launcher.name
-PRESET_DEVICES = 2  # of the groups in conf/learner
+PRESET_DEVICES = (1, 2)  # of the groups in conf/learner
 RANKS = ("name", "devices")  # the keys of `learner` that a site's `gpus` can choose
 OVERRIDABLE = ("trainer", "task", "learner")  # the groups in which learners may differ
 DATA_FILES = ("train", "text", "path", "source")  # those of `task.data` that say what is trained on
@@ -247,10 +247,17 @@ def with_sites(values: dict[str, Any], typed: Iterable[str] = ()) -> dict[str, A
 
 
 def with_ranks(entry: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a site's settings with the ranks that the user has chosen for the whole run."""
+    """Return a site's settings with the ranks that the user has chosen for the whole run.
+
+    A site that has too few GPUs for these ranks keeps a rank for each GPU.
+    """
     chosen = _chosen_ranks(values)
     own = entry.get("learner") or {}
     if not chosen or not entry.get("gpus") or "devices" in own:
+        return dict(entry)
+    site = read_struct(Site, entry)
+    most = site.own_gpus.number // site.nodes if site.own_gpus else 1
+    if isinstance(chosen["devices"], int) and chosen["devices"] > most:
         return dict(entry)
     fits_site = "name" not in own or (own["name"] == "single") == (chosen["name"] == "single")
     return {**entry, "learner": chosen | own} if fits_site else dict(entry)
@@ -264,11 +271,11 @@ def _chosen_ranks(values: Mapping[str, Any], typed: Iterable[str] = ()) -> dict[
         return dict(noted)
     keys = {word.partition("=")[0].lstrip("+") for word in typed}
     name = values["learner"]["name"]
-    devices = values["learner"]["devices"]
+    devices = values["learner"].get("devices")
     if name == "single":
         is_chosen = bool(keys & {"learner", "learner.name", "learner.devices"})
     else:
-        is_chosen = "learner.devices" in keys or devices != PRESET_DEVICES
+        is_chosen = "learner.devices" in keys or devices not in PRESET_DEVICES
     return {"name": name, "devices": devices} if is_chosen else {}
 
 

@@ -4,6 +4,7 @@ import pytest
 import yaml
 from hydra import compose, initialize_config_module
 
+from dd_lightning.errors import SettingError
 from dd_lightning.lab.launch import check_settings
 from dd_lightning.lab.launch.configuration.site_ranks import values_of, with_kept_ranks
 from dd_lightning.lab.launch.configuration.site_settings import with_ranks, with_sites
@@ -45,3 +46,23 @@ def test_a_resumed_site_keeps_the_ranks_in_its_file(tmp_path, kind, devices):
     assert settings_of_site(resumed, "a")["learner"].items() >= ranks.items()
     typed = {"launcher.sites.a.learner.devices": 4}
     assert with_kept_ranks(tmp_path, stored, typed) == typed
+
+
+@pytest.mark.parametrize("name", ["ddp", "fsdp2"])
+def test_a_strategys_name_alone_leaves_the_ranks_to_the_sites_gpus(tmp_path, name):
+    learner = settings_of_site(launched(tmp_path, "single", {"name": name}), "a")["learner"]
+    assert (learner["name"], learner["devices"]) == (name, 8)
+
+
+def test_a_site_with_fewer_gpus_than_the_runs_ranks_uses_those_that_it_has(tmp_path):
+    values = launched(tmp_path, "fsdp2", {"devices": 6})
+    values["launcher"]["sites"]["small"] = with_ranks({"gpus": "A100:4"}, values)
+    learners = [settings_of_site(values, name)["learner"] for name in ("a", "small")]
+    assert [(each["name"], each["devices"]) for each in learners] == [("fsdp2", 6), ("fsdp2", 4)]
+
+
+def test_a_learners_file_without_devices_is_refused(tmp_path):
+    (tmp_path / "learner").mkdir()
+    (tmp_path / "learner/own.yaml").write_text("name: ddp\n")
+    with pytest.raises(SettingError, match="devices"):
+        launched(tmp_path, "own", {})
