@@ -27,7 +27,7 @@ study.stored: The report also shows the rows of this earlier `study_runs.csv`, o
 study.target_loss: The loss for the measure `seconds_to_loss`. `null` takes the highest final loss of the runs that have improved.
 study.target_tokens: The number of tokens for the measure `seconds_to_tokens`.
 study.timeline: Give `[from, to]` in seconds to draw who computes, waits and sends. This needs `launcher.step_log=true`.
-study.x: The setting on the horizontal axis, by its dotted name. `null` takes the first swept number.
+study.x: The setting on the horizontal axis, by its dotted name. `null` takes the first swept number, or with `study.x_label` the first swept setting.
 study.x_label: The label of that axis. `null` takes the setting's name.
 
 task.data.caption_column: The column of a table that holds the caption. `null` tries the usual names.

@@ -56,7 +56,8 @@ class StudyPlan(Struct, frozen=True, kw_only=True):
 
     # what the study asks, in one sentence; null: made from what was swept
     question: str | None = None
-    # setting on the horizontal axis, by its dotted name; null: the first swept number
+    # setting on the horizontal axis, by its dotted name; null: the first swept number, or with
+    # `x_label` the first swept setting
     x: str | None = None
     # label of that axis, with the unit; null: the setting's name
     x_label: str | None = None

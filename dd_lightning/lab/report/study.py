@@ -115,7 +115,8 @@ class Study:
         """The setting on the horizontal axis; None if nothing was swept."""
         if self.plan.x:
             return self.plan.x
-        for name in self.swept:
+        # A label without a setting is meant for the first swept one.
+        for name in () if self.plan.x_label else self.swept:
             if name != self.plan.lines and self.is_number(name):
                 lines = {self.name_of(group, [name]) for group in self.groups}
                 return name if len(lines) <= len(LINES) else self.swept[0]

@@ -174,3 +174,11 @@ def test_a_timeline_has_a_gap_for_a_stop_and_a_mark_for_a_rollback():
     lanes = [(name, [span[:2] for span in lane]) for name, lane in series.lanes().items()]
     assert lanes == [("2", [(1, 9), (52, 60)]), ("10", [(1, 9)])]
     assert (series.stops, series.faults.rollbacks, series.faults.restarts) == ([(9, 50)], [9], [])
+
+
+@pytest.mark.parametrize(("study", "x"), [({}, "rate"), ({"x_label": "merge rule"}, "rule")])
+def test_a_label_without_a_setting_belongs_to_the_first_swept_one(tmp_path, study, x):
+    for rule in ("average", "rda"):
+        for rate in (0.5, 1.0):
+            add_run(tmp_path, f"rule={rule} rate={rate}", rule=rule, rate=rate, study=study)
+    assert read_study(runs_in(tmp_path)).x == x
