@@ -6,6 +6,8 @@ from collections import Counter
 from typing import Any
 
 from dd_lightning.protocol import WINDOW, room_bytes
+from dd_lightning.protocol.members import FINISHING
+from dd_lightning.protocol.rounds import PATIENCE
 
 
 def check_core(fleet: Any) -> None:
@@ -29,6 +31,12 @@ def check_core(fleet: Any) -> None:
             + fleet.core.rounds.patience_s(round_, run.members[learner])
             for learner, asked in round_.unanswered.items()
         ]
+        if held_back(round_):  # at the run's end, also by those who still hand in their last work
+            patience_s += [
+                member.handed_in_s + PATIENCE * (member.rho_s or 0.0) - round_.opened_s
+                for member in run.in_state(FINISHING)
+                if member.account.pending(round_.fragment)
+            ]
         # an answer to another round shortens a member's wait, which only the next tick sees
         before = fleet.checked.get(("patience", round_.key), run.config.timeouts.round)
         most = fleet.checked["patience", round_.key] = max([before, *patience_s])

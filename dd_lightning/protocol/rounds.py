@@ -431,7 +431,9 @@ class Rounds:
         A pull is kept for as long as its answer may be under way, however many rounds that takes.
         """
         run = self.run
-        self.quorum_times[round_.key], self.missed_pulls[round_.key] = round_.quorum_s, missed
+        self.quorum_times[round_.key] = round_.quorum_s
+        if missed:
+            self.missed_pulls[round_.key] = missed
         while len(self.quorum_times) > 4 * len(run.versions):
             del self.quorum_times[next(iter(self.quorum_times))]
         for key in list(takewhile(lambda key: key not in self.quorum_times, self.missed_pulls)):
