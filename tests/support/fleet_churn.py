@@ -374,14 +374,30 @@ class Churn:
         spans = self.named(r"lacks the steps from (?:about )?(\d+) to (\d+)")
         return len({step for first, last in spans for step in range(first, last)})
 
+    @property
+    def excused_steps(self):
+        """Those, and the named steps of a survivor of which only some fragments were recovered."""
+        taken = defaultdict(set)
+        for index, syncer in enumerate(self.syncers):
+            for row in syncer.events("merge"):
+                for name in row["contributors"] if row["reanchor"] else ():
+                    taken[name, index, row["epoch"]].add(row["fragment"])
+        named = [
+            steps
+            for (name, index, _), fragments in taken.items()
+            if len(fragments) < len(self.syncers[index].theta)
+            for (steps,) in self.named(rf"(\d+) steps of learner {name} are (?:not in|missing)")
+        ]
+        return self.named_loss + max(named, default=0)
+
     def check_one_step(self, worth):
-        most = 4 * self.sync_every + 0.2 * max(worth) + self.named_loss
+        most = 4 * self.sync_every + 0.2 * max(worth) + self.excused_steps
         assert max(worth) - min(worth) <= most, f"fragments of different steps: {worth}"
 
     def check_checkpoint(self, saved):
         """It holds the training of the step under which it is listed."""
         worth, step = min(one.sum().item() for one in saved["theta"]), saved["state"]["progress"]
-        least = 0.6 * (step - self.named_loss) - 4 * self.sync_every
+        least = 0.6 * (step - self.excused_steps) - 4 * self.sync_every
         assert worth >= least, f"the checkpoint of step {step} has a fragment of {worth:.0f} steps"
 
     def check(self):
@@ -394,7 +410,7 @@ class Churn:
             assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
         worth = [one for syncer in self.syncers for one in syncer.worth]
         self.check_one_step(worth)
-        assert min(worth) > 0.6 * (self.steps - self.named_loss), worth
+        assert min(worth) > 0.6 * (self.steps - self.excused_steps), worth
         assert len({one.core.run.progress for one in self.syncers}) == 1
         for syncer in self.syncers:
             syncer.finish()
