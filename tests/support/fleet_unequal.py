@@ -17,12 +17,18 @@ class JudgedSteps(Steps):
     def write(self, fragment, tensors):
         before, machine = self.theta[fragment].clone(), self.life.machine
         super().write(fragment, tensors)
-        if machine.rollbacks_at_start == machine.churn.rollbacks:
+        if machine.rollbacks_at_start != machine.churn.rollbacks:
+            return
+        if self.life.gave_up_in not in (None, self.life.fleet.epoch) and not self.life.training:
+            machine.churn.judge.gave_up(float(before.sum()), self.theta[fragment])
+        else:
             machine.churn.judge.overwritten(before, self.theta[fragment])
 
 
 class SavingAttachment(Attachment):
     """Begins from its machine's checkpoint, if there is one."""
+
+    gave_up_in = None  # the syncer's start at which it chose a download over its checkpoint
 
     def make_link(self, join, now):
         file = self.fleet.churn.machines[self.name].file
@@ -40,8 +46,11 @@ class SavingAttachment(Attachment):
     def deliver(self, message, payload, now):
         is_first = self.core is None
         super().deliver(message, payload, now)
-        if is_first and self.saved and isinstance(message, msg.Welcome) and message.resumes:
-            self.core.resume(self.saved)
+        if is_first and self.saved and isinstance(message, msg.Welcome):
+            if message.resumes:
+                self.core.resume(self.saved)
+            else:
+                self.gave_up_in = message.epoch
 
     def move(self, position):
         churn = self.fleet.churn

@@ -239,7 +239,7 @@ def test_drawn_fleets_of_unequal_sites_under_a_budget(seed):
     run.run().check()
 
 
-@each_seed(quick=1, slow=10)
+@each_seed(quick=1, slow=10, once_failed=[1798962600])
 def test_drawn_fleets_of_unequal_sites(seed):
     run = drawn_unequal(seed)
     print(run.plan)
