@@ -201,7 +201,8 @@ class Guard:
     ) -> Finding | None:
         """Return a finding if one of the contribution's buffers is an outlier, and None otherwise.
 
-        Statistics follow a learner's data, so its first ones may be of almost any size.
+        Statistics follow a learner's data, so its first ones may be of almost any size. An unfrozen
+        parameter comes as a difference, and its first difference may hold a single step.
         """
         assert self.ratio is not None
         history = self._history[fragment]
@@ -211,6 +212,8 @@ class Guard:
             before = history.buffers.get(name, 0.0)
             usual = max(before, median_high(others or [0.0]))
             if size <= BUFFER_SLACK * self.ratio * usual:
+                continue
+            if size <= max(global_size(name), LEAST_WEIGHTS) / ABOVE_WEIGHTS:
                 continue
             finding = _outlier(f"its {name} is", size, usual)
             if size > ABSURD * max(1.0, usual or global_size(name)):

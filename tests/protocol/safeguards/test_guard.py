@@ -100,6 +100,17 @@ def test_buffers_may_differ_between_learners_but_not_jump(guard):
     assert judged(guard, sends("a", 1), sends("b", 5e4)) == {"b": "norm"}
 
 
+@pytest.mark.parametrize(("change", "found"), [(5e-3, {}), (0.1, {"a": "norm"})])
+def test_a_layer_that_is_unfrozen_just_before_a_merge_may_move_further_by_the_next(
+    guard, change, found
+):
+    def sends(learner, size):
+        return Measured(learner, USUAL, buffers={"layer": size})
+
+    assert not judged(guard, sends("a", 1e-5), sends("slow", 0))
+    assert judged(guard, sends("a", change), sends("slow", 0)) == found
+
+
 def test_the_history_survives_a_restart_and_null_turns_the_guard_off(guard):
     again = Guard(10.0)
     again.load_state_dict(guard.state_dict())
