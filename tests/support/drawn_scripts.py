@@ -16,6 +16,7 @@ from typing import NamedTuple
 import lightning.pytorch as pl
 import torch
 from lightning.fabric import Fabric
+from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 
@@ -70,6 +71,14 @@ SAVERS = {
 
 class Interrupt(Exception):
     """Stands for Ctrl-C, which Lightning handles in the main thread only."""
+
+
+class ResumedRamp(GradientAccumulationScheduler):
+    """Lightning itself forgets the ramp in an epoch that it resumes, and so makes more steps."""
+
+    def on_train_start(self, trainer, module):
+        super().on_train_start(trainer, module)
+        self.on_train_epoch_start(trainer)
 
 
 class Step(NamedTuple):
@@ -222,7 +231,8 @@ class Training(pl.LightningModule):
             options["min_steps"] = options["max_steps"]
         if self.has("accumulation_ramp"):
             ramp = {0: self.script.accumulated, SECOND_PHASE: 3}
-            options["callbacks"] = [pl.callbacks.GradientAccumulationScheduler(ramp)]
+            kind = ResumedRamp if self.has("max_epochs") else GradientAccumulationScheduler
+            options["callbacks"] = [kind(ramp)]
         elif self.automatic_optimization:
             options["accumulate_grad_batches"] = self.script.accumulated
         if self.machine is not None:

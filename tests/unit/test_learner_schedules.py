@@ -182,6 +182,14 @@ def test_the_guard_hears_of_a_scheduled_rise_but_not_of_a_wrong_rate():
         assert loop.rates.factor == 1
 
 
+def test_the_guard_hears_of_a_scheduled_rise_again_after_a_rollback():
+    loop, factors = Loop(lambda optimizer: lrs.ConstantLR(optimizer, 0.1, 20)), []
+    for position in (19, 20, 20, 5, 20):
+        loop.rate_at(position)
+        factors.append(loop.rates.factor)
+    assert factors == pytest.approx([0.1, 1, 1, 0.1, 1])
+
+
 @pytest.mark.parametrize("sets_rates", [False, True])
 def test_a_rate_that_is_set_by_hand_stands_and_is_named_unless_it_follows(sets_rates):
     loop = Loop(SCHEDULES["lambda"], sets_rates=sets_rates)

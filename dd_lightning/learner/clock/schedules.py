@@ -49,6 +49,7 @@ class Schedules:
 
     Attributes:
         has_strayed: the position has differed from the learner's own steps.
+        has_gone_back: the position has fallen, as in a rollback. `StepRates` resets this flag.
         start_step: the position before the loop's first step as a learner.
         said: the warnings that were already given.
     """
@@ -63,7 +64,7 @@ class Schedules:
     ) -> None:
         self.all = list(schedules)
         self._optimizers = list(optimizers)
-        self.has_strayed = False
+        self.has_strayed = self.has_gone_back = False
         self._sets_rates = sets_rates
         self._warn = warn
         self._has_peers = has_peers
@@ -193,6 +194,7 @@ class Schedules:
         """Set the learning rates for `position`, after the learner's `made` optimizer steps."""
         by_script = self.observe(made)
         self.has_strayed |= self.start_step + made != position
+        self.has_gone_back |= position < self._position
         if self.has_strayed:
             self._move(position)
             for place, rate in by_script.items():
@@ -210,7 +212,8 @@ class Schedules:
         targets = {
             schedule: int(min(schedule.target(position), schedule.last)) for schedule in followed
         }
-        if any(schedule.at > target for schedule, target in targets.items()):
+        is_ahead = any(schedule.at > target for schedule, target in targets.items())
+        if is_ahead or self._is_out_of_order(min(start + 1, position)):
             start = self._go_back(targets)
         may_jump = may_jump and len(followed) == 1 and followed[0].can_jump
         if may_jump and followed[0].at < targets[followed[0]]:
@@ -229,6 +232,16 @@ class Schedules:
             elif schedule.target(position) > schedule.most:
                 self._cannot_follow(schedule, f"it ends after {schedule.most} steps")
         return None
+
+    def _is_out_of_order(self, position: int) -> bool:
+        """Return whether the script has stepped a scheduler while an earlier one is still due."""
+        is_due = False
+        for schedule in self._followed:
+            before = self._newest.schedules[schedule][0]
+            if is_due and schedule.is_stepped_by_script and schedule.at > before:
+                return True
+            is_due |= schedule.at < min(schedule.target(position), schedule.last)
+        return False
 
     def _step(self, schedule: Schedule, passed: int, position: int) -> bool:
         """Step a scheduler, and return whether that succeeded.
@@ -252,7 +265,13 @@ class Schedules:
 
     def _go_back(self, targets: dict[Schedule, int]) -> int:
         """Restore a state in which no scheduler is beyond its target, and return its position."""
-        for snapshot in (self._newest, self._first):
+        newest = self._newest
+        # The steps that a snapshot lacks would come after other schedulers' later steps.
+        lacks_steps = len(targets) > 1 and any(
+            newest.schedules[schedule][0] < min(schedule.target(newest.position), target)
+            for schedule, target in targets.items()
+        )
+        for snapshot in (self._first,) if lacks_steps else (newest, self._first):
             are_before = (
                 snapshot.schedules[schedule][0] <= targets[schedule] for schedule in targets
             )

@@ -124,7 +124,11 @@ def check(run, alone):
             assert len(run.rates(0)) - reloaded >= STEPS - rollback["to_step"] - 2 * NEAR
 
 
-@each_seed(quick=3, slow=8, once_failed=[1798941625, 1798962549, 1798962550, 1798962596])
+ONCE_FAILED = [1798941625, 1798962549, 1798962550, 1798962596]
+ONCE_FAILED += [1798976118, 1798976149, 1798976154, 1798976158, 1798976179]
+
+
+@each_seed(quick=3, slow=8, once_failed=ONCE_FAILED)
 def test_a_drawn_script_trains_as_it_would_alone(play, seed):
     rng = random.Random(seed)
     script, events = Script.draw(rng), Events.draw(rng)
@@ -156,6 +160,11 @@ def test_a_scheduler_that_lags_after_an_interrupt_within_an_epoch_is_warned_of(p
     wrong = [(learner, step.position, step.rates) for learner, step, _ in wrong_rates(run, plain)]
     late = (*range(40, 45), *range(50, 55))
     assert wrong == [(1, position, plain.rates[position - 5].rates) for position in late]
+
+
+def test_two_schedulers_of_one_optimizer_are_stepped_in_the_scripts_order(play):
+    script = Script("plain", "restarts", "epoch", ("two_schedulers",))
+    check(play(script, Events(1.5, late_by=23)), training_of(script).run())
 
 
 def test_a_rate_set_by_hand_is_warned_of_although_it_equals_the_last_steps(play):
