@@ -96,7 +96,8 @@ def test_killing_one_rank_kills_that_learner_only_and_it_comes_back_whole(launch
     summary, events = run.summary(), list(read_tape(run.folder / "tape.jsonl"))
     assert first.pid not in psutil.pids()
     joins = [e for e in events if e["event"] == "join" and e["learner"] == "0"]
-    assert [join["state_from"] for join in joins] == ["cold", "checkpoint"]
+    sources = [join["state_from"] for join in joins]  # a group that starts late takes a peer's
+    assert sources in (["cold", "checkpoint"], ["peer", "checkpoint"])
     assert all(join["ranks"] == 2 for join in joins) and joins[1]["state_step"] > 0
     assert summary["per_learner"]["0"]["ranks"] == 2
     assert summary["per_learner"]["0"]["strategy"] == strategy
