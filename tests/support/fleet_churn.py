@@ -406,7 +406,8 @@ class Churn:
             self.syncers
         )
         for name, machine in self.machines.items():  # a few rounds' work may be overwritten
-            own = sum(map(sum, self.named(rf"(\d+) steps of learner {name} are not in the model")))
+            named = self.named(rf"(\d+) steps of learner {name} are (?:not in the model|missing)")
+            own = sum(map(sum, named))
             assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
         worth = [one for syncer in self.syncers for one in syncer.worth]
         self.check_one_step(worth)

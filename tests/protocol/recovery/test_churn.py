@@ -239,7 +239,7 @@ def play(seed, monkeypatch, **size):
 
 
 @pytest.mark.timeout(600)
-@each_seed(quick=2, slow=3, once_failed=[1798941579, 1798962549, 1798962562])
+@each_seed(quick=2, slow=3, once_failed=[1798941579, 1798962549, 1798962562, 1798976110])
 def test_drawn_fleets(seed, monkeypatch):
     play(seed, monkeypatch)
 
