@@ -62,6 +62,8 @@ class Attachment(DecodingLife):
         super().deliver(message, payload, now)
         if isinstance(message, msg.Released):
             self.machine.lost_steps = max(self.machine.lost_steps, message.lost_steps)
+            if not self.machine.is_training:
+                self.fleet.at(now + 1, self.machine.give_up_loading)
         if isinstance(message, msg.Welcome):
             self.rollbacks = message.rollbacks
             if self.machine.slot is None:
@@ -98,6 +100,11 @@ class Machine:
         self.slot, self.batch = welcome.data_slot, welcome.data_position
         for syncer in self.churn.syncers[1:]:
             syncer.at(now, lambda t, one=syncer: self.is_alive and one.start(self.name, t))
+
+    def give_up_loading(self, now):
+        """A process that is released before it has all weights ends, also for its other syncers."""
+        for part in self.parts if self.is_alive and not self.is_training else ():
+            part.kill(now)
 
     def step(self, now):
         if not self.is_alive:

@@ -245,6 +245,6 @@ def test_drawn_fleets(seed, monkeypatch):
 
 
 @pytest.mark.timeout(600)
-@each_seed(slow=1, first=60)
+@each_seed(slow=1, first=60, once_failed=[1798976164])
 def test_long_drawn_fleets(seed, monkeypatch):
     play(seed, monkeypatch, steps=2500, blows=12)
