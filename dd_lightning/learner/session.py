@@ -212,8 +212,14 @@ class LearnerSession:
                 text = "waiting for the global weights from %s: %d of %d fragments have come"
                 log.info(text, syncer.link.address, came, syncer.core.num_fragments)
             self._wait_for_delivery(syncer, "loading the parameters")
-            if self._boundary() and not syncer.core.loaded:
+            has_applied = self._boundary()
+            if has_applied and not syncer.core.loaded:
                 reach("learner.half_loaded")
+            elif syncer.is_released and not syncer.core.loaded:  # nothing more will come
+                raise InterruptedError(  # as after SIGTERM, since the learner has not crashed
+                    f"the run at {syncer.link.address} has ended before this learner had the "
+                    "global weights. If the run is resumed, start this learner again"
+                )
 
     def _join_others(self) -> None:
         """Join the other syncers, unless that is done."""
