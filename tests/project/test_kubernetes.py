@@ -59,7 +59,7 @@ def test_the_api_server_takes_the_jobset(api):
     ("role", "codes", "outcome", "failures"),
     [
         ("syncer", [1, 0], "Complete", 1),
-        ("syncer", [2], "Failed", 1),
+        ("syncer", [2, 0], "Complete", 1),  # a failed job would take the learners with it
         ("learner", [0, 0], "Complete", 0),
         ("single", [75, 1, 0], "Complete", 1),
         ("single", [2], "Failed", 1),
