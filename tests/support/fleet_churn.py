@@ -35,14 +35,19 @@ class Steps(Toy):
     def __init__(self, life, fragments):
         self.life = life
         self.theta = [torch.zeros(MOST_MACHINES, dtype=torch.float64) for _ in range(fragments)]
+        self.arrived = {}  # the worth of each fragment's last download
+        # A rebase adds own steps to those that others made at the same time. They count once.
+        self.stacked = [0.0] * fragments
 
     def write(self, fragment, tensors):
-        before, life = self.theta[fragment].sum().item(), self.life
-        before = min(before, life.machine.parts[0].position)  # a rebase stacks parallel work
+        life = self.life
+        before = self.theta[fragment].sum().item() - self.stacked[fragment]
+        before = min(before, life.machine.parts[0].position)
         super().write(fragment, tensors)
+        after = self.theta[fragment].sum().item()
+        self.stacked[fragment] = max(0.0, after - max(before, self.arrived.get(fragment, after)))
         if life.training and not life.machine.is_reloading:
-            fall = before - self.theta[fragment].sum().item()
-            life.machine.fall = max(life.machine.fall, fall)
+            life.machine.fall = max(life.machine.fall, before - after)
 
 
 class Attachment(DecodingLife):
@@ -68,6 +73,13 @@ class Attachment(DecodingLife):
             self.rollbacks = message.rollbacks
             if self.machine.slot is None:
                 self.machine.admitted(message, now)
+
+    def apply_and_answer(self, now):
+        for fragment, state in enumerate(self.core.fragments):
+            if state.arrived:
+                _, tensors = state.arrived
+                self.toy.arrived[fragment] = sum(tensors.values()).sum().item()
+        super().apply_and_answer(now)
 
     def boundary(self, now, stepped):
         self.machine.boundary(now, stepped)
