@@ -29,6 +29,7 @@ from dd_lightning.protocol.delivery.downloads import Downloads
 from dd_lightning.protocol.delivery.kept_versions import KeptVersions
 from dd_lightning.protocol.delivery.offers import Offers
 from dd_lightning.protocol.layout import first_transfer_s
+from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merges.lost_work import LostWork
 from dd_lightning.protocol.merges.round_rows import record_contribution
@@ -73,6 +74,7 @@ class Rounds:
         self.missed_pulls: dict[RoundKey, dict[str, SentPull]] = {}  # of the same, by learner
         self.lost_work = LostWork(run)
         self.merged_at: dict[int, int] = {}  # `Round.clock` of each fragment's last merge
+        self.opened_at: dict[int, int] = {}  # the same of its last round, merged or not
         self._steps_s = (math.inf, 0.0)  # the fastest step and the head start, at the last opening
 
     # ------------------------------------------------------------------ whom a round asks
@@ -90,11 +92,17 @@ class Rounds:
         answers_s = now if fragment in run.reanchor else answers_at(run, asked, now)
         for member in asked:
             self.offers.review(member, fragment)
+        passed = run.clock.value - self.opened_at.get(fragment, run.clock.value)
+        self.opened_at[fragment] = run.clock.value
+        if run.links.adapts:
+            asked = participation.without_latecomers(run, asked, fragment, passed)
         asked = participation.roster(run, asked, number, now)
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
         bits = {one.learner: participation.upload_bits(run, one, fragment) for one in asked}
         round_.bits = {learner: count for learner, count in bits.items() if count}
-        if round_.bits and (others := [one for one in asked if not bits[one.learner]]):
+        # A learner that reloads after a rollback cannot answer before it has every fragment.
+        ready = [member for member in asked if NOTHING_HELD not in member.versions]
+        if round_.bits and (others := [one for one in ready if not bits[one.learner]]):
             round_.others_by_s = answers_s + longest_answer_s(run, others)
         if run.links.adapts:
             round_.small = run.sizes.small

@@ -47,6 +47,23 @@ def test_a_newcomer_does_not_dilute_the_steps_of_a_long_outage():
     assert min(churn.run().check().syncers[0].worth) > 0.85 * 300
 
 
+@pytest.mark.parametrize(("link", "joins_after_s"), [(GOOD, 166), (GOOD, 190), (THIN, 154)])
+def test_a_newcomer_does_not_displace_the_steps_of_a_slow_recovery(link, joins_after_s):
+    churn = Churn([THIN, link], steps=300).run(40)
+    churn.restart_syncer(0, 30)
+    churn.replace_machine(1, joins_after_s)
+    syncer = churn.run().check().syncers[0]
+    assert min(syncer.worth) > 0.75 * 300
+    assert min(weights @ churn.sites[1].own for weights in syncer.theta) > 10
+
+
+def test_no_round_waits_for_a_learner_that_still_reloads_after_a_rollback():
+    """At 309 s a site with a thin link that is not measured yet joins one that trains alone."""
+    syncer = drawn_churn(1798976114).run(380).syncers[0]
+    seconds = [row["t_s"] - row["opened_s"] for row in syncer.events("merge") if row["t_s"] > 309]
+    assert max(seconds) < syncer.config.timeouts.round / 4
+
+
 def test_a_second_crash_during_the_recovery_loses_nothing():
     churn = crashed([GOOD, THIN], 400).run(240)
     assert 0 < len(churn.syncers[0].core.run.reanchor) < 12
@@ -239,12 +256,16 @@ def play(seed, monkeypatch, **size):
 
 
 @pytest.mark.timeout(600)
-@each_seed(quick=2, slow=3, once_failed=[1798941579, 1798962549, 1798962562, 1798976110])
+@each_seed(
+    quick=2,
+    slow=3,
+    once_failed=[1798941579, 1798962549, 1798962562, 1798976107, 1798976110, 1798976114],
+)
 def test_drawn_fleets(seed, monkeypatch):
     play(seed, monkeypatch)
 
 
 @pytest.mark.timeout(600)
-@each_seed(slow=1, first=60, once_failed=[1798976164])
+@each_seed(slow=1, first=60, once_failed=[1798976164, 1798976165])
 def test_long_drawn_fleets(seed, monkeypatch):
     play(seed, monkeypatch, steps=2500, blows=12)
