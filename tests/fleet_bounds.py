@@ -49,7 +49,7 @@ BOUNDS: dict[str, Bound] = {
     "core.run.members[].losses": lambda m, p: progress.LOSSES,
     # those who decide
     "core.rounds.quorum_times": lambda m, p: 4 * p,
-    "core.rounds.missed_pulls": lambda m, p: 4 * p,
+    "core.rounds.missed_pulls": lambda m, p: 4 * m * p + 8,  # and while an answer may be under way
     "core.rounds.paused_merges": lambda m, p: p,
     "core.results.deliveries": lambda m, p: p,
     "core.rounds.lost_work.waiting_applies": lambda m, p: 4 * m * p,
@@ -60,7 +60,6 @@ BOUNDS: dict[str, Bound] = {
     "link._settings": lambda m, p: 64,
     "link._settings[]": lambda m, p: 64,
     "link._actions": lambda m, p: 0,
-    "link.progress._under_way": lambda m, p: progress.ROUND_TRIPS,
     "link.progress._unanswered": lambda m, p: progress.ROUND_TRIPS,
     "learner.fragments": lambda m, p: p,
 }
@@ -72,22 +71,22 @@ def unlisted(learners: int, fragments: int) -> int:
 
 
 def containers(thing: Any, path: str, seen: set[int]) -> Iterator[tuple[str, int]]:
-    """(path, size) of every container reachable from `thing`; elements of one share a path."""
-    if isinstance(thing, LEAVES) or callable(thing) or id(thing) in seen:
-        return
-    seen.add(id(thing))
-    if isinstance(thing, Mapping):
-        yield path, len(thing)
-        for value in thing.values():
-            yield from containers(value, f"{path}[]", seen)
-    elif isinstance(thing, list | tuple | set | frozenset | deque):
-        if not (isinstance(thing, deque) and thing.maxlen):  # else it carries its bound
+    """(shortest path, size) of every container reachable from `thing`; elements share a path."""
+    queue = deque([(thing, path)])
+    while queue:
+        thing, path = queue.popleft()
+        if isinstance(thing, LEAVES) or callable(thing) or id(thing) in seen:
+            continue
+        seen.add(id(thing))
+        if isinstance(thing, Mapping):
             yield path, len(thing)
-        for value in thing:
-            yield from containers(value, f"{path}[]", seen)
-    elif type(thing).__module__.startswith(PARTS):
-        for name in _names(thing):
-            yield from containers(getattr(thing, name), f"{path}.{name}", seen)
+            queue += ((value, f"{path}[]") for value in thing.values())
+        elif isinstance(thing, list | tuple | set | frozenset | deque):
+            if not (isinstance(thing, deque) and thing.maxlen):  # else it carries its bound
+                yield path, len(thing)
+            queue += ((value, f"{path}[]") for value in thing)
+        elif type(thing).__module__.startswith(PARTS):
+            queue += ((getattr(thing, name), f"{path}.{name}") for name in _names(thing))
 
 
 def _names(thing: Any) -> list[str]:
