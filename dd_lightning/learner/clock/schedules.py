@@ -215,6 +215,9 @@ class Schedules:
         is_ahead = any(schedule.at > target for schedule, target in targets.items())
         if is_ahead or self._is_out_of_order(min(start + 1, position)):
             start = self._go_back(targets)
+        # Schedulers that lag together, as new ones do after an interrupt, catch up in turns.
+        while start > 0 and _count_lagging(targets, start) > 1:
+            start -= 1
         may_jump = may_jump and len(followed) == 1 and followed[0].can_jump
         if may_jump and followed[0].at < targets[followed[0]]:
             followed[0].jump(targets[followed[0]] - 1)
@@ -346,6 +349,13 @@ class Schedules:
         if text not in self.said:
             self.said.append(text)
             self._warn(text)
+
+
+def _count_lagging(targets: dict[Schedule, int], position: int) -> int:
+    """Count the schedulers that still have to make steps that are due by this position."""
+    return sum(
+        schedule.at < min(schedule.target(position), target) for schedule, target in targets.items()
+    )
 
 
 def _options(group: Options) -> Options:

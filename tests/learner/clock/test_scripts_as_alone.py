@@ -38,6 +38,10 @@ REPORTED = {
     "no validation at the end": (Script(validation="4 batches"), SLOW),
     "interrupted fit": (Script(), Events(interrupt_at=35)),
     "interrupted by epochs": (Script("manual", "halving", "epoch"), Events(interrupt_at=20)),
+    "interrupted with two schedulers": (
+        Script("manual", "linear", habits=("two_schedulers",)),
+        Events(interrupt_at=20),
+    ),
     "interrupted loop": (Script("plain", pickles=True), Events(interrupt_at=35)),
     "reads max_steps": (Script(scheduler="linear"), Events(0.6)),
     "rollback at the end": (Script("plain"), Events(rollback=(STEPS - 1, 0))),
@@ -125,7 +129,7 @@ def check(run, alone):
 
 
 ONCE_FAILED = [1798941625, 1798962549, 1798962550, 1798962596]
-ONCE_FAILED += [1798976118, 1798976149, 1798976154, 1798976158, 1798976179]
+ONCE_FAILED += [1798976118, 1798976149, 1798976154, 1798976158, 1798976179, 1798989612]
 
 
 @each_seed(quick=3, slow=8, once_failed=ONCE_FAILED)
