@@ -196,14 +196,16 @@ class Lineage:
         inherited = max(held.inherited for held in given)
         usual = self._sync_every * merge.stretch
         long = max(int(held.own * (1 - FAR * usual / held.steps)) for held in given)
+        is_replaced = merge.version[1] > line.newest[1] + 1  # by leading weights
+        kept = min(line.tokens, inherited) if is_replaced else line.tokens
         line.before = line.tokens
-        line.least = line.tokens + max(0, long)
+        line.least = max(line.tokens, kept + long)
         line.tokens = max(line.least, inherited + sum(held.own for held in given))
         line.oldest = line.newest
         line.newest = merge.version
         line.step = step
         line.is_as_restored = False
-        if merge.version[1] > line.oldest[1] + 1:  # leading weights have taken the line's place
+        if is_replaced:
             line.oldest = merge.version
             line.shared = inherited
             line.rivals = set()

@@ -232,7 +232,7 @@ def test_a_mistake_in_the_rules_for_merges_is_named_in_tokens(monkeypatch):
     assert 85 <= thousands <= 110
 
 
-@each_seed(slow=5)
+@each_seed(slow=5, once_failed=[1798989558])
 def test_drawn_fleets_of_unequal_sites_under_a_budget(seed):
     run = drawn_unequal(seed, has_budget=True)
     print(run.plan)
