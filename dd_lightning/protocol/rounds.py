@@ -29,7 +29,6 @@ from dd_lightning.protocol.delivery.downloads import Downloads
 from dd_lightning.protocol.delivery.kept_versions import KeptVersions
 from dd_lightning.protocol.delivery.offers import Offers
 from dd_lightning.protocol.layout import first_transfer_s
-from dd_lightning.protocol.learner_core import NOTHING_HELD
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member, median_step
 from dd_lightning.protocol.merges.lost_work import LostWork
 from dd_lightning.protocol.merges.round_rows import record_contribution
@@ -84,8 +83,10 @@ class Rounds:
         run, number = self.run, self.run.book.next_round
         run.book.next_round += 1
         fragment = run.book.fragment_of(number)
-        if any(run.survivors.carries(member, fragment) for member in asked):
+        if carriers := [member for member in asked if run.survivors.carries(member, fragment)]:
             run.reanchor.add(fragment)
+            for member in carriers:
+                run.shortfalls.asked_for_weights(member)
         elif run.versions[fragment][1]:
             run.reanchor.discard(fragment)
         # the same head start whoever has a turn, so that the others' merges keep their distance
@@ -100,8 +101,7 @@ class Rounds:
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
         bits = {one.learner: participation.upload_bits(run, one, fragment) for one in asked}
         round_.bits = {learner: count for learner, count in bits.items() if count}
-        # A learner that reloads after a rollback cannot answer before it has every fragment.
-        ready = [member for member in asked if NOTHING_HELD not in member.versions]
+        ready = [member for member in asked if not self._must_download(member, fragment)]
         if round_.bits and (others := [one for one in ready if not bits[one.learner]]):
             round_.others_by_s = answers_s + longest_answer_s(run, others)
         if run.links.adapts:
@@ -183,6 +183,11 @@ class Rounds:
         return holding.is_pulled_as_held(member, fragment) and not self.kept.keeps(
             fragment, member.versions[fragment]
         )
+
+    def _must_download(self, member: Member, fragment: int) -> bool:
+        """Whether the member's weights are so old that it answers only once it has new ones."""
+        is_stale = self.run.links.is_stale(member, fragment)
+        return is_stale and not holding.is_pulled_as_held(member, fragment)
 
     def _is_early(self, number: int, member: Member) -> bool:
         """Whether the member's contribution to that round has come before the round opened."""

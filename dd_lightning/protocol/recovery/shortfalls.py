@@ -142,6 +142,13 @@ class Shortfalls:
         fragments = self._recovered.union(holding.withheld_from(member))
         self._count_on(self._compare(member, sorted(fragments)), self.run.progress, True)
 
+    def asked_for_weights(self, member: Member) -> None:
+        """Note what a survivor holds by now, since it has trained on while the recovery waited."""
+        for fragment in self._compare(member, holding.withheld_from(member)):
+            claim = self._claims[fragment]
+            if claim.reached == claim.step:  # else the steps that the run counts on are known
+                self._count_on([fragment], self.run.progress, True)
+
     def jumped(self, reached: int, holder: Member | None) -> None:
         """Note that the run moves on to this step. `holder` has those steps, if a learner has."""
         run = self.run
@@ -191,7 +198,11 @@ class Shortfalls:
             if source is not None and not self._surplus(held):
                 del self._given_up[learner]
                 run.end_problem(f"given up {learner}", f"what {learner} had given up is recovered")
-        self._has_later_merges |= source is not None and source.inherited > before
+        if source is not None and source.inherited > before and not self._has_later_merges:
+            self._has_later_merges = True
+            for member in run.live:  # it may have begun under a start that has left no checkpoint
+                if min((start for start, _ in member.join.versions), default=0) > source.version[0]:
+                    self.resumes_data(member)
         if self._has_later_merges:
             for learner in self._repeating:
                 run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))
@@ -239,7 +250,8 @@ class Shortfalls:
         """Whether some fragment still waits for steps: of the outage, or of a slow recovery."""
         run = self.run
         oldest = run.progress - (NEAR + 1) * run.config.algorithm.sync_every
-        is_slow = any(run.lineage.contents(fragment).step < oldest for fragment in self._recovered)
+        fragments = self._recovered | run.reanchor
+        is_slow = any(run.lineage.contents(fragment).step < oldest for fragment in fragments)
         return is_slow or any(claim.reached > claim.step for claim in self._claims.values())
 
     def label(self) -> dict[str, Any]:

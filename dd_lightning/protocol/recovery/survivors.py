@@ -35,6 +35,7 @@ class RestartedRun(SizedRun, Protocol):
     lineage: Lineage
     sizes: Sizes
     merges: int
+    reanchor: set[int]
     joins: dict[str, int]
     warned: dict[str, str]
     initialized: bool

@@ -57,10 +57,14 @@ def test_a_newcomer_does_not_displace_the_steps_of_a_slow_recovery(link, joins_a
     assert min(weights @ churn.sites[1].own for weights in syncer.theta) > 10
 
 
-def test_no_round_waits_for_a_learner_that_still_reloads_after_a_rollback():
-    """At 309 s a site with a thin link that is not measured yet joins one that trains alone."""
-    syncer = drawn_churn(1798976114).run(380).syncers[0]
-    seconds = [row["t_s"] - row["opened_s"] for row in syncer.events("merge") if row["t_s"] > 309]
+@pytest.mark.parametrize(
+    ("seed", "back_s"), [(1798976114, 309), (1798989557, 394)], ids=["rollback", "resume"]
+)
+def test_no_round_waits_for_a_learner_that_must_first_download_its_weights(seed, back_s):
+    """A site whose thin link is not measured yet returns to a thin one that trains alone."""
+    syncer = drawn_churn(seed).run(back_s + 70).syncers[0]
+    merges = [row for row in syncer.events("merge") if row["t_s"] > back_s]
+    seconds = [row["t_s"] - row["opened_s"] for row in merges]
     assert max(seconds) < syncer.config.timeouts.round / 4
 
 
@@ -171,6 +175,18 @@ def test_a_checkpoint_during_a_recovery_is_not_due_or_says_that_it_is_mixed():
     assert state["progress"] < 40 and "saved during a recovery" in str(flaws(state))
 
 
+def test_a_checkpoint_says_that_it_is_mixed_also_if_the_recovery_has_waited_for_sites():
+    churn = Churn([0.3, GOOD, GOOD], steps=300, checkpoint_every_s=10).run(45)
+    churn.restart_syncer(0, 1)
+    for site in (1, 2):
+        churn.replace_machine(site, 100)
+    while not reanchors(churn):
+        assert not churn.run(churn.heap[0][0]).is_over
+    churn.syncers[0].core.request_checkpoint(churn.now)
+    state = churn.run(churn.now + 1).syncers[0].saved["state"]
+    assert state["progress"] <= 45 and "saved during a recovery" in str(flaws(state))
+
+
 def test_living_learners_rebuild_a_part_whose_folder_is_lost():
     churn = Churn([GOOD], syncers=2, steps=140).run(100)
     churn.lose_folder(1, 5)
@@ -245,6 +261,10 @@ def test_a_run_whose_syncer_crashes_while_it_stops_goes_on_to_its_end():
     churn.run().check()
 
 
+ONCE_FAILED = [1798941579, 1798962549, 1798962562, 1798976107, 1798976110, 1798976114]
+ONCE_FAILED += [1798989552, 1798989557, 1798989562, 1798989567]
+
+
 def play(seed, monkeypatch, **size):
     if seed % 2:  # as in a large run
         monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
@@ -256,11 +276,7 @@ def play(seed, monkeypatch, **size):
 
 
 @pytest.mark.timeout(600)
-@each_seed(
-    quick=2,
-    slow=3,
-    once_failed=[1798941579, 1798962549, 1798962562, 1798976107, 1798976110, 1798976114],
-)
+@each_seed(quick=2, slow=3, once_failed=ONCE_FAILED)
 def test_drawn_fleets(seed, monkeypatch):
     play(seed, monkeypatch)
 
