@@ -104,7 +104,14 @@ def test_two_syncers_train_one_model(syncers, is_thin, monkeypatch):
     def learner(index):
         strategy = strategies[index] = DecoupledDiLoCoStrategy(BOTH, learner=index)
         module = Regression(seed=index)
-        return lambda: fit_plain(module, loader(index), 24, strategy, [StartTogether(barrier)])
+
+        def let_syncers_keep_up(trainer, *_):  # else all steps may be over before a second merge
+            runs, step = (first.core.run, second.core.run), trainer.global_step
+            until(lambda: not step or all(run.members[str(index)].step >= step for run in runs))
+            until(lambda: not any(run.book.merging for run in runs))
+
+        paced = [StartTogether(barrier), LambdaCallback(on_train_batch_start=let_syncers_keep_up)]
+        return lambda: fit_plain(module, loader(index), 24, strategy, paced)
 
     run_threads(learner(0), learner(1))
     until(lambda: first.done and second.done)
