@@ -13,7 +13,7 @@ from typing import Any
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import BY_STEPS, Join
-from dd_lightning.protocol.recovery.lineage import NEAR, Weights
+from dd_lightning.protocol.recovery.lineage import FAR, NEAR, Weights
 from dd_lightning.protocol.recovery.survivors import RestartedRun, round_tokens
 
 LACKS = (
@@ -155,8 +155,36 @@ class Shortfalls:
         fragments = range(len(self.run.versions))
         if holder is not None:
             self._count_on(self._compare(holder, fragments), reached, True)
+            self._count_on(self._claim_unrecovered(holder), reached, True)
         elif (run.merges or run.resumed) and reached - run.progress >= self._usual_steps:
             self._count_on(fragments, reached, False)
+
+    def _claim_unrecovered(self, holder: Member) -> list[int]:
+        """Claim and return the learner's fragments that hold far fewer steps than its others.
+
+        It has such weights if a crash has cut a recovery short.
+        """
+        run = self.run
+        own = [holder.work(fragment)[0] for fragment in range(len(holder.versions))]
+        merged = {
+            fragment: stated.step
+            for fragment, version in enumerate(holder.versions)
+            if (stated := holder.join.contents_of(fragment, version))
+        }
+        # Only the fewest own steps surely came after the last merge: a thin link keeps older ones.
+        furthest = max(merged.values(), default=0) + min(own, default=0)
+        usual = FAR * run.config.algorithm.sync_every * run.links.stretch
+        found = []
+        for fragment, merged_step in merged.items():
+            step = merged_step + own[fragment]
+            if furthest - max(step, run.lineage.contents(fragment).step) > usual:
+                found.append(fragment)
+                lacking = round((furthest - step) * run.sizes.batch_of(holder))
+                tokens = run.lineage.held_by(holder, fragment).tokens + lacking
+                claim = self._claim(fragment)
+                claim.tokens = max(claim.tokens, tokens)
+                claim.learner = claim.learner or holder.learner
+        return found
 
     def _count_on(self, fragments: Iterable[int], reached: int, is_held: bool) -> None:
         for fragment in fragments:

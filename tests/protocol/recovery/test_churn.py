@@ -84,6 +84,15 @@ def test_a_survivor_that_dies_during_the_recovery_is_named():
     assert min(churn.run().check().syncers[0].worth) > 0.75 * 300
 
 
+def test_a_survivor_that_dies_with_the_syncer_during_the_recovery_is_named():
+    """The only learner that is left holds some recovered fragments, and some old ones."""
+    churn = crashed([GOOD, THIN], 400).run(240)
+    churn.restart_syncer(0, 5)
+    churn.replace_machine(1, 5)
+    (warning,) = churn.run().check().said(SAYS_LOSS)
+    assert "lacks the steps from 0 to" in warning
+
+
 def test_the_warning_is_taken_back_when_the_survivor_returns():
     churn = crashed([GOOD, THIN], 450).run(280)
     churn.cut_link(1, 20)
@@ -282,6 +291,6 @@ def test_drawn_fleets(seed, monkeypatch):
 
 
 @pytest.mark.timeout(600)
-@each_seed(slow=1, first=60, once_failed=[1798976164, 1798976165])
+@each_seed(slow=1, first=60, once_failed=[1798976164, 1798976165, 1798989609])
 def test_long_drawn_fleets(seed, monkeypatch):
     play(seed, monkeypatch, steps=2500, blows=12)
