@@ -42,6 +42,7 @@ from dd_lightning.protocol.messages import (
     Verdict,
 )
 from dd_lightning.protocol.recovery.lineage import OUTDATED, Next
+from dd_lightning.protocol.recovery.survivors import without_latecomers
 from dd_lightning.protocol.room import Room
 from dd_lightning.protocol.run_state import RefusalRows, Round, RunState, SentPull
 from dd_lightning.protocol.safeguards.guard import FAULTS
@@ -96,7 +97,7 @@ class Rounds:
         passed = run.clock.value - self.opened_at.get(fragment, run.clock.value)
         self.opened_at[fragment] = run.clock.value
         if run.links.adapts:
-            asked = participation.without_latecomers(run, asked, fragment, passed)
+            asked = without_latecomers(run, asked, fragment, passed)
         asked = participation.roster(run, asked, number, now)
         round_ = self.begin(number, now, roster=[member.learner for member in asked], last=last)
         bits = {one.learner: participation.upload_bits(run, one, fragment) for one in asked}

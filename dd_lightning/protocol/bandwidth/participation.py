@@ -8,13 +8,11 @@ its own work, and keeps its unmerged work when new global weights arrive.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 from dd_lightning.protocol import holding
 from dd_lightning.protocol.bandwidth.link_plan import LEAST_S, MOST_LEAD, Participation
 from dd_lightning.protocol.members import PAUSED, TRAINING, Member
-from dd_lightning.protocol.recovery.lineage import FAR
 from dd_lightning.protocol.run_state import RunState
 
 SLOW = 1.5  # a machine is slow if its step takes so many times as long as the others'
@@ -76,35 +74,6 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
         if not (links.is_stale(member, fragment) and run.in_state(PAUSED)):
             asked.add(member.learner)
     return [member for member in members if member.learner in asked]
-
-
-def without_latecomers(
-    run: RunState, members: Sequence[Member], fragment: int, passed_steps: int
-) -> Sequence[Member]:
-    """Leave out the learners that have missed many of the steps since the fragment's last round.
-
-    After a slow recovery or a stall, one round brings the work of many. If most of that work is
-    behind a thin link, a latecomer would close the round before it arrives, or average it away. No
-    later round makes up for that, since it shortens an upload to the work of one round.
-    """
-    links = run.links
-    most_missed = FAR * run.config.algorithm.sync_every * links.stretch
-    if passed_steps <= most_missed or fragment in run.reanchor:
-        return members
-    steps = {}  # how many of the passed steps each learner's unmerged work spans
-    tokens = {}  # its tokens in that span
-    for member in members:
-        batch = run.sizes.batch_of(member)
-        per_step = batch * links.step_s / (member.steps.value or math.inf)
-        pending = 0 if links.is_stale(member, fragment) else member.account.pending(fragment)
-        tokens[member.learner] = min(pending, passed_steps * per_step)
-        steps[member.learner] = tokens[member.learner] / (per_step or math.inf)
-    holder = max(members, key=lambda member: tokens[member.learner], default=None)
-    if holder is None or not links.part(holder).bits:
-        return members
-    least = steps[holder.learner] - most_missed
-    others = [member for member in members if steps[member.learner] >= least]
-    return others if len(others) >= run.config.quorum else members
 
 
 def has_late_work(run: RunState, member: Member, fragment: int) -> bool:

@@ -6,6 +6,7 @@ or in its own checkpoint. `lineage.py` has the rules by which weights are compar
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol
@@ -51,6 +52,35 @@ def round_tokens(run: RestartedRun, member: Member | None = None) -> float:
     """Return the tokens that one of the run's large learners trains between two merges."""
     batch = run.sizes.batch or (run.sizes.batch_of(member) if member else 0.0)
     return batch * run.config.algorithm.sync_every * run.links.stretch
+
+
+def without_latecomers(
+    run: RestartedRun, members: Sequence[Member], fragment: int, passed_steps: int
+) -> Sequence[Member]:
+    """Leave out the learners that have missed many of the steps since the fragment's last round.
+
+    After a slow recovery or a stall, one round brings the work of many. If most of that work is
+    behind a thin link, a latecomer would close the round before it arrives, or average it away. No
+    later round makes up for that, since it shortens an upload to the work of one round.
+    """
+    links = run.links
+    most_missed = FAR * run.config.algorithm.sync_every * links.stretch
+    if passed_steps <= most_missed or fragment in run.reanchor:
+        return members
+    steps = {}  # how many of the passed steps each learner's unmerged work spans
+    tokens = {}  # its tokens in that span
+    for member in members:
+        batch = run.sizes.batch_of(member)
+        per_step = batch * links.step_s / (member.steps.value or math.inf)
+        pending = 0 if links.is_stale(member, fragment) else member.account.pending(fragment)
+        tokens[member.learner] = min(pending, passed_steps * per_step)
+        steps[member.learner] = tokens[member.learner] / (per_step or math.inf)
+    holder = max(members, key=lambda member: tokens[member.learner], default=None)
+    if holder is None or not links.part(holder).bits:
+        return members
+    least = steps[holder.learner] - most_missed
+    others = [member for member in members if steps[member.learner] >= least]
+    return others if len(others) >= run.config.quorum else members
 
 
 class Survivors:
