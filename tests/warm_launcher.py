@@ -38,9 +38,12 @@ def _serve(pipe):
     from dd_lightning import cli
     from dd_lightning.lab.commands import launch as command
 
+    close_fork_server = command.close_fork_server
     command.close_fork_server = lambda: None
     while True:
         arguments, log, environment, folder = pipe.recv()
+        if environment.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
+            close_fork_server()  # it searches the folders of the launch that has started it
         os.environ.clear()
         os.environ.update(environment)
         os.chdir(folder)
