@@ -42,7 +42,7 @@ class Intake:
             learner=member.learner,
             incarnation=member.join.incarnation,
             arrived_s=now,
-            contents=member.join.contents_of(header.fragment, header.base),
+            contents=run.lineage.stated_by(member.join, header.fragment, header.base),
             weight=contribution_weight(
                 header.tokens, header.steps, algorithm.sync_every, algorithm.weights
             ),

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from dd_lightning.protocol.actions import Merge
 from dd_lightning.protocol.members import Member
-from dd_lightning.protocol.messages import Contents, Contribution, Version
+from dd_lightning.protocol.messages import Contents, Contribution, Join, Version
 
 MOST_LAG = 1  # merges that a learner's weights may lack
 OUTDATED = "outdated"  # the verdict on a finished learner's weights that lack more
@@ -109,11 +109,25 @@ class Lineage:
         estimate = max(0, line.tokens + (version[1] - line.newest[1]) * each)
         return Weights(version, stated.tokens if stated else estimate, steps, own)
 
+    def stated_by(self, join: Join, fragment: int, version: Version) -> Contents | None:
+        """Return what a learner's join tells of a version, or None if the estimate is better.
+
+        After its join, a learner may apply a version that an earlier syncer had sent. That version
+        contains at least as much as the one that the learner has stated.
+        """
+        if fragment < len(join.versions) and version[0] < self._epoch:
+            held = join.versions[fragment]
+            if held[0] == version[0] and held < version:
+                least = join.contents_of(fragment, held)
+                estimate = self.weights(fragment, version, None, 0, 0).tokens
+                return least if least and least.tokens > estimate else None
+        return join.contents_of(fragment, version)
+
     def held_by(self, member: Member, fragment: int) -> Weights:
         """Measure the weights that a learner holds, as far as it has reported."""
         version = member.versions[fragment]
         steps, _ = member.work(fragment)
-        stated = member.join.contents_of(fragment, version)
+        stated = self.stated_by(member.join, fragment, version)
         return self.weights(fragment, version, stated, steps, member.account.pending(fragment))
 
     def _uploaded(self, upload: Contribution) -> Weights:

@@ -41,6 +41,10 @@ DATA_REPEATS = (
     "learner {learner} continues its data from a checkpoint. The model has kept later training, so "
     "some of its batches since about step {saved} may be trained twice"
 )
+DATA_MAY_REPEAT = (
+    "the model has regained training from before an earlier crash of the syncer. If learner "
+    "{learner} was restarted after that crash, some of its batches may be trained twice"
+)
 
 
 @dataclass(slots=True)
@@ -162,9 +166,12 @@ class Shortfalls:
     def _claim_unrecovered(self, holder: Member) -> list[int]:
         """Claim and return the learner's fragments that hold far fewer steps than its others.
 
-        It has such weights if a crash has cut a recovery short.
+        It has such weights if a crash has cut a recovery short. Under a token budget, the run's
+        steps do not compare with a learner's, and lost tokens do not count toward the budget.
         """
         run = self.run
+        if run.config.budget_tokens is not None:
+            return []
         own = [holder.work(fragment)[0] for fragment in range(len(holder.versions))]
         merged = {
             fragment: stated.step
@@ -230,7 +237,7 @@ class Shortfalls:
             self._has_later_merges = True
             for member in run.live:  # it may have begun under a start that has left no checkpoint
                 if min((start for start, _ in member.join.versions), default=0) > source.version[0]:
-                    self.resumes_data(member)
+                    run.note(DATA_MAY_REPEAT.format(learner=member.learner))
         if self._has_later_merges:
             for learner in self._repeating:
                 run.note(DATA_REPEATS.format(learner=learner, saved=self._saved_step))

@@ -93,6 +93,28 @@ def test_a_survivor_that_dies_with_the_syncer_during_the_recovery_is_named():
     assert "lacks the steps from 0 to" in warning
 
 
+def crashed_while_a_site_sleeps():
+    """The site wakes with a version that it has not applied. The only checkpoint is of step 0."""
+    churn = Churn([GOOD, GOOD], steps=400).run(30)
+    churn.sleep(0, 200)
+    churn.run(220).restart_syncer(0, 5)
+    churn.cut_link(1, 110)
+    return churn.run(310)
+
+
+def test_a_version_that_a_survivor_applies_after_its_join_keeps_its_tokens():
+    churn = crashed_while_a_site_sleeps()
+    run = churn.syncers[0].core.run
+    tokens = [run.lineage.contents(fragment).tokens for fragment in range(len(run.versions))]
+    assert min(tokens) > 0.6 * max(tokens) and not churn.said(SAYS_LOSS)
+
+
+def test_a_learner_that_has_outlived_two_syncers_is_not_said_to_come_from_a_checkpoint():
+    churn = crashed_while_a_site_sleeps()
+    churn.restart_syncer(0, 5)
+    assert not churn.run().said(["from a checkpoint"])
+
+
 def test_the_warning_is_taken_back_when_the_survivor_returns():
     churn = crashed([GOOD, THIN], 450).run(280)
     churn.cut_link(1, 20)

@@ -232,6 +232,14 @@ def test_a_mistake_in_the_rules_for_merges_is_named_in_tokens(monkeypatch):
     assert 85 <= thousands <= 110
 
 
+@pytest.mark.parametrize("steps", [150, 4000, 100_000])
+def test_a_crash_that_all_learners_survive_lacks_nothing_under_a_budget(steps):
+    """The longer the schedule is, the more of the run's steps pass in one step of a learner."""
+    run = Unequal([LARGE, LARGE], steps=steps, budget_tokens=300_000).run(70)
+    run.restart_syncer(0, 10)
+    assert run.run().syncers[0].done.status == "finished" and not run.said(["lacks"])
+
+
 @each_seed(slow=5, once_failed=[1798989558])
 def test_drawn_fleets_of_unequal_sites_under_a_budget(seed):
     run = drawn_unequal(seed, has_budget=True)
