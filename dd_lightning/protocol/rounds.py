@@ -213,6 +213,8 @@ class Rounds:
             pace=self._pace_of(member),
             bits=bits,
         )
+        if not held:
+            self.downloads.provide_base(member, fragment)
         if self.room.promise(round_, member, pull.values):
             self.run.say(member.session, pull)
 

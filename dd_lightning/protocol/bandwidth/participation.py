@@ -67,13 +67,21 @@ def roster(run: RunState, members: Sequence[Member], number: int, now: float) ->
         if _skips(run, member, fragment, number + member.data_slot, now)
     ]
     asked = {member.learner for member in members} - {member.learner for member in skipped}
+    behind = asked & {member.learner for member in members if _awaits_base(run, member, fragment)}
     for member in sorted(skipped, key=lambda m: (links.is_stale(m, fragment), links.of(m).full_s)):
         # A quorum is asked in any case. Stale work is taken only if no better is to come.
-        if len(asked) >= run.config.quorum:
+        if len(asked - behind) >= run.config.quorum:
             break
         if not (links.is_stale(member, fragment) and run.in_state(PAUSED)):
             asked.add(member.learner)
     return [member for member in members if member.learner in asked]
+
+
+def _awaits_base(run: RunState, member: Member, fragment: int) -> bool:
+    """Whether the learner can answer only after a download, which may queue behind many others."""
+    needs_base = not upload_bits(run, member, fragment)
+    is_coming = fragment in member.outbox.waiting or fragment in member.outbox.under_way
+    return needs_base and is_coming
 
 
 def has_late_work(run: RunState, member: Member, fragment: int) -> bool:

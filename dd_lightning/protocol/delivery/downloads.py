@@ -46,9 +46,27 @@ class Downloads:
         off_main = self._planner.off_main(fragment, now)
         for member in off_main:
             # This precedes the plan, to which a waiting download would make the link look busy.
-            member.outbox.withdraw(fragment)
-            self.links.part(member).kept.add(fragment)
+            self._skip(member, fragment)
         return self._planner.plan(number, off_main, now)
+
+    def _skip(self, member: Member, fragment: int) -> None:
+        """Let the learner go without the newest version. Rounds then ask only for its own work."""
+        member.outbox.withdraw(fragment)
+        self.links.part(member).kept.add(fragment)
+
+    def provide_base(self, member: Member, fragment: int) -> None:
+        """See that the newest version reaches a learner whose pull names it as the base."""
+        outbox = member.outbox
+        newest = max([member.versions[fragment], *outbox.versions(fragment)])
+        if newest < self.run.versions[fragment] and fragment not in outbox.waiting:
+            self.require(member, fragment)
+
+    def _is_base(self, member: Member, fragment: int) -> bool:
+        """Whether an open round waits for an answer that needs the newest version."""
+        round_ = self.run.book.open.get(fragment)
+        if round_ is None or member.learner not in round_.unanswered:
+            return False
+        return member.learner not in round_.bits and not holding.is_pulled_as_held(member, fragment)
 
     def require(self, member: Member, fragment: int) -> None:
         """Queue the newest version, however thin the learner's link is."""
@@ -71,14 +89,16 @@ class Downloads:
                 self.send(member, fragment, now)
 
     def send(self, member: Member, fragment: int, now: float, is_held: bool = False) -> None:
-        """Send the newest version. A downlink that has become thin meanwhile waits for its turn."""
+        """Send the newest version. A downlink that has become thin meanwhile waits for its turn,
+        unless the learner has been asked for work on top of this version."""
         run = self.run
         outbox = member.outbox
         version = run.versions[fragment]
         since = outbox.arrived.get(fragment)
         _, name = self.copies.copy_of(member, fragment, version) or (0, MAIN)
-        if self.downlinks.is_thin(member) and name == MAIN and fragment not in outbox.needed:
-            outbox.withdraw(fragment)
+        is_needed = fragment in outbox.needed or self._is_base(member, fragment)
+        if self.downlinks.is_thin(member) and name == MAIN and not is_needed:
+            self._skip(member, fragment)
             return
         size = 0.0 if is_held else self._change_size(member, fragment, name)
         if name == ROUNDED or self._gets_rounded(member, fragment, size):
