@@ -80,6 +80,9 @@ class Codec(Protocol):
     If a codec of deltas has the method of `InPieces`, it may also set `makes_up = True`. All that
     one delta leaves out is then added to the next, and the global weights are downloaded as
     compressed changes too.
+
+    If a subclass of a built-in codec overrides `encode` or `decode`, uploads go through those.
+    Downloads stay the built-in codec's, unless the subclass overrides `open`.
     """
 
     name: str
@@ -143,6 +146,30 @@ class InPieces(Protocol):
         ...
 
 
+def works_in_pieces(codec: Codec) -> bool:
+    """Return whether `open` may stand in for `encode` and `decode`.
+
+    It may not if a subclass has overridden those, since the inherited `open` knows nothing of that.
+    """
+    for base in type(codec).__mro__:
+        if "open" in vars(base):
+            return True
+        if "encode" in vars(base) or "decode" in vars(base):
+            return False
+    return False
+
+
+def codec_of_downloads(codec: Codec) -> Codec:
+    """Return what encodes the changes of the global weights, under a codec that `makes_up`.
+
+    A change is written while the outer step makes it, piece by piece, so only `open` can do that.
+    """
+    built_in = [base for base in type(codec).__mro__ if base.__module__ == __name__]
+    if works_in_pieces(codec) or not built_in or not hasattr(built_in[0], "name"):
+        return codec
+    return built_in[0]()
+
+
 @also_with_dtype_names(dtype_from_name)
 @dataclass(frozen=True, slots=True)
 class NoCodec:
@@ -150,6 +177,11 @@ class NoCodec:
 
     name: ClassVar[str] = "none"
     encodes: ClassVar[Literal["values", "delta"]] = "values"
+
+    def __init_subclass__(cls) -> None:
+        # Bytes under the name "none" are read as they are, without asking the run's codec.
+        if cls.name == "none" and vars(cls).keys() & {"encode", "decode"}:
+            cls.name = cls.__name__
 
     def encode(self, tensor: Tensor) -> memoryview:
         dtype_name(tensor.dtype)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -229,11 +229,75 @@ def _weighted(
 
 
 @dataclass(frozen=True, slots=True)
-class Average:
-    """Merge rule `average`: the weighted average."""
+class Gradients:
+    """The learners' outer gradients of one tensor, and how they compare.
+
+    Args:
+        is_embedding: whether it is an embedding or a head, which a rule's `__call__` does not get.
+    """
+
+    name: str
+    sources: list[Source]
+    directions: Directions
+    is_embedding: bool = False
+    threads: int = 1
+
+    @property
+    def shape(self) -> torch.Size:
+        return self.sources[0].shape
+
+    def weighted_sum(self, factors: list[float]) -> Update:
+        """Return sum(factor * v). Its length follows from the inner products, without a pass."""
+        row = torch.tensor(factors, dtype=torch.float64)
+        square = max(0.0, float(row @ self.directions.products @ row))
+        return Update(self, WeightedSum(self.sources, factors), square)
+
+    def average(self) -> Update:
+        return self.weighted_sum(_shares(self.directions.weights))
+
+    def merged_to(self, tensor: Tensor) -> Update:
+        """Return an update that was computed as a whole."""
+        source = Whole(tensor)
+        return Update(self, source, float(products([source], self.threads)))
+
+
+@dataclass(slots=True)
+class Update:
+    """The merged outer gradient of one tensor. `square` is that of its Euclidean length."""
+
+    of: Gradients
+    source: Source
+    square: float
+
+
+class PiecewiseRule:
+    """The base of rules that need no learner's gradient in memory as a whole.
+
+    The syncer calls `combine` for each tensor of a fragment, and then `finish` for all of them.
+    `__call__` does both for one tensor. If a subclass overrides it, the syncer calls it instead.
+    """
+
+    __slots__ = ()
+
+    def combine(self, gradients: Gradients) -> Update:
+        """Merge one tensor."""
+        return gradients.average()
+
+    def finish(self, updates: Mapping[str, Update], threads: int) -> None:
+        """Change a fragment's updates in place."""
 
     def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
-        return weighted_average(gradients, weights)
+        sources, weights = _weighted(gradients, weights)
+        tensor = Gradients("weight", sources, Directions.of(sources, weights, products(sources)))
+        update = self.combine(tensor)
+        if len(sources) > 1 or getattr(self, "merges_all", False):
+            self.finish({tensor.name: update}, threads=1)
+        return computed(update.source)
+
+
+@dataclass(frozen=True, slots=True)
+class Average(PiecewiseRule):
+    """Merge rule `average`: the weighted average."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,13 +321,17 @@ class WhitenedAverage(Average):
         check_number("merge.tile", self.tile, 2, 2 * TILE)  # beyond, float32 is too coarse
         check_number("merge.min_numel", self.min_numel, 0)
 
-    def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
-        merged = merge_fragment([{"weight": one} for one in gradients], weights, self)
-        return computed(merged.gradients["weight"])
+    def finish(self, updates: Mapping[str, Update], threads: int) -> None:
+        self.whiten(_compute_matrices(updates, self.min_numel, threads), threads)
+
+    def whiten(self, stacks: Mapping[str, Tensor], threads: int) -> None:
+        """Whiten a fragment's updates in place; each has the shape [matrices, rows, columns]."""
+        matrices = [matrix for stack in stacks.values() for matrix in stack]
+        whiten(matrices, self.tile, threads, bf16=self.bf16)
 
 
 @dataclass(frozen=True, slots=True)
-class RadialDirectional:
+class RadialDirectional(PiecewiseRule):
     """Merge rule `rda`; small tensors, whose direction is a coin toss, are averaged.
 
     Args:
@@ -278,10 +346,10 @@ class RadialDirectional:
         check_number("merge.min_numel", self.min_numel, 0)
         check_number("merge.cancel_below", self.cancel_below, 0, 1)
 
-    def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
-        if gradients[0].numel() < self.min_numel:
-            return weighted_average(gradients, weights)
-        return radial_directional_average(gradients, weights, self.cancel_below)
+    def combine(self, gradients: Gradients) -> Update:
+        if gradients.is_embedding or gradients.shape.numel() < self.min_numel:
+            return gradients.average()
+        return gradients.weighted_sum(gradients.directions.factors(self.cancel_below))
 
     @old_member("use `merge_fragment`")
     def merge_and_compare(
@@ -296,6 +364,13 @@ class RadialDirectional:
 @dataclass(frozen=True, slots=True)
 class RadialDirectionalRows(RadialDirectional):
     """Merge rule `rda_rows`: `rda`, with embeddings and heads merged row by row."""
+
+    def combine(self, gradients: Gradients) -> Update:
+        shape = gradients.shape
+        if not gradients.is_embedding or len(shape) != 2 or shape[1] < self.min_numel:
+            return RadialDirectional.combine(self, gradients)
+        shares = _shares(gradients.directions.weights)
+        return gradients.merged_to(merge_rows(gradients.sources, shares, gradients.threads))
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,9 +388,8 @@ class Whitened(RadialDirectionalRows):
         RadialDirectional.__post_init__(self)
         check_number("merge.tile", self.tile, 2, 2 * TILE)  # beyond, float32 is too coarse
 
-    def __call__(self, gradients: list[Tensor], weights: list[float]) -> Tensor:
-        merged = merge_fragment([{"weight": one} for one in gradients], weights, self)
-        return computed(merged.gradients["weight"])
+    def finish(self, updates: Mapping[str, Update], threads: int) -> None:
+        self.whiten(_compute_matrices(updates, self.min_numel, threads), threads)
 
     def whiten(self, stacks: Mapping[str, Tensor], threads: int) -> None:
         """Whiten a fragment's updates in place; each has the shape [matrices, rows, columns]."""
@@ -339,6 +413,31 @@ class Adaptive(Whitened):
 
     whitens: bool = True
     bf16: bool = False
+
+    def finish(self, updates: Mapping[str, Update], threads: int) -> None:
+        shared = {
+            name: max(0.0, update.of.directions.cosine or 0.0)
+            for name, update in updates.items()
+            if update.of.shape.numel() >= self.min_numel
+        }
+        if self.whitens and type(self).whiten is Whitened.whiten:
+            self._whiten_the_noise(updates, shared, threads)
+        elif self.whitens:  # with a subclass's own `whiten`
+            Whitened.finish(self, updates, threads)
+        for name, share in shared.items():
+            gain = 1 + MOST_EXTENSION * share**2
+            updates[name].source = Scaled(updates[name].source, gain)
+            updates[name].square *= gain**2
+
+    def _whiten_the_noise(
+        self, updates: Mapping[str, Update], shared: Mapping[str, float], threads: int
+    ) -> None:
+        stacks = _compute_matrices(updates, self.min_numel, threads)
+        matrices = [matrix for stack in stacks.values() for matrix in stack]
+        shares = [shared[name] for name, stack in stacks.items() for _ in stack]
+        squares = iter(whiten(matrices, self.tile, threads, shared=shares, bf16=self.bf16))
+        for name, stack in stacks.items():
+            updates[name].square = sum(islice(squares, len(stack)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -407,102 +506,86 @@ def merge_fragment(
         if sorted(contribution) != names:
             odd = sorted(set(contribution) ^ set(names))
             raise ValueError(f"contributions differ in the tensors {odd}; all must name the same.")
-    if merges_all := getattr(rule, "merges_all", False):
-        average_names = frozenset()
-    own_rule: Any = rule
-    if context is not None and asks_for_context(rule):
-        rule = rule.__call__  # A subclass of a built-in rule must not take that rule's shortcuts.
-    else:
-        context = None
-    is_lone = len(contributions) == 1 and not merges_all
-    ruled = [name for name in names if name not in average_names] or names
-    merged: dict[str, Source] = {}
-    squares: dict[str, float] = {}  # of the merged tensors' lengths
-    shared: dict[str, float] = {}  # cosines between the learners, from 0 to 1
-    agreed, turned, compared_elements = 0.0, 0.0, 0
+    merges_all = getattr(rule, "merges_all", False)
+    embeddings = frozenset() if merges_all else average_names
+    measured = [name for name in names if name not in embeddings] or names
+
+    tensors: dict[str, Gradients] = {}
     for name in names:
         sources = _sources([contribution[name] for contribution in contributions], name)
         matrix = products(sources, threads) if compared is None else compared[name][kept][:, kept]
-        size = sources[0].shape.numel()
-        found = None
-        if name in ruled:
-            found = Directions.of(sources, weights, matrix, threads)
-            matrix = found.products
-            agreed += found.agreement * size
-            if (own := found.cosine) is not None:
-                turned, compared_elements = turned + own * size, compared_elements + size
-        if isinstance(rule, Adaptive) and size >= rule.min_numel:
-            shared[name] = max(0.0, (found or Directions._from(matrix, weights)).cosine or 0.0)
-        if name in average_names and _goes_by_rows(rule, sources):
-            merged[name] = Whole(merge_rows(sources, _shares(weights), threads))
-            squares[name] = float(products([merged[name]], threads))
-            continue
-        is_small = isinstance(rule, RadialDirectional) and size < rule.min_numel
-        if is_small or name in average_names or is_lone or isinstance(rule, Average):
-            factors = _shares(weights)
-        elif isinstance(rule, RadialDirectional):
-            assert found is not None
-            factors = found.factors(rule.cancel_below)
-        else:  # the user's own, which needs whole tensors
-            asked = {} if context is None else {"context": context.select(name, kept)}
-            result = own_rule([computed(source) for source in sources], weights, **asked)
-            merged[name] = Whole(_checked(result, sources[0], name, own_rule))
-            squares[name] = float(products([merged[name]]))
-            continue
-        merged[name] = WeightedSum(sources, factors)
-        # |sum(factor * v)|^2 from the products of all v, without another pass over the result
-        row = torch.tensor(factors, dtype=torch.float64)
-        squares[name] = max(0.0, float(row @ matrix @ row))
-    if isinstance(rule, Adaptive) and not is_lone:
-        stacks = _compute_matrices(merged, average_names, rule, threads) if rule.whitens else {}
-        squares |= _whiten_shared(stacks, shared, rule, threads)
-        for name, share in shared.items():
-            gain = 1 + MOST_EXTENSION * share**2
-            merged[name], squares[name] = Scaled(merged[name], gain), squares[name] * gain**2
-    elif isinstance(rule, WhitenedAverage) and not is_lone:  # it keeps the norm
-        stacks = _compute_matrices(merged, average_names, rule, threads)
-        matrices = [one for stack in stacks.values() for one in stack]
-        whiten(matrices, rule.tile, threads, bf16=rule.bf16)
-    elif isinstance(rule, Whitened) and not is_lone:  # it keeps the norm
-        rule.whiten(_compute_matrices(merged, average_names, rule, threads), threads)
-    elements = sum(merged[name].shape.numel() for name in ruled)
-    cosine = turned / compared_elements if compared_elements else None
-    agreement = agreed / elements if elements else 0.0
-    return MergedFragment(merged, agreement, cosine, math.sqrt(sum(squares.values())))
+        if name in measured:
+            directions = Directions.of(sources, weights, matrix, threads)
+        else:
+            directions = Directions._from(matrix, weights)
+        tensors[name] = Gradients(name, sources, directions, name in embeddings, threads)
+
+    if len(contributions) == 1 and not merges_all:
+        updates = {name: gradients.average() for name, gradients in tensors.items()}
+    else:
+        updates = _apply_rule(rule, tensors, context and context.select("", kept), threads)
+    agreement, cosine = _mean_agreement([tensors[name] for name in measured])
+    norm = math.sqrt(sum(updates[name].square for name in names))
+    return MergedFragment({name: updates[name].source for name in names}, agreement, cosine, norm)
 
 
-def _goes_by_rows(rule: MergeRule, sources: Sequence[Source]) -> bool:
-    shape = sources[0].shape
-    if not isinstance(rule, RadialDirectionalRows) or len(sources) == 1:
-        return False
-    return len(shape) == 2 and shape[1] >= rule.min_numel
+def _apply_rule(
+    rule: MergeRule, tensors: Mapping[str, Gradients], context: MergeContext | None, threads: int
+) -> dict[str, Update]:
+    """Merge in pieces, except for the tensors that go to a `__call__` of the rule's own."""
+    piecewise = rule if isinstance(rule, PiecewiseRule) else Average()
+    has_own_call = type(rule).__call__ is not PiecewiseRule.__call__
+    if context is not None and not (has_own_call and asks_for_context(rule)):
+        context = None
+    called: dict[str, Update] = {}
+    combined: dict[str, Update] = {}
+    for name, gradients in tensors.items():
+        if has_own_call and not gradients.is_embedding:
+            called[name] = _call_rule(rule, gradients, context)
+        else:
+            combined[name] = piecewise.combine(gradients)
+    piecewise.finish(combined, threads)
+    return called | combined
+
+
+def _call_rule(rule: MergeRule, gradients: Gradients, context: MergeContext | None) -> Update:
+    asked = {} if context is None else {"context": replace(context, name=gradients.name)}
+    whole = [computed(source) for source in gradients.sources]
+    result = rule(whole, list(gradients.directions.weights), **asked)
+    return gradients.merged_to(_checked(result, gradients.sources[0], gradients.name, rule))
+
+
+def _mean_agreement(tensors: Sequence[Gradients]) -> tuple[float, float | None]:
+    """Return the `agreement` and the `cosine` of a `MergedFragment`."""
+    agreement_sum = 0.0
+    cosine_sum = 0.0
+    num_elements = 0
+    num_compared = 0
+    for gradients in tensors:
+        size = gradients.shape.numel()
+        agreement_sum += gradients.directions.agreement * size
+        num_elements += size
+        cosine = gradients.directions.cosine
+        if cosine is not None:
+            cosine_sum += cosine * size
+            num_compared += size
+    agreement = agreement_sum / num_elements if num_elements else 0.0
+    return agreement, cosine_sum / num_compared if num_compared else None
 
 
 def _compute_matrices(
-    gradients: dict[str, Source],
-    left_out: frozenset[str],
-    rule: Whitened | WhitenedAverage,
-    threads: int,
+    updates: Mapping[str, Update], min_numel: int, threads: int
 ) -> dict[str, Tensor]:
-    """Replace the gradients that are matrices by whole tensors, and return views of those with the
+    """Compute the updates of the matrices that are no embeddings, and return views of them with the
     shape [matrices, rows, columns]."""
     stacks: dict[str, Tensor] = {}
-    for name, gradient in gradients.items():
-        shape = matrix_shape(name, gradient.shape)
-        if shape and name not in left_out and gradient.shape.numel() >= rule.min_numel:
-            tensor = computed(gradient, threads)
-            gradients[name], stacks[name] = Whole(tensor), tensor.view(shape)
+    for name, update in updates.items():
+        shape = matrix_shape(name, update.of.shape)
+        if shape and not update.of.is_embedding and update.of.shape.numel() >= min_numel:
+            tensor = computed(update.source, threads)
+            update.source = Whole(tensor)
+            stacks[name] = tensor.view(shape)
     return stacks
-
-
-def _whiten_shared(
-    stacks: Mapping[str, Tensor], shared: Mapping[str, float], rule: Adaptive, threads: int
-) -> dict[str, float]:
-    """Whiten the stacks in place, and return the squares of their new lengths."""
-    matrices = [matrix for stack in stacks.values() for matrix in stack]
-    shares = [shared[name] for name, stack in stacks.items() for _ in stack]
-    squares = iter(whiten(matrices, rule.tile, threads, shared=shares, bf16=rule.bf16))
-    return {name: sum(islice(squares, len(stack))) for name, stack in stacks.items()}
 
 
 def _sources(gradients: Iterable[Tensor | Move], name: str) -> list[Source]:

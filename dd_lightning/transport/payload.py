@@ -26,7 +26,6 @@ from dd_lightning.algorithm import (
     BFloat16Codec,
     Codec,
     Difference,
-    InPieces,
     Int8Codec,
     NoCodec,
     Opened,
@@ -40,6 +39,7 @@ from dd_lightning.algorithm import (
     pieces,
     resolve,
 )
+from dd_lightning.algorithm.codecs import codec_of_downloads, works_in_pieces
 from dd_lightning.algorithm.keyframes import KeyframeCodec
 from dd_lightning.algorithm.sums import in_threads
 from dd_lightning.algorithm.top_k import TopKCodec
@@ -205,7 +205,7 @@ class PayloadCodec:
     ) -> None:
         self.threads = threads
         self.codec: Codec = resolve("algorithm.codec", codec, CODECS)
-        self._of_changes = self.codec if self.makes_up else BFloat16Codec()
+        self._of_changes = codec_of_downloads(self.codec) if self.makes_up else BFloat16Codec()
         self._fragments = fragments
         self._shapes = {tensor.name: tensor.shape for tensor in tensors}
         # not in every payload, and not by the run's codec but for `Payload.unfrozen`
@@ -258,7 +258,7 @@ class PayloadCodec:
 
     def _encode_layout(self, contribution: Contribution) -> Encoded:
         anchor = contribution.anchor
-        if anchor is not None and isinstance(self.codec, InPieces):
+        if anchor is not None and works_in_pieces(self.codec):
             return self._encode_moves(contribution, anchor)
         is_initial = not isinstance(contribution.header, ContributionHeader)
         by_codec = anchor is not None or not (is_initial or self.sends_deltas)
@@ -279,9 +279,9 @@ class PayloadCodec:
                 sent = used.decode(chunk, tensor.shape, tensor.dtype)
                 contribution.left_out[name] = share * (tensor - sent)
             part = TensorPart(name, dtype_name(tensor.dtype), 0, tensor.numel())
-            return part, chunk, tensor if isinstance(used, NoCodec) else None
+            return part, chunk, tensor if type(used) is NoCodec else None
 
-        threads = self.threads if isinstance(codec, TopKCodec) else 1  # a user's may keep state
+        threads = self.threads if type(codec) is TopKCodec else 1  # a user's may keep state
         found = list(in_threads(encode, sorted(contribution.values), threads))
         parts, chunks = [part for part, _, _ in found], [chunk for _, chunk, _ in found]
         plain = [tensor for _, _, tensor in found if tensor is not None]
@@ -559,7 +559,7 @@ class PayloadCodec:
         shape = self._shapes[part.name]
         try:
             dtype = dtype_from_name(part.dtype)
-            if isinstance(codec, InPieces) and dtype in (torch.float32, torch.float64):
+            if works_in_pieces(codec) and dtype in (torch.float32, torch.float64):
                 return codec.open(data, shape, dtype)
             return codec.decode(data, shape, dtype)
         except Exception as error:  # a codec may be the user's: its failure is the sender's
