@@ -87,12 +87,20 @@ def assert_has_learned(task):
 
 @pytest.mark.parametrize("task", TASKS)
 def test_the_baseline_does_what_real_ddp_does(task, launch, real_ddp):
-    launch(task, BASELINE)
+    launch(task, f"{BASELINE} learner.own_randomness=false")
     for ours, real in zip(diaries(), diaries(real_ddp / task), strict=True):
         for name in ("samples", "rates", "hooks"):
             assert ours[name] == real[name], name
         for name in ("scores", "weights"):
             assert ours[name] == pytest.approx(real[name], abs=1e-6), name
+    assert_has_learned(task)
+
+
+@pytest.mark.parametrize("task", ["seeded", "template", "two_loaders", "late_layers"])
+def test_members_with_random_numbers_of_their_own_read_ddps_samples(task, launch, real_ddp):
+    launch(task, BASELINE)
+    for ours, real in zip(diaries(), diaries(real_ddp / task), strict=True):
+        assert ours["samples"] == real["samples"]
     assert_has_learned(task)
 
 

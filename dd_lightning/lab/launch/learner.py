@@ -151,6 +151,7 @@ def train(
         data="none" if takes_slots(values) else division,
         connect_timeout=max(values["timeouts"]["connect"], experiment.launcher.queue_s),
         own_order=False if reads_all else "auto",  # no other learner reads this site's files
+        own_randomness=experiment.learner.own_randomness,
         data_slot=slot,
         validate_global=experiment.learner.validate_global,
         # Objects among the hyperparameters are pickled into its own checkpoints.

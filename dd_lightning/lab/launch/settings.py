@@ -168,6 +168,8 @@ class Learner(Struct, frozen=True, kw_only=True):
     share: Share | None = None  # of a site; None: by its data slot
     # shard | seed | none: how the data of your own task is divided (docs/own_tasks.md)
     data: Literal["shard", "seed", "none"] | None = None
+    # With false, all learners, or all members of the baseline, draw the same random numbers.
+    own_randomness: bool = True
 
 
 class Budget(Struct, frozen=True, kw_only=True):

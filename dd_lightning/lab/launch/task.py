@@ -353,7 +353,7 @@ def load_trained(path: Path, run: Path | None = None) -> Trained:
         theta = put_together([read_checkpoint(one) for one in common_files(path)])
         return _loaded(values, theta.path, lambda module: _load_checkpoint(module, theta))
     file = _newest_file(path) if path.is_dir() else path
-    return _loaded(values, file, lambda module: _load(module, file))
+    return _loaded(values, file, lambda module: _load(module, file, as_scored=path.is_dir()))
 
 
 def _loaded(values: dict[str, Any], file: Path, load: Load) -> Trained:
@@ -398,8 +398,12 @@ def _newest_file(run: Path) -> Path:
     return newest
 
 
-def _load(module: pl.LightningModule, file: Path) -> None:
-    """Load the file's values into the module, whatever kind of file it is."""
+def _load(module: pl.LightningModule, file: Path, as_scored: bool) -> None:
+    """Load the file's values into the module, whatever kind of file it is.
+
+    Args:
+        as_scored: take the weights that a run scores, and not the average of `WeightAveraging`.
+    """
     if file.suffix == ".safetensors":
         from safetensors.torch import load_file
 
@@ -411,6 +415,8 @@ def _load(module: pl.LightningModule, file: Path) -> None:
         try:
             found = torch.load(file, map_location="cpu", weights_only=True)
             state = found["state_dict"]
+            if as_scored:
+                state = found.get("current_model_state", state)
         except Exception:  # of any kind: then it is neither
             raise not_of_a_syncer from None
         _load_state(module, state, file)

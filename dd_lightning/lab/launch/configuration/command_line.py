@@ -22,6 +22,7 @@ FOLDERS = ("hydra.run.dir", "hydra.sweep.dir")
 OPEN_KEYS = (
     *(f"launcher.{key}" for key in ("syncer", "learner", "sites.", "parameters")),
     "launcher.frozen_parameters",
+    "learner.own_randomness=",
     *("learner.data=", "task.validation_loss=", "trainer.callbacks="),
     *(f"{GROUP}.", f"{GROUP}="),
 )

@@ -43,15 +43,28 @@ def length_cautions(trainer: Any) -> Iterator[str]:
         )
 
 
-def learner_cautions(trainer: Any) -> Iterator[str]:
-    """Yield `length_cautions`, and what concerns only learners."""
+def averagers(trainer: Any) -> list[pl.Callback]:
+    """Return the callbacks that keep an average of the weights."""
+    return [
+        callback
+        for callback in trainer.callbacks
+        if AVERAGING & {kind.__name__ for kind in type(callback).__mro__}
+    ]
+
+
+def shared_cautions(trainer: Any) -> Iterator[str]:
+    """Yield what concerns learners and the baseline alike."""
     yield from length_cautions(trainer)
-    for callback in trainer.callbacks:
-        if AVERAGING & {kind.__name__ for kind in type(callback).__mro__}:
-            yield (
-                f"the global model is scored without the average of {type(callback).__name__}, "
-                "and a data-parallel baseline with it. Remove the callback to compare the two."
-            )
+    for callback in averagers(trainer):
+        yield (
+            f"the model is scored without the average of {type(callback).__name__}, under every "
+            "algorithm. The average is in the learners' own checkpoints."
+        )
+
+
+def learner_cautions(trainer: Any) -> Iterator[str]:
+    """Yield `shared_cautions`, and what concerns only learners."""
+    yield from shared_cautions(trainer)
     if any(map(is_lazy, trainer.lightning_module.parameters())):
         yield (
             "lazy layers get other first weights at each learner, and no outer optimizer, so the "

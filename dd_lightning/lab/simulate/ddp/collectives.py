@@ -10,7 +10,7 @@ import functools
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -37,6 +37,7 @@ class ThreadGroup(dist.ProcessGroup):
     """The process group of all ranks. It answers for the rank whose turn it is."""
 
     ranks = Ranks(1)  # torch asks for the rank before `process_group` has set them
+    name = BACKEND  # by which functional collectives look the group up
 
     def rank(self) -> int:
         return self.ranks.current
@@ -46,7 +47,7 @@ class ThreadGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> Any:
-        return BACKEND
+        return self.name
 
     def barrier(self, *_: Any, **__: Any) -> Any:
         self.ranks.meet("a barrier", None, list)
@@ -59,6 +60,9 @@ class ThreadGroup(dist.ProcessGroup):
     def allreduce(self, *arguments: Any, **_: Any) -> Any:
         tensors, options = arguments
         return _fill(tensors, self._reduced(tensors, options))
+
+    def allreduce_coalesced(self, *arguments: Any, **_: Any) -> Any:
+        return self.allreduce(*arguments)
 
     def reduce(self, *arguments: Any, **_: Any) -> Any:
         return self.allreduce(*arguments)  # what the other ranks hold afterwards is unspecified
@@ -75,6 +79,11 @@ class ThreadGroup(dist.ProcessGroup):
         output, tensor = arguments[:2]
         return self.allgather([output.chunk(self.size())], [tensor])
 
+    def all_gather_single_coalesced(self, *arguments: Any, **_: Any) -> Any:
+        outputs, inputs = arguments[:2]
+        by_tensor = zip(*self._exchange("an all-gather", inputs), strict=True)
+        return _fill(outputs, [torch.stack(sent) for sent in by_tensor])
+
     def scatter(self, *arguments: Any, **_: Any) -> Any:
         outputs, inputs, options = arguments
         sent = self._exchange("a scatter", inputs[0] if inputs else [])
@@ -88,6 +97,17 @@ class ThreadGroup(dist.ProcessGroup):
         output, tensor, options = arguments
         return self.reduce_scatter([output], [tensor.chunk(self.size())], options)
 
+    def reduce_scatter_single_coalesced(self, *arguments: Any, **_: Any) -> Any:
+        outputs, inputs, options = arguments
+        sums = self._reduced(inputs, options)
+        return _fill(outputs, [tensor.chunk(self.size())[self.rank()] for tensor in sums])
+
+    def all_to_all_single(self, *arguments: Any, **_: Any) -> Any:
+        output, tensor, output_sizes, input_sizes = arguments[:4]
+        outputs = output.split(output_sizes) if output_sizes else output.tensor_split(self.size())
+        inputs = tensor.split(input_sizes) if input_sizes else tensor.tensor_split(self.size())
+        return self.alltoall(outputs, inputs)
+
     def alltoall(self, *arguments: Any, **_: Any) -> Any:
         outputs, inputs = arguments[:2]
         received = [sent[self.rank()] for sent in self._exchange("an all-to-all", inputs)]
@@ -99,10 +119,13 @@ class ThreadGroup(dist.ProcessGroup):
             "algorithm=data_parallel: collective operations of all ranks, such as all_gather."
         )
 
-    recv = send
+    recv = recv_anysource = send
     # Older versions of torch call these names.
     _allgather_base = all_gather_single
     _reduce_scatter_base = reduce_scatter_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    alltoall_base = all_to_all_single
 
     def _exchange(self, operation: str, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
         """Return copies of each rank's tensors."""
@@ -125,12 +148,14 @@ def _fill(outputs: Sequence[Tensor], values: Sequence[Tensor]) -> Any:
 
 
 def _create(store: Any, rank: int, size: int, timeout: Any) -> ThreadGroup:
-    if dist.is_initialized():
-        raise SettingError(
-            "the task makes a process group of its own; allowed under algorithm=data_parallel: "
-            "the default group."
-        )
     return ThreadGroup(store, rank, size)
+
+
+def _refuse_group(*_: Any, **__: Any) -> NoReturn:
+    raise SettingError(
+        "the task makes a process group of its own; allowed under algorithm=data_parallel: "
+        "the default group."
+    )
 
 
 @contextmanager
@@ -144,9 +169,15 @@ def process_group(ranks: Ranks) -> Iterator[ThreadGroup]:
     group = dist.GroupMember.WORLD
     assert isinstance(group, ThreadGroup)
     group.ranks = ranks
+    c10d: Any = dist.distributed_c10d
+    group.name = c10d._world.pg_names[group]
     dist.GroupMember.WORLD = None
+    # Every backend's groups are made here. A real one would wait for processes that do not exist.
+    make_group = c10d._new_process_group_helper
+    c10d._new_process_group_helper = _refuse_group
     try:
         yield group
     finally:
+        c10d._new_process_group_helper = make_group
         dist.GroupMember.WORLD = group
         dist.destroy_process_group()

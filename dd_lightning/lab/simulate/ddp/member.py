@@ -15,10 +15,11 @@ from torch import Tensor
 
 from dd_lightning.lab.launch import Settings, build_data, build_module
 from dd_lightning.lab.launch.task import has_ddp_samples, takes_slots
-from dd_lightning.lab.launch.training.task_cautions import TaskCautions, length_cautions
+from dd_lightning.lab.launch.training.task_cautions import TaskCautions, averagers, shared_cautions
 from dd_lightning.lab.launch.training.task_trainer import is_plain, task_trainer
 from dd_lightning.lab.simulate.ddp.collectives import ThreadGroup
 from dd_lightning.lab.simulate.ddp.own_data import run_hooks_alone
+from dd_lightning.lab.simulate.ddp.own_randomness import OwnRandomness
 from dd_lightning.lab.simulate.ddp.strategy import AverageGradients, MemberStrategy
 from dd_lightning.lab.simulate.time import RandomState
 from dd_lightning.learner import TokenCounter
@@ -73,12 +74,14 @@ class MemberProcess(pl.Callback):
 
     def __init__(self, rank: int, settings: Settings, folder: Path, job: Job) -> None:
         self.module: pl.LightningModule
+        self.hook_arguments: tuple[Any, ...] = ()  # of the batch hook in which it waits
         self._rank = rank
         self._settings = settings
         self._folder = folder
         self._job = job
         self._snapshot: Snapshot | None = None
         self._has_own_data = not has_ddp_samples(settings.values)
+        self._draws_apart = settings.experiment.learner.own_randomness
 
     def fit(self, group: ThreadGroup) -> None:
         """Train from the job's newest checkpoint, or from the start."""
@@ -101,11 +104,19 @@ class MemberProcess(pl.Callback):
             options["use_distributed_sampler"] = False
         if self._snapshot is not None:
             strategy.checkpoint_io = _FromMemory(self._snapshot)
-        first = [AverageGradients(strategy), TaskCautions(length_cautions, self._job.warn)]
+        first = [AverageGradients(strategy), TaskCautions(shared_cautions, self._job.warn)]
+        trained = _TrainedWeights()
+        first.append(trained)
         trainer = task_trainer(values, self.module, self._folder, first, [self], **options)
         self._allow_indivisible_loaders(trainer._data_connector)
+        self._strategy = strategy
+        self._randomness: OwnRandomness | None = None
+        if self._draws_apart and not self._has_own_data:
+            self._randomness = OwnRandomness(group.ranks)
+            self._randomness.attach(trainer)
         file = self._snapshot.file if self._snapshot else None
         trainer.fit(self.module, datamodule=data, ckpt_path=file)
+        trained.restore(self.module)
         self._save(trainer)
 
     def _allow_indivisible_loaders(self, connector: Any) -> None:
@@ -131,7 +142,7 @@ class MemberProcess(pl.Callback):
             pl.seed_everything(self._settings.values["seed"] + self._rank, workers=True)
 
     def on_fit_start(self, *_: Any, **__: Any) -> None:
-        if self._has_own_data:
+        if self._has_own_data and self._draws_apart:
             self._seed_apart()
 
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
@@ -143,7 +154,12 @@ class MemberProcess(pl.Callback):
     def on_train_batch_start(
         self, trainer: pl.Trainer, pl_module: pl.LightningModule, batch: Any, batch_idx: int
     ) -> None:
+        if self._randomness is not None:
+            self._randomness.renew()
         if self._work is None:
+            if self._is_first_step and self._randomness is not None:
+                self._strategy.share_parameters()  # `on_train_start` may have drawn some
+            self.hook_arguments = trainer, pl_module, batch, batch_idx
             self._ranks.meet("the start of a step", None, lambda _: self._job.begin_step())
             self._work = Work()
             self._steps_before = trainer.global_step
@@ -152,7 +168,12 @@ class MemberProcess(pl.Callback):
             self._work.inputs += [tensor.detach().clone() for tensor in tensors_of(batch)]
 
     def on_train_batch_end(
-        self, trainer: pl.Trainer, pl_module: pl.LightningModule, outputs: Any, *_: Any, **__: Any
+        self,
+        trainer: pl.Trainer,
+        pl_module: pl.LightningModule,
+        outputs: Any,
+        batch: Any,
+        batch_idx: int,
     ) -> None:
         assert self._work is not None
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
@@ -160,7 +181,9 @@ class MemberProcess(pl.Callback):
             self._work.losses.append(loss.mean().item() * trainer.accumulate_grad_batches)
         if pl_module.automatic_optimization and trainer.global_step == self._steps_before:
             return  # more micro-batches follow
+        self.hook_arguments = trainer, pl_module, outputs, batch, batch_idx
         saves, stops = self._ranks.meet("the end of a step", self._work, self._job.end_step)
+        self.hook_arguments = ()
         self._work = None
         self._is_first_step = False
         if saves:
@@ -175,6 +198,29 @@ class MemberProcess(pl.Callback):
         )
         if self._settings.faults.kinds and trainer.global_step:  # only a fault sends the job back
             self._snapshot = Snapshot(file, copy.deepcopy(checkpoint), RandomState.current())
+
+
+class _TrainedWeights(pl.Callback):
+    """Undoes the last swap of a weight averaging, since the learners' average is not scored either.
+
+    It must come before the task's callbacks.
+    """
+
+    def __init__(self) -> None:
+        self._kept: list[Tensor] | None = None
+
+    def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        if averagers(trainer):
+            self._kept = [tensor.detach().clone() for tensor in self._tensors(pl_module)]
+
+    def restore(self, module: pl.LightningModule) -> None:
+        if self._kept is not None:
+            for tensor, kept in zip(self._tensors(module), self._kept, strict=True):
+                tensor.data.copy_(kept)
+
+    @staticmethod
+    def _tensors(module: pl.LightningModule) -> list[Tensor]:
+        return [*module.parameters(), *module.buffers()]
 
 
 class _FromMemory(TorchCheckpointIO):

@@ -145,6 +145,10 @@ class MemberStrategy(DDPStrategy):
         self._share_buffers(is_synchronized=False)
         return super().validation_step(*arguments, **options)
 
+    def share_parameters(self) -> None:
+        """Give every member the first one's parameters."""
+        self._copy_from_first("the first weights", self._module.parameters())
+
     def average_gradients(self) -> None:
         """Give every member the mean of the gradients of those that are online."""
         if self.ranks.count == 1:
