@@ -33,6 +33,8 @@ from dd_lightning.records.traffic import Traffic
 __all__ = ["AWAY", "HANDING_IN", "PAUSED", "STEPPING", "Evaluated", "Series", "Span"]
 
 MOST_WARNINGS = 1000  # different texts
+# Only the parts of a series read these events, but a subclass may override their `on_*` methods.
+HANDED_ON = frozenset({"round_open", "merge", "all_reduce", "state", "dead", "leave"})
 CODEC_BITS = {"none": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2, "int1": 1}
 CODEC_BITS |= {"auto": 4, "auto_int2": 2}  # on a good link
 
@@ -98,8 +100,13 @@ class Series(Observer):
         if event["event"] not in ("evaluation", "run_end", "ledger"):
             self.end_s = max(self.end_s, event.get("t_s", 0.0))
         super().feed(event)
+        if event["event"] not in HANDED_ON:
+            self._hand_on(event["event"], event)
+
+    def _hand_on(self, kind: str, event: Event) -> None:
         for part in (self.merges, self.timeline, self.traffic, self.faults, self.run_steps):
-            part.feed(event)
+            if handler := getattr(part, f"on_{kind}", None):
+                handler(event)
 
     def lanes(self) -> dict[str, list[Span]]:
         """Return the spans of each learner. The last one lasts until the end of the event log."""
@@ -176,6 +183,24 @@ class Series(Observer):
             self.examples = event[EXAMPLES]
         index = bisect_right(self.evaluated, at_s, key=lambda one: one.at_s)
         self.evaluated.insert(index, Evaluated(at_s, tokens, loss))
+
+    def on_round_open(self, event: Event) -> None:
+        self._hand_on("round_open", event)
+
+    def on_merge(self, event: Event) -> None:
+        self._hand_on("merge", event)
+
+    def on_all_reduce(self, event: Event) -> None:
+        self._hand_on("all_reduce", event)
+
+    def on_state(self, event: Event) -> None:
+        self._hand_on("state", event)
+
+    def on_dead(self, event: Event) -> None:
+        self._hand_on("dead", event)
+
+    def on_leave(self, event: Event) -> None:
+        self._hand_on("leave", event)
 
     def on_lost(self, event: Event) -> None:
         whole = sum(self.elements)

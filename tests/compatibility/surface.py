@@ -11,6 +11,7 @@ import importlib
 import inspect
 import zlib
 from pathlib import Path
+from types import FunctionType
 from unittest import mock
 
 GROUPS_WITH_KEYS = (
@@ -19,6 +20,7 @@ GROUPS_WITH_KEYS = (
     "logger",
     "learner",
 )  # whose choices add keys
+METHODS = (FunctionType, classmethod, staticmethod, property, functools.cached_property)
 
 
 def parameters(value):
@@ -49,6 +51,27 @@ def names():
                 for name, value in values.items()
                 if not inspect.ismodule(value)
             }
+    return found
+
+
+def methods():
+    """By exported class, the public methods and properties that it has from this package."""
+    import lightning.pytorch  # noqa: F401 - the strategy's classes build on it
+
+    found = {}
+    for package in (*packages("dd_lightning"), *packages("dd_lightning.tasks")):
+        for name in sorted(getattr(package, "__all__", ())):
+            exported = getattr(package, name)
+            bases = exported.__mro__ if inspect.isclass(exported) else ()
+            own = {
+                member
+                for base in bases
+                if base.__module__.startswith("dd_lightning")
+                for member, value in vars(base).items()
+                if member[0] != "_" and isinstance(value, METHODS)
+            }
+            if own:
+                found[f"{package.__name__}.{name}"] = " ".join(sorted(own))
     return found
 
 
@@ -120,6 +143,7 @@ def describe():
     with_keys = [choice for choice in choices() if choice.startswith(GROUPS_WITH_KEYS)]
     return {
         "names": names(),
+        "methods": methods(),
         "flags": {name: " ".join(flags(name)) for name in commands},
         "choices": choices(),
         "syncer": sorted(syncer_settings()),

@@ -73,6 +73,28 @@ def test_names_import_and_take_their_arguments(release):
     assert not lost, f"keep these, if need be in dd_lightning/deprecated.py:\n{lost}"
 
 
+def lost_methods(methods):
+    import lightning.pytorch  # noqa: F401 - the strategy's classes build on it
+
+    for path, names in methods.items():
+        package, _, name = path.rpartition(".")
+        exported = getattr(importlib.import_module(package), name)
+        yield from (f"{path}.{method}" for method in names.split() if not hasattr(exported, method))
+
+
+@pytest.mark.parametrize("release", [name for name in RELEASES if "methods" in RELEASES[name]])
+def test_exported_classes_keep_their_public_methods(release):
+    assert list(lost_methods(RELEASES[release]["methods"])) == []
+
+
+def test_a_dropped_method_is_noticed(monkeypatch):
+    from dd_lightning.lab.simulate import DataParallelRun
+
+    monkeypatch.delattr(DataParallelRun, "on_fit_start")
+    lost = lost_methods(RELEASES["00ef89c"]["methods"])
+    assert list(lost) == ["dd_lightning.lab.simulate.DataParallelRun.on_fit_start"]
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_flags_are_accepted(release):
     lost = {
@@ -350,3 +372,25 @@ def test_the_vision_configs_build_their_networks():
     vit, resnet = ViTConfig(width=8, depth=1).build(4, 5), ResNetConfig(width=2).build(4, 5)
     assert (vit.hidden_dim, resnet.conv1.out_channels) == (8, 2)
     assert vit(torch.ones(2, 3, 4, 4)).shape == resnet(torch.ones(2, 3, 4, 4)).shape == (2, 5)
+
+
+def test_a_series_hands_each_event_to_its_parts_once():
+    from dd_lightning.records.series import Series
+
+    step = {"t_s": 1.0, "step": 1, "members": ["0", "1"], "tokens": [4, 4]}
+    step |= {"compute_s": 0.5, "reduce_s": 0.5}
+    fed = Series()
+    fed.feed({"event": "all_reduce", **step})
+    called = Series()
+    called.on_all_reduce(step)
+    assert list(fed.contributors) == list(called.contributors) == [(1.0, 2)]
+
+
+@pytest.mark.parametrize("kind", ["round_open", "merge", "all_reduce", "state", "dead", "leave"])
+def test_a_subclass_of_series_can_replace_the_handlers_of_0_7(kind, monkeypatch):
+    from dd_lightning.records.series import Series
+
+    seen = []
+    monkeypatch.setattr(Series, f"on_{kind}", seen.append)  # fails if there is no such method
+    Series().feed({"event": kind})
+    assert seen == [{"event": kind}]
