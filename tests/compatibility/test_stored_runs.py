@@ -35,7 +35,7 @@ from tests.warm_launcher import launch
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(400)]
 WAIT_S = 300
 ONE_OF_TWO = ("tests.together", ".", "2", "tests.compatibility.train")
-NEWEST = "00ef89c"  # what the others stored is opened in the slow suite
+NEWEST = "d407673"  # what the others stored is opened in the slow suite
 
 
 def having(command):
