@@ -15,7 +15,8 @@ from dd_lightning.learner.checkpoints import restore_rng, rng_states
 from dd_lightning.learner.guesses.code import is_of_project
 from dd_lightning.learner.loaders import length_of, parts_of
 
-MOST_DRAWN = 200_000
+MOST_DRAWN = 1_000_000
+MORE_THAN_HALF = 0.6  # a sampler may fill up its part
 NEARLY = 0.9  # a sampler may drop its incomplete batches
 
 
@@ -35,7 +36,8 @@ def find_division(loader: Any, ranks: int, slots: int, knows_slot: bool) -> Divi
     """Return the division, if a sampler of the script's own may make one.
 
     It may if the script has asked for its slot, or if its length is one learner's share. That is
-    refuted if a copy of the sampler draws as many samples as the data set has.
+    refuted if a copy of the sampler draws most samples of the data set. Where the trial is too
+    short to tell, the sampler keeps its seed.
     """
     own = own_parts(loader)
     if not own:
@@ -55,7 +57,9 @@ def find_division(loader: Any, ranks: int, slots: int, knows_slot: bool) -> Divi
         return Division(tuple(indices))
     fresh = _until_repeated(indices)  # a pass is over when a sample comes again
     if batches and len(fresh) == len(indices):
-        return None
+        # No division gives a learner more than half, so fewer samples refute nothing.
+        is_refuted = len(fresh) > MORE_THAN_HALF * whole
+        return None if is_refuted else Division(tuple(fresh))
     has_replacement = len(fresh) < min(len(indices), share / 2)
     is_part = len(fresh) < NEARLY * whole and not has_replacement
     return Division(tuple(fresh)) if is_part else None

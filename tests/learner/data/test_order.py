@@ -204,6 +204,15 @@ def test_a_new_sampler_in_a_known_loader_gets_the_learners_seed():
 
 
 def test_a_whole_order_that_is_longer_than_the_trial_differs(monkeypatch):
-    monkeypatch.setattr("dd_lightning.learner.guesses.own_division.MOST_DRAWN", 120)
+    two_thirds = 2 * len(ROWS) // 3  # more than any division gives one learner
+    monkeypatch.setattr("dd_lightning.learner.guesses.own_division.MOST_DRAWN", two_thirds)
     SCRIPT.knows_slot = True
     assert drawn(Sized(4), 0, 2) != drawn(Sized(4), 1, 2)
+
+
+def test_parts_that_are_longer_than_the_trial_stay_disjoint(monkeypatch):
+    half = len(ROWS) // 2
+    monkeypatch.setattr("dd_lightning.learner.guesses.own_division.MOST_DRAWN", half - 20)
+    SCRIPT.knows_slot = True
+    first, second = (drawn(ThreePasses(4, index, 2), index, 2, half) for index in range(2))
+    assert sorted(first + second) == ROWS

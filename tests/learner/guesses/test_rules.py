@@ -131,9 +131,20 @@ def is_last_by_variable(trainer, module):
     return finished == module.epochs
 
 
+def ramp_with_a_first_line(trainer, _):
+    epoch = trainer.current_epoch
+    if epoch == 0:
+        print("the first epoch")
+    return min(1.0, epoch / 4)
+
+
 @pytest.mark.parametrize(
     ("hook", "waits"),
     [
+        (ramp_with_a_first_line, False),
+        (lambda trainer, _: (not trainer.current_epoch, trainer.current_epoch >= 3), False),
+        (lambda trainer, _: (trainer.current_epoch == 2, trainer.current_epoch / 4), True),
+        (lambda trainer, _: trainer.current_epoch == 0, True),
         (lambda trainer, _: trainer.current_epoch == 1, True),
         (lambda trainer, _: trainer.current_epoch + 1 == 2, True),
         (lambda trainer, _: is_second(trainer), True),
