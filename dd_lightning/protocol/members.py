@@ -111,6 +111,8 @@ class Pace:
     begins_at: int | None = None  # `Welcome.position`
     sent: tuple[int, int] | None = None  # epoch and number of the last `Clock` for it
     sent_s: float = -math.inf
+    sent_pace: float = 1.0  # of that `Clock`
+    stepped_s: float | None = None  # when it last reported a step
     sent_back: tuple[int, int] | None = None  # the first `Clock` after its reload
     rate: float | None = None  # its learning rate
     rate_agreed: tuple[int, int] | None = None  # progress and step when that was like the others'

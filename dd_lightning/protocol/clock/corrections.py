@@ -64,6 +64,7 @@ class Corrections:
         self._clocks += 1
         member.pace.sent = (run.epoch, self._clocks)
         member.pace.sent_s = now
+        member.pace.sent_pace = pace
         if self.speed.keeps_time:
             clock = Clock(
                 generation=member.generation,
@@ -99,7 +100,7 @@ class Corrections:
     def _tolerance(self, member: Member) -> float:
         """Return this learner's `slack`. A budget allows more, since tokens are merged in lumps."""
         scale, overtime = self.speed.budget_terms(member)
-        return self.speed.slack * (max(2.0, scale) if overtime else 1)
+        return self.speed.tolerance(member) * (max(2.0, scale) if overtime else 1)
 
     def _has_to_go_back(self, member: Member) -> bool:
         """Return whether the learner is too far ahead to wait for the run.

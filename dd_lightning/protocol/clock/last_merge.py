@@ -44,7 +44,7 @@ class LastMerge(SyncerPlugin):
         busy = run.in_state(TRAINING, PAUSED)
         busy += [member for member in run.in_state(JOINING) if member.join.continues]
         times = [
-            max(end.tell_s, member.stepped_s)
+            max(end.tell_s_of(member), member.stepped_s)
             + max(timeouts.round, PATIENCE * (member.steps.value or 0))
             for member in busy
         ]
@@ -133,4 +133,6 @@ class LastMerge(SyncerPlugin):
         """Return the times at which the waits for learners' last steps and uploads end."""
         times = [self._answer_s(member) for member in self.run.in_state(FINISHING)]
         end = self.progress.end
-        return times + self._waits_until() + ([] if end is None else [end.tell_s])
+        if end is not None:
+            times += [end.tell_s, *map(end.tell_s_of, self.run.in_state(TRAINING, PAUSED))]
+        return times + self._waits_until()

@@ -35,6 +35,11 @@ class End:
     position: int
     max_steps: int | None
     tell_s: float  # from then on, those who are still training skip their last steps
+    waits_s: dict[str, float]  # so much later those do who may be behind only by their pauses
+
+    def tell_s_of(self, member: Member) -> float:
+        """Return when this learner is told to skip its last steps."""
+        return self.tell_s + self.waits_s.get(member.learner, 0.0)
 
 
 class RunProgress:
@@ -111,6 +116,8 @@ class RunProgress:
         run = self.run
         pace = member.pace
         member.bound = message.bound or member.bound
+        if steps:
+            self.speed.pauses.stepped(member, steps, now)
         pace.step_s = typical_step_s(member)
         if message.position is None and member.bound:
             return  # it has not begun to train
@@ -213,6 +220,7 @@ class RunProgress:
         self.run.step_s = -reached_by_most(sizes, lambda size: -paces[size.learner].step_s)
         run.sizes.measure(sizes, now)
         self.speed.weigh_steps(voters)
+        self.speed.pauses.measure(self.speed.slack, now)
         index, count = run.config.part
         if count > 1 and not self.speed.follows(voters[0]):  # a median could differ between syncers
             run.progress = max(run.progress, *(voter.pace.position for voter in stepped))
@@ -235,9 +243,9 @@ class RunProgress:
             self._compare_with_first(voters, reached)
             return
         # should it come to set the pace, it goes on from where the run is
-        least = run.progress - self.speed.slack
-        most = run.progress + self.speed.slack + self.speed.bunch
         for member in stepped:
+            least = run.progress - self.speed.tolerance(member)
+            most = run.progress + self.speed.tolerance(member) + self.speed.bunch
             member.pace.lead = min(max(member.pace.lead or 0, least), most)
 
     def _compare_with_first(self, voters: Sequence[Member], reached: int) -> None:
@@ -341,12 +349,14 @@ class RunProgress:
         if run.config.budget_tokens is not None and not run.has_met_budget:
             return
         stride = self.speed.slowness(member)
-        if run.has_met_budget or position <= run.progress + 2 * (self.speed.slack + stride):
+        most_ahead = 2 * (self.speed.slack + stride) + self.speed.pauses.leeway(member)
+        if run.has_met_budget or position <= run.progress + most_ahead:
             # A slow learner that has sped up skips to its end early, so the others get ample time.
             left = 0 if run.has_met_budget else position - run.progress
             run.progress = max(run.progress, position)
             tell_s = now + max(self.speed.slack, PATIENCE * left) * self.run.step_s
-            self.end = End(now, position, member.join.max_steps, tell_s)
+            waits_s = {peer.learner: self.speed.pauses.wait_s(peer) for peer in run.live}
+            self.end = End(now, position, member.join.max_steps, tell_s, waits_s)
             run.is_at_its_end = all(map(self.ends, run.members.values()))
 
     def ends(self, member: Member) -> bool:
@@ -370,6 +380,7 @@ class RunProgress:
             return
         for member in self.run.in_state(TRAINING, PAUSED):
             sent_s = member.pace.sent_s
-            is_due = sent_s < self.end.tell_s or now >= sent_s + self.run.config.timeouts.pull_least
-            if is_due and self.ends(member):
+            tell_s = self.end.tell_s_of(member)
+            is_due = sent_s < tell_s or now >= sent_s + self.run.config.timeouts.pull_least
+            if now >= tell_s and is_due and self.ends(member):
                 self.corrections.send(member, now, member.join.max_steps or 0, 0.0, False, 0)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from statistics import median
 
 from dd_lightning.errors import some_names
+from dd_lightning.protocol.clock.pauses import Pauses
 from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.protocol.run_state import RunState
@@ -34,6 +35,7 @@ class RunSpeed:
 
     def __init__(self, run: RunState) -> None:
         self.run = run
+        self.pauses = Pauses(run)
         self.bunch = 0  # by so many steps the reports may be behind
         self.tokens_per_s = 0.0  # of the learners whose steps move the run
         self.worth = 1.0  # of their steps, which is less while the large learners are away
@@ -48,6 +50,10 @@ class RunSpeed:
         """By how many steps a learner may differ from the run before it is corrected."""
         jitter = int(JITTER_S / self.run.step_s) if self.run.step_s else 0
         return max(2, self.run.config.algorithm.sync_every // 3, jitter)
+
+    def tolerance(self, member: Member) -> int:
+        """Return the `slack` of this learner, with what the learners' pauses add to it."""
+        return self.slack + self.pauses.leeway(member)
 
     def follows(self, member: Member) -> bool:
         """Return whether the learner's schedule follows the run's progress."""

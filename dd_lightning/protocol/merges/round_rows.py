@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 
 from dd_lightning.protocol.actions import Merge, MergeResult
+from dd_lightning.protocol.members import PAUSED
 from dd_lightning.protocol.messages import Contribution, ContributionHeader
 from dd_lightning.protocol.run_state import Round, RunState
 
@@ -80,6 +81,8 @@ def record_merge(
     )
     for learner in round_.roster:
         member = run.members[learner]
-        member.took_part.append(any(held.learner == learner for held in used))
+        took_part = any(held.learner == learner for held in used)
+        if took_part or member.state != PAUSED:  # a pause says nothing of its link or its speed
+            member.took_part.append(took_part)
         while len(member.took_part) > 4 * len(run.versions):
             member.took_part.popleft()
