@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import shlex
 import sys
 import time
@@ -336,6 +337,20 @@ def _history(status: Mapping[str, Any]) -> list[Table]:
     return [table] if table.rows else []
 
 
+def _is_one_output() -> bool:
+    """Whether stdout and stderr lead to the same terminal, pipe or file."""
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except (OSError, ValueError):  # as in a notebook
+        return False
+
+
+def _without_problems(status: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the status without the sentences that stderr gets."""
+    warnings = [text for text in status["warnings"] if text not in status["problems"]]
+    return {**status, "problems": [], "warnings": warnings}
+
+
 def _watch(asker: Asker, status: dict[str, Any]) -> Iterator[tuple[dict[str, Any], str]]:
     """Looks again and again, without end: the newest status, and why the syncer is away, or ""."""
     away, heard_s = "", time.monotonic()
@@ -379,7 +394,8 @@ def main(argv: list[str]) -> int:
                     print(json.dumps(found, allow_nan=False), flush=True)
             elif not arguments.watch:
                 width = None if sys.stdout.isatty() else NARROWEST
-                Console(width=width).print(show(status), *_history(status))
+                shown = _without_problems(status) if _is_one_output() else status
+                Console(width=width).print(show(shown), *_history(status))
             elif not sys.stdout.isatty():
                 for status, away in looks:
                     status = time_left.add_to(status, time.monotonic())

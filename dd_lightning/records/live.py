@@ -110,6 +110,7 @@ TRAINING = {
     "steps/s": "{steps_per_s:.2f}",
     "tokens/s": "{tokens_per_s:,.0f}",
     "loss": "{loss:.3f}",
+    "lr": "{learning_rate:.3g}",
     "version gap": "{version_gap:,.0f}",
     "RTT": "{rtt_ms:.0f| ms}",
     "rounds": "{rounds_share:.0%}",

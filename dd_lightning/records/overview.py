@@ -32,6 +32,7 @@ COLUMNS = {
     "state": "{state}",
     "steps": "{step:,.0f}",
     "loss": "{loss:.3f}",
+    "lr": "{learning_rate:.3g}",
     "tokens/s": "{tokens_per_s:,.0f}",
     "merged": "{merged_share:.0%}",
 }

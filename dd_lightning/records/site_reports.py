@@ -77,6 +77,8 @@ class SiteReports:
         if site in ("", "..") or Path(site).name != site:
             raise ValueError("a report needs the key of a site")
         report = msgspec.convert(body, SiteReport)
+        if "logged" not in body:  # 0.7.0 sends its log's lines as warnings, which would never end
+            report = msgspec.structs.replace(report, logged=report.warnings)
         accounts = {name: _checked(values) for name, values in report.accounts.items()}
         if len(self._files[site] | accounts.keys()) > MOST_FILES:
             raise ValueError(f"a site may send {MOST_FILES} data accounts")

@@ -13,7 +13,7 @@ from dd_lightning.records.run_steps import RunSteps
 
 pytestmark = pytest.mark.unit
 LEARNER = {"state": "training", "step": 1_240_000, "loss": 2.5, "tokens_per_s": 2_345_678}
-LEARNER |= {"tokens_merged": 90, "tokens_lost": 10, "tokens_pending": 50}
+LEARNER |= {"tokens_merged": 90, "tokens_lost": 10, "tokens_pending": 50, "learning_rate": 3e-4}
 STATUS = {"state": "running", "progress": 1_240_000, "max_steps": 2_480_000, "step_s": 1.0}
 STATUS |= {"validation_loss": 2.25, "learners": {"[b]virginia-us-east-1": LEARNER}}
 
@@ -28,9 +28,8 @@ def test_eighty_columns_say_how_far_how_good_and_how_long():
     bar, losses, _, learner = lines_of(STATUS)
     assert bar.startswith("step 1,240,000 of 2,480,000") and "50%  14 d 08 h left" in bar
     assert losses == "validation loss 2.2500, training loss 2.500"
-    assert (
-        " ".join(learner.split()) == "[b]virginia-us-east-1 training 1,240,000 2.500 2,345,678 90%"
-    )
+    row = "[b]virginia-us-east-1 training 1,240,000 2.500 0.0003 2,345,678 90%"
+    assert " ".join(learner.split()) == row
     assert site_line(STATUS, "[b]virginia-us-east-1") == (
         "step 1,240,000 of 2,480,000, loss 2.500, 90% merged, 14 d 08 h left"
     )

@@ -12,6 +12,7 @@ import pytest
 from rich.console import Console
 
 from dd_lightning.lab.launch import TableView, View, open_view
+from dd_lightning.records import TAPE, TapeWriter
 from dd_lightning.syncer.status import StatusReport
 from tests.scripted_core import ScriptedCore
 
@@ -87,6 +88,9 @@ def test_what_holds_for_sixteen_learners_is_said_once(tmp_path, capsys):
     with View(tmp_path) as view:
         view.every_s = 0.0
         for count in range(1, 17):
+            tape = TapeWriter(tmp_path / TAPE)
+            tape.write("warning", float(count), text=texts[count - 1])
+            tape.close()
             write(tmp_path, STATUS | {"warnings": texts[:count]})
             os.utime(tmp_path / "syncer" / "status.json", ns=(count, count))
             view.refresh()

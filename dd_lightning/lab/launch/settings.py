@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import SettingError
 from dd_lightning.lab.chaos import FaultPlan, RunShape
+from dd_lightning.lab.launch.configuration.script_arguments import warning_of_dropped
 from dd_lightning.lab.launch.configuration.site_settings import (
     DATA_FILES,
     OVERRIDABLE,
@@ -414,7 +415,10 @@ def check_site(values: Mapping[str, Any], name: str, site: Site) -> None:
         for part in site.task.keys() & {"data", "module"}:
             if isinstance(site.task[part], Mapping):
                 check_keys(site.task[part], values["task"][part], f"task.{part}.")
-        is_script = read_struct(Experiment, site.applied_to(values)).is_script
+        own = site.applied_to(values)
+        is_script = read_struct(Experiment, own).is_script
+        if dropped := warning_of_dropped(f"site {name}", values["task"], own["task"]):
+            _warn(f"{dropped}.")
         if is_script and site.learner.keys() & {"name", "devices"}:
             _warn(
                 f"site {name}: `learner` starts no ranks of a script; its Trainer or torchrun does."
@@ -439,10 +443,13 @@ def _check_overrides(values: Mapping[str, Any], overrides: Mapping[int | str, An
         if not isinstance(own, Mapping):
             raise refuse(name, own, f"a mapping of {', '.join(OVERRIDABLE)} settings")
         check_keys(own, OVERRIDABLE, f"{name}.")
+        its_values = learner_values(values, str(learner))
         try:
-            read_struct(Experiment, learner_values(values, str(learner)))
+            read_struct(Experiment, its_values)
         except ValueError as error:
             raise SettingError(f"{name}: {error}") from error
+        if dropped := warning_of_dropped(f"learner {learner}", values["task"], its_values["task"]):
+            _warn(f"{dropped}.")
         data, own_data = values["task"].get("data", {}), own.get("task", {}).get("data", {})
         if "train" in own_data and data.get("validation") is None:
             fix = "What is held out of task.data.train may be among that learner's files."

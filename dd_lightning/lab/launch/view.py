@@ -194,6 +194,8 @@ class View:
         self._metrics: list[dict[str, Any]] = []  # of all evaluations
         self._validated: dict[str, Any] = {}
         self._time_left = TimeLeft()
+        self._has_looked = False
+        self._on_tape: list[str] = []  # warnings of the status that the tape has told, or will
         self._consoles: list[logging.Handler] = []
 
     def __enter__(self) -> Self:
@@ -263,14 +265,21 @@ class View:
         if not sum(one.has_changed() for one in self._syncers):
             return None
         answers = [one.answer() for one in self._syncers]
+        if self._has_looked and isinstance(answers[0], dict):
+            self._on_tape = answers[0].get("warnings", [])
+        self._has_looked = True
         only = answers[0] if len(answers) == 1 else None
         return dict(only) if isinstance(only, dict) else whole_status(answers)
 
     def _tell_news(self, status: dict[str, Any]) -> None:
-        """The tape has all of the first syncer's; the status also those from before this view."""
+        """The tape has all of the first syncer's; the status also those from before this view.
+
+        The status keeps a warning up to date, and its new words are no new event.
+        """
         in_order = [(WARNING * (row["event"] != "note"), row["text"]) for row in self._tape.read()]
         news = [("", text) for text in status.get("notes", ())]
-        news += [(WARNING, text) for text in status.get("warnings", ())]
+        warnings = status.get("warnings", ())
+        news += [(WARNING, text) for text in warnings if text not in self._on_tape]
         news = [message for message in news if message not in in_order] + in_order
         for one in status.get("refused", ()):
             news.append((WARNING, f"{one['who']} is refused: {one['reason']}"))

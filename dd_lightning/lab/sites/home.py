@@ -16,6 +16,7 @@ import yaml
 from dd_lightning.algorithm import refuse
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import write_atomically
+from dd_lightning.lab.launch.configuration.script_arguments import command_line
 from dd_lightning.lab.launch.configuration.site_settings import (
     SITES,
     Site,
@@ -242,7 +243,9 @@ def _next_step(run: Path, file: SiteFile, site: Site) -> str:
     step = f"copy {path} there and run `dd-lightning join {path.name}`"
     step += f", which connects to {file.address}"
     start = f"the launcher starts it on {site.ssh}" if site.ssh else step
-    return f"site {file.name}: {start}{_idle_gpus_clause(file, site)}{file.share_clause}"
+    task = file.settings["task"]
+    runs = f"; it runs `{command_line(task)}`" if "script" in task else ""
+    return f"site {file.name}: {start}{runs}{_idle_gpus_clause(file, site)}{file.share_clause}"
 
 
 def _idle_gpus_clause(file: SiteFile, site: Site) -> str:

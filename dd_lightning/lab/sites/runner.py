@@ -32,7 +32,7 @@ from dd_lightning.lab.sites.site_file import (
 from dd_lightning.lab.sites.updates import CURRENT, Updates
 from dd_lightning.lab.sites.uplink import Uplink
 from dd_lightning.protocol.messages import RUN_STOPPED, WORK_LOST
-from dd_lightning.protocol.sites.site_states import CRASHED, STARTING
+from dd_lightning.protocol.sites.site_states import CRASHED, LEFT, STARTING, STOPPED
 from dd_lightning.records.overview import TimeLeft, merged_share, share_done, site_line
 from dd_lightning.records.site_reports import SiteReport
 from dd_lightning.scheduler import is_started_again
@@ -136,10 +136,14 @@ class SiteRunner:
             return code
         goes_on = code == ExitCode.MOVED or (once and code not in FINAL)
         state = CRASHED if reason else ""
+        told = reason
+        if not reason and (self.site.folder / STOP).exists():
+            state = LEFT
+            told = STOPPED
         try:
             within_s = 0.0 if goes_on else LAST_REPORT_S
             final_code = None if goes_on else code
-            self._uplink.report(within_s, final_code, reason, self.is_told_to_end, state)
+            self._uplink.report(within_s, final_code, told, self.is_told_to_end, state)
         except (OutageError, SettingError) as error:
             if self.site.rank == 0 or reason:  # other ranks do not hear that a run was stopped
                 self.site.say(f"its last report stays in {self.site.learner_folder}: {error}")

@@ -9,3 +9,4 @@ REFUSED = "refused"
 UNREACHABLE = "unreachable"  # by the launcher's SSH
 LEFT = "has left"
 REVOKED = "revoked"
+STOPPED = "by `join --stop`"  # the reason of a site that has left at its operator's wish

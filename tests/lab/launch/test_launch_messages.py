@@ -45,6 +45,18 @@ def test_each_warning_of_the_syncer_is_shown_once_also_the_last_one(tmp_path, ca
     assert shown == ["warning: frozen values differ", "warning: after the last status"]
 
 
+def test_a_warning_that_the_status_keeps_up_to_date_is_not_shown_again(tmp_path, capsys):
+    (tmp_path / "syncer").mkdir()
+    with View(tmp_path) as view:
+        view.every_s = 0.0
+        for text in ("learner a is lost", "learner a is starting"):
+            status = {"t_s": 1.0, "warnings": [text]}
+            (tmp_path / "syncer" / "status.json").write_text(json.dumps(status))
+            view.refresh()
+    shown = [line for line in capsys.readouterr().out.splitlines() if "warning" in line]
+    assert shown == ["warning: learner a is lost"]
+
+
 @pytest.mark.parametrize(
     ("log", "reason"),
     [

@@ -22,12 +22,19 @@ def bodies(tmp_path, monkeypatch):
     return msgspec.to_builtins(sent)
 
 
-def test_the_fields_of_0_7_0_have_the_log_and_the_reason(tmp_path, bodies):
-    warnings = []
-    for body in bodies:
-        del body["logged"], body["state"]
-        SiteReports(tmp_path, warnings.append).take("a", body)
-    assert warnings == ["site a: warned", "site a: quoted", "site a: out of memory"]
+def test_the_fields_of_0_7_0_have_the_log_and_the_reason(bodies):
+    assert [text for body in bodies for text in body["warnings"]] == [
+        "warned",
+        "quoted",
+        "out of memory",
+    ]
+
+
+def test_the_log_of_a_site_of_0_7_0_gives_notes_since_nothing_would_end_a_warning(tmp_path):
+    warnings, notes = [], []
+    reports = SiteReports(tmp_path, warnings.append, note=notes.append)
+    reports.take("a", {"warnings": ["Is the syncer running there?"]})
+    assert (warnings, notes) == ([], ["site a has logged: Is the syncer running there?"])
 
 
 def test_todays_syncer_shows_each_text_in_its_own_place(tmp_path, bodies):
