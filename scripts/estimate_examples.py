@@ -18,6 +18,7 @@ ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "estimate.md"
 PAGES = (ROOT / "README.md", PAGE, ROOT / "docs" / "reference" / "resources.md")
 SIZES = (("100M", 1e8, 0.25), ("1B", 1e9, 1.0), ("8B", 8e9, 4.0))  # with the seconds of a step
+STEPS = 40_000
 LLAMAS = {"1B": 1_235_814_400, "8B": 8_030_261_248, "70B": 70_553_706_496}
 NODES = (("1B", 1), ("8B", 1), ("8B", 8), ("70B", 8))
 SETTINGS = (
@@ -54,18 +55,22 @@ def column(name: str, nodes: int) -> dict[str, str]:
 
 def requirements(name: str, parameters: float, step_s: float) -> dict[str, str]:
     """Return a column of the README's table: what four learners and their syncer need."""
-    command = f"estimate --json --parameters={parameters} --step-s={step_s} --steps=-1 learners=4"
+    command = f"estimate --json --parameters={parameters} --step-s={step_s} learners=4"
+    command += f" --steps={STEPS}"
     found = json.loads(printed(command))
-    site_mbit_s = 8e-6 * found["learners"][0]["bytes_up_per_step"] / step_s
+    plain = json.loads(printed(f"{command} algorithm.merge=average"))
+    endless = json.loads(printed(f"{command} --steps=-1"))  # without the first weights' bytes
+    site_mbit_s = 8e-6 * endless["learners"][0]["bytes_up_per_step"] / step_s
     return {
         "trained parameters": name,
         "---": "---",
         "assumed time of a step": f"{step_s:g} s",
         "a site's bandwidth, each way": f"{site_mbit_s:,.0f} Mbit/s",
-        "the syncer's bandwidth, each way": f"{found['syncer_mbit_s']:,.0f} Mbit/s",
-        "the syncer's CPU cores": str(found["syncer_job_cores"]),
+        "the syncer's bandwidth, each way": f"{endless['syncer_mbit_s']:,.0f} Mbit/s",
+        "the syncer's CPU cores": str(plain["syncer_job_cores"]),
+        "the same, to whiten AdamW's updates": str(found["syncer_job_cores"]),
         "the syncer's memory, with room for peaks": gigabytes(found["syncer_job_memory"]),
-        "the syncer's disk, for checkpoints": gigabytes(found["syncer_job_disk"]),
+        f"the syncer's disk, for {STEPS:,} steps": gigabytes(found["syncer_job_disk"]),
         "extra memory on a learner's first GPU": gigabytes(found["device_memory"]),
         "host memory of a learner's rank 0": gigabytes(found["learner_memory"]),
     }

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from dd_lightning.protocol import SyncerConfig, room_bytes
+from dd_lightning.protocol import AUTO, SyncerConfig, room_bytes
+from dd_lightning.protocol.defaults.merge_cost import MergeCost
 from dd_lightning.protocol.saving.checkpoint_interval import BYTES_A_PARAMETER as CHECKPOINT_BYTES
+from dd_lightning.protocol.saving.checkpoint_interval import checkpoint_interval_s
+from dd_lightning.syncer.history import CheckpointInfo, thinned
 
 MOST_THREADS = 32  # of merge_threads=auto; a larger model is better served by several syncers
-PARAMETERS_A_THREAD = 125e6  # whose merges one thread keeps up with, at steps of a second
+PARAMETERS_A_THREAD = 125e6  # for which `merge=auto` is given a thread to whiten, at most
+QUICKEST_STEP_S = 0.25  # that is assumed where the step's time is not known
+CIPHER_S = 2.1  # CPU seconds for a GB on the wire, from scripts/benchmarks/bench_ports.py
+SHARED_CIPHER = 0.5  # of a core
+SPARE_FILES = 1.2  # which checkpoints stay depends on the exact steps at which they are written
+MOST_PLAYED = 2000  # checkpoints; a run with more fills the whole history
 
 EMPTY_BYTES = 523e6  # its process without a model: torch and Lightning, measured
 LOADED_BYTES = 190e6  # what the first merges and checkpoints load, Numba too
@@ -17,11 +26,27 @@ LAUNCHER_BYTES = 800e6  # the processes beside it in its job
 # Bytes for each parameter.
 WEIGHT_BYTES = 4
 RESTING_BYTES = 12  # the global weights, their momentum, and the version that learners hold
-OLDER_VERSION_BYTES = 2  # at most, which is under the codec bf16
 OLDER_VERSIONS = 3  # that are kept at most for learners that still hold them
 # Float32 fragments.
 WORKING_FRAGMENTS = 3  # the new version; weights and momentum, if a checkpoint still reads them
 WHITENING_FRAGMENTS = 3  # at most: the update, its weak part and its Gram matrices
+
+
+class Traffic(NamedTuple):
+    """What a codec costs the syncer, in bytes for each parameter."""
+
+    wire_bytes: float  # of one learner's upload and download together
+    older_bytes: float  # at most, in the versions that are kept for learners that are behind
+
+
+CODEC_TRAFFIC = {
+    "int4": Traffic(1.03, 3.6),  # seven changes
+    AUTO: Traffic(1.03, 4.6),  # and 8 bits for a joiner, or else the copy of one thin downlink
+    "int8": Traffic(2.03, 3.1),  # three changes
+    "bf16": Traffic(4.0, 6.0),
+    "none": Traffic(8.0, 0.0),
+}
+OTHER_TRAFFIC = Traffic(8.0, 12.0)  # a codec whose downloads and older versions may be whole
 
 
 def free_cores(config: SyncerConfig, cores: int, is_loopback: bool = False) -> int:
@@ -62,42 +87,105 @@ def memory_under(load: Load, config: SyncerConfig, parameters: float, syncers: i
     return EMPTY_BYTES + LOADED_BYTES + resting + working + load.contribution_bytes
 
 
-def checkpoint_bytes(config: SyncerConfig, parameters: float) -> float:
-    """Return the most that the checkpoints of so many parameters take on a disk."""
+def checkpoint_bytes(
+    config: SyncerConfig, parameters: float, steps: int | None = None, every: float = 1.0
+) -> float:
+    """Return the most that the checkpoints of so many parameters take on a disk.
+
+    Args:
+        steps: of the run; None if it has no known end.
+        every: the steps between two checkpoints.
+    """
     files = config.checkpoint_keep + config.checkpoint_history + 2  # the first, and the next
+    if steps is not None and steps / every <= MOST_PLAYED:
+        files = min(files, int(SPARE_FILES * _most_files(config, steps, every)))
     return files * CHECKPOINT_BYTES * parameters
+
+
+def _most_files(config: SyncerConfig, steps: int, every: float) -> int:
+    """Play a run's checkpoints through the syncer's rule, and count those that exist at once."""
+    saved_at = [round(number * every) for number in range(1, math.ceil(steps / every))]
+    kept = [CheckpointInfo("step-1-0.ckpt", 0)]
+    most = 0
+    for number, step in enumerate([*saved_at, steps], start=1):
+        kept.append(CheckpointInfo(f"step-1-{number}.ckpt", step))
+        most = max(most, len(kept))
+        kept = thinned(kept, config.checkpoint_keep, config.checkpoint_history)
+    return most
+
+
+def cipher_s(num_bytes: float) -> float:
+    """Return the time in which the syncer's one network thread encrypts or decrypts so much."""
+    return CIPHER_S * num_bytes / 1e9
+
+
+def usual_step_s(parameters: float) -> float:
+    """Return the step that is assumed for a model: 1 s for a billion parameters, 4 s for eight."""
+    return max(QUICKEST_STEP_S, math.pow(parameters / 1e9, 2 / 3))
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What to ask a scheduler for on behalf of a syncer."""
+    """What to ask a scheduler for on behalf of a syncer. `merge_threads` are among the `cores`."""
 
     cores: int
     memory_bytes: int
     disk_bytes: int = 0
+    merge_threads: int = 1
 
 
 def request_for(
-    config: SyncerConfig, parameters: float, syncers: int = 1, thin_groups: int = 0
+    config: SyncerConfig,
+    parameters: float,
+    syncers: int = 1,
+    thin_groups: int = 0,
+    step_s: float | None = None,
+    steps: int | None = None,
+    has_half_weights: bool = False,
 ) -> Request:
     """Return what each of the syncers needs that share a model of so many trained parameters.
 
-    Step times are not known before a run starts, so the cores suit steps of a second. One more core
-    is for the connections and for checkpoints. The memory is that of the highest load, and of one
-    checkpoint more, as a rollback reads it.
+    The memory is that of the highest load. It leaves out the checkpoint that a resume or a rollback
+    maps, since the kernel takes those pages back when memory is short.
+
+    Args:
+        step_s: None takes `usual_step_s`.
+        steps: of the run; None if it has no known end.
+        has_half_weights: the learners train weights of 16 bits, and so upload differences.
     """
-    algorithm, own = config.algorithm, parameters * largest_share(config, syncers)
+    algorithm = config.algorithm
+    step_s = step_s or usual_step_s(parameters)
+    own = parameters * largest_share(config, syncers)
+    learners = algorithm.max_learners or config.learners or 1
+    cost = MergeCost.of_size(config, max(1.0, parameters), syncers)
+    whitens = algorithm.merge == AUTO or cost.strips(learners, step_s) > 0
+    traffic = CODEC_TRAFFIC.get(str(algorithm.codec), OTHER_TRAFFIC)
+    if algorithm.codec == "none" and has_half_weights:
+        traffic = OTHER_TRAFFIC
+    cycle_s = step_s * algorithm.sync_every
+
     threads = config.merge_threads
     if isinstance(threads, str):
-        threads = min(max(1, math.ceil(own / PARAMETERS_A_THREAD)), MOST_THREADS)
+        # Merges take at most half of the time, so that one does not wait for the one before.
+        needed = math.ceil(2 * cost.summing_s(learners) * cost.fragments / cycle_s)
+        if whitens:
+            whitening = cost.threads_needed(learners, step_s)
+            if algorithm.merge == AUTO:  # with fewer threads it whitens narrower strips
+                whitening = min(whitening, math.ceil(own / PARAMETERS_A_THREAD))
+            needed = max(needed, whitening)
+        threads = min(max(1, needed), MOST_THREADS)
+    # One core serves the protocol and the checkpoints. The cipher needs one of its own only if it
+    # is busy, and no whitening threads idle between two merges.
+    cipher_share = cipher_s(learners * own * traffic.wire_bytes) / cycle_s
+    other_cores = 2 if cipher_share > SHARED_CIPHER and not whitens else 1
+
     room = room_bytes(parameters / algorithm.fragments, algorithm.max_in_flight)
-    learners = algorithm.max_learners or config.learners or 1
     highest = Load(
         contribution_bytes=learners * min(room, WEIGHT_BYTES * own),
-        older_bytes=OLDER_VERSIONS * OLDER_VERSION_BYTES,
+        older_bytes=traffic.older_bytes,
         thin_groups=thin_groups,
-        whitens=algorithm.merge != "average",
+        whitens=whitens,
     )
-    memory = memory_under(highest, config, parameters, syncers)
-    memory += LAUNCHER_BYTES + CHECKPOINT_BYTES * own
-    return Request(threads + 1, round(memory), round(checkpoint_bytes(config, own)))
+    memory = memory_under(highest, config, parameters, syncers) + LAUNCHER_BYTES
+    disk = checkpoint_bytes(config, own, steps, checkpoint_interval_s(config, own) / step_s)
+    return Request(threads + other_cores, round(memory), round(disk), threads)

@@ -78,7 +78,9 @@ def test_skypilot(role):
 
 
 def test_the_files_ask_for_what_a_billion_parameters_need():
-    config = SyncerConfig.load({"learners": 4})
+    config = SyncerConfig.load({"learners": 4, "algorithm": {"preset": "auto"}}).for_steps(
+        None, 1e9
+    )
     request = request_for(config, 1e9, thin_groups=1)
     syncer = (request.cores, request.memory_bytes)
     learner = (8 * CPUS_PER_GPU, node_memory(config.algorithm, 1e9, "gpu", ranks=8))

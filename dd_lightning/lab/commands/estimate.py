@@ -39,8 +39,8 @@ from dd_lightning.lab.commands.estimate_text import (
     size,
 )
 from dd_lightning.lab.commands.shared_flags import as_settings, sites_setting
-from dd_lightning.lab.launch.clusters.job_memory import state_parts
-from dd_lightning.lab.launch.clusters.syncer_job import evaluator_memory
+from dd_lightning.lab.launch.clusters.job_memory import has_half_weights, state_parts
+from dd_lightning.lab.launch.clusters.syncer_job import evaluator_memory, with_expected_merge
 from dd_lightning.lab.launch.configuration.command_line import (
     check_learners,
     check_site_keys,
@@ -242,10 +242,16 @@ class _Question:
             gpu_memory_gb=gpu_memory_gb or config.gpu_memory_gb,
             merge_threads=flags.merge_threads or config.merge_threads,
         ).for_steps(None, self.parameters)
-        # The syncer has the cores that a scheduler would be asked for, of which one does not merge.
-        cores = request_for(config, self.parameters, max(1, self._syncers)).cores - 1
+        return with_expected_merge(config, self._settings.values)
+
+    def _with_cores(self, config: SyncerConfig, machines: Sequence[Machine]) -> SyncerConfig:
+        """Give the syncer the cores that a scheduler would be asked for, or the simulated ones."""
         if self._stands_for:
             cores = free_cores(config, self._settings.experiment.simulate.syncer_cores)
+        else:
+            step_s = _round_step_s(config, machines)
+            syncers = max(1, self._syncers)
+            cores = request_for(config, self.parameters, syncers, step_s=step_s).merge_threads
         return replace(config, free_cores=cores)
 
     def _estimate(
@@ -260,6 +266,7 @@ class _Question:
         if layout is not None:  # it may have fewer fragments
             algorithm = replace(config.algorithm, fragments=layout.num_fragments)
             config = replace(config, algorithm=algorithm)
+        config = self._with_cores(config, machines)
         cores = codec_threads(CPUS_PER_GPU) if self.is_plan else 1
         memory = sys.float_info.max if self.is_plan else DEFAULT_MEMORY_BYTES  # a plan names it
         found = estimate_run(
@@ -276,6 +283,8 @@ class _Question:
             layout=layout,
             learner_cores=cores if flags.learner_cores is None else flags.learner_cores,
             machines=machines,
+            encrypts=self._settings.values["mode"] != "simulate",
+            has_half_weights=has_half_weights(self._settings),
         )
         return Run(found, config, machines, steps)
 
@@ -297,7 +306,12 @@ class _Question:
             years, seed = flags.mtbi_years, self._settings.experiment.seed
             fleet = FleetParameters() if years is None else FleetParameters(mtbi_years=years)
             goodput = simulate_fleet(len(machines), flags.chips, True, fleet, seed).goodput
-        request = request_for(config, self.parameters, found.syncers, found.thin_groups)
+        step_s = _round_step_s(config, machines)
+        length = None if steps == ENDLESS else steps
+        is_half = has_half_weights(self._settings)
+        request = request_for(
+            config, self.parameters, found.syncers, found.thin_groups, step_s, length, is_half
+        )
         on = machines[0]
         ranks, device = math.ceil(on.ranks / on.nodes), self._device
         price, frozen = flags.egress_price, self._settings.launcher.frozen_parameters or 0
@@ -306,7 +320,7 @@ class _Question:
         return (
             asdict(found)
             | {"parameters": self.parameters, "step_s": on.step_s, "steps": steps}
-            | _storage(config, self.parameters, self._syncers)
+            | _storage(config, self.parameters, self._syncers, step_s, length)
             | {
                 "syncer_job_cores": request.cores,
                 "syncer_job_memory": request.memory_bytes,
@@ -323,6 +337,7 @@ class _Question:
                     on.gpu_memory,
                     state_parts(self._settings, on.nodes),
                     frozen=frozen,
+                    has_half_weights=is_half,
                 ),
                 "goodput": goodput,
                 "egress_cost_per_day": None
@@ -401,13 +416,20 @@ def _show_details(found: Estimate, figures: dict[str, Any], price: float | None)
     print(f"binding: {found.binding}")
 
 
-def _storage(config: SyncerConfig, parameters: float, syncers: int) -> dict[str, float]:
+def _round_step_s(config: SyncerConfig, machines: Sequence[Machine]) -> float:
+    """Return the step that the rounds follow."""
+    return sorted(machine.step_s for machine in machines)[config.quorum - 1]
+
+
+def _storage(
+    config: SyncerConfig, parameters: float, syncers: int, step_s: float, steps: int | None
+) -> dict[str, float]:
     one, every_s = (
         BYTES_A_PARAMETER * parameters,
         checkpoint_interval_s(config, parameters / syncers),
     )
     return {
-        "checkpoint_bytes": checkpoint_bytes(config, parameters),
+        "checkpoint_bytes": checkpoint_bytes(config, parameters, steps, every_s / step_s),
         "checkpoint_every_s": every_s,
         "disk_bytes_per_day": 86400 / every_s * one,
         "mirror_bytes_per_day": 86400 / max(mirror_interval_s(config), every_s) * one,

@@ -40,7 +40,7 @@ USED = (  # each with all that is below it
     *("mode", "learners", "syncers", "network", "merge_threads", "checkpoint", "trainer.max_steps"),
     *("syncer.gpu_memory_gb", "learner.name", "learner.devices", "learner.overrides"),
     *("launcher.sites", "launcher.parameters", "launcher.step_floor_s"),
-    "launcher.frozen_parameters",
+    *("launcher.frozen_parameters", "task.module.optimizer.kind", "trainer.precision"),
     *(f"launcher.learner.{name}" for name in SHAPE),
 )
 OF_SIMULATION = tuple(f"simulate.{n}" for n in ("step_s", "speeds", "parameters", "syncer_cores"))

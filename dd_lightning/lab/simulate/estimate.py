@@ -151,6 +151,8 @@ def estimate_run(
     layout: Layout | None = None,
     learner_cores: int = 1,
     machines: Sequence[Machine] = (),
+    encrypts: bool = False,
+    has_half_weights: bool = False,
 ) -> Estimate:
     """Estimate a run of `config.learners` learners.
 
@@ -169,6 +171,8 @@ def estimate_run(
         layout: gives the shapes; None: those of a usual transformer.
         learner_cores: that a learner's rank 0 has free for encoding and decoding.
         machines: one for each learner, in place of `step_s` and `gpu_memory`.
+        encrypts: the connections have keys, as in every real run that a launcher starts.
+        has_half_weights: the learners train weights of 16 bits.
 
     Raises:
         ValueError: no parameter, step or learner.
@@ -199,7 +203,9 @@ def estimate_run(
     cores = min(learner_cores, MOST_CODEC_THREADS)
     encode_s = whole / 1e9 * (TOP_K_S if codec.name == "topk" else ENCODE_S) / cores
     host_s = encode_s + whole / 1e9 * (DECODE_S + PINNING_S * (device == "gpu")) / cores
-    rounds = RoundTimes(config, ways, step_s, room, max(merge_s * part, host_s), merge_s + host_s)
+    cipher_s = machine.cipher_s(learners * (up + down) * part) if encrypts else 0.0
+    least_s = max(merge_s * part, host_s, cipher_s)
+    rounds = RoundTimes(config, ways, step_s, room, least_s, merge_s + host_s)
     interval_s, in_flight, steady_h = rounds.interval_s, rounds.in_flight, rounds.steady_h
     # the share of each learner's time in which its ranks wait at boundaries
     per_s = fragments / steady_h / step_s  # rounds
@@ -278,6 +284,7 @@ def estimate_run(
     shares = {
         "link": max(row.link_share for row in rows),
         "syncer CPU": merge_s / interval_s * part,
+        "syncer's encryption": cipher_s / interval_s,
         "learner CPU": host_s / interval_s,
         "boundary": max(copying),
         "syncer memory": needed / memory,
@@ -299,6 +306,13 @@ def estimate_run(
         )
     if shares["syncer CPU"] > 0.99:
         advice.append("the syncer merges all the time: raise merge_threads, or take syncers=N")
+    elif shares["syncer's encryption"] > 0.99:
+        needed_s = cipher_s * fragments / RETURN_USE
+        advice.append(
+            "the syncer's one network thread encrypts all the time: take "
+            f"syncers={math.ceil(syncers * needed_s / step_s / algorithm.sync_every)}, or raise "
+            f"algorithm.sync_every to {math.ceil(needed_s / step_s)}"
+        )
     elif shares["learner CPU"] > 0.99:
         advice.append(
             f"a learner needs {host_s:.2g} s to encode and decode a fragment: leave its rank 0 "
@@ -342,7 +356,9 @@ def estimate_run(
         syncer_memory_share=shares["syncer memory"],
         merge_s=merge_s,
         syncer_cpu_share=merge_cpu_s / interval_s * part,
-        learner_memory=host_memory(algorithm, parameters, device, gpu_memory, is_both_ways),
+        learner_memory=host_memory(
+            algorithm, parameters, device, gpu_memory, is_both_ways, has_half_weights
+        ),
         device_memory=on_device,
         pinned_memory=pinned,
         boundary_share=shares["boundary"],

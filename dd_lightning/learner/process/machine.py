@@ -23,6 +23,7 @@ RANK_BYTES = {"cpu": 2e9, "gpu": 16e9}  # an allowance for a rank's libraries an
 WEIGHT_BYTES = 4
 STATE_BYTES = 12  # the weight and AdamW's state, as a checkpoint has them
 TRAINING_BYTES = 18  # these, the gradient, and what the allocator keeps of temporary tensors
+HALF_BYTES = 2  # of weights in 16 bits, which the host keeps beside the global ones
 RESIDUAL_BYTES = 2  # the error feedback of the codec
 # Float32 fragments or pieces; tests/gpu holds runs to these.
 WORKING_FRAGMENTS = 3  # on the host, while one is encoded and another is decoded
@@ -109,10 +110,13 @@ def host_memory(
     device: str,
     gpu_memory: float = DEFAULT_GPU_MEMORY_BYTES,
     keeps_residual: bool = True,
+    has_half_weights: bool = False,
 ) -> float:
     """Return the bytes of host memory that rank 0 holds while it trains on a "cpu" or a "gpu"."""
     each = WEIGHT_BYTES * (1 + WORKING_FRAGMENTS / algorithm.fragments)  # the global weights
     each += RESIDUAL_BYTES * keeps_residual
+    if has_half_weights:
+        each += HALF_BYTES
     if device == "cpu":
         return PROCESS_BYTES + parameters * (each + TRAINING_BYTES)
     each += WEIGHT_BYTES * (algorithm.apply == "rebase")  # the base of its own changes
@@ -130,6 +134,7 @@ def node_memory(
     nodes: int = 1,
     is_first: bool = True,
     frozen: float = 0,
+    has_half_weights: bool = False,
 ) -> int:
     """Return the bytes to ask a scheduler for on one of a learner's `nodes`, with `ranks` on each.
 
@@ -145,7 +150,9 @@ def node_memory(
     replicas = 1 / nodes if is_sharded else ranks
     trained_here = (replicas - is_first) * (device == "cpu")  # `host_memory` counts one replica
     each = STATE_BYTES * replicas + TRAINING_BYTES * trained_here
-    steady = host_memory(algorithm, parameters, device, gpu_memory) if is_first else 0
+    steady = 0.0
+    if is_first:
+        steady = host_memory(algorithm, parameters, device, gpu_memory, True, has_half_weights)
     frozen_copies = 2 * replicas + (is_sharded and is_first)
     return round(
         steady + parameters * each + frozen_copies * frozen_bytes + ranks * RANK_BYTES[device]

@@ -37,6 +37,11 @@ def state_parts(settings: Settings, nodes: int) -> int:
     return 1 if settings.experiment.learner.name == "fsdp" else nodes
 
 
+def has_half_weights(settings: Settings) -> bool:
+    """Return whether the learners train weights of 16 bits."""
+    return str(settings.values["trainer"].get("precision")).endswith("16-true")
+
+
 def with_learner_memory(
     settings: Settings,
     options: Mapping[str, Any],
@@ -63,5 +68,6 @@ def with_learner_memory(
         state_parts(settings, nodes),
         is_first,
         settings.launcher.frozen_parameters or 0,
+        has_half_weights(settings),
     )
     return with_memory(settings, options, needed)

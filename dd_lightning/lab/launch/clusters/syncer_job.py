@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
-from dd_lightning.lab.launch.clusters.job_memory import with_memory
+from msgspec.structs import replace
+
+from dd_lightning.lab.launch.clusters.job_memory import has_half_weights, with_memory
+from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.launch.settings import Settings
-from dd_lightning.protocol import AUTO
+from dd_lightning.protocol import AUTO, SyncerConfig
 from dd_lightning.syncer.machine import request_for
 
 EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations
 EVALUATOR_BYTES_IF_FROZEN = 8  # the checkpoint lacks a frozen parameter
+OPTIMIZER_KIND = "task.module.optimizer.kind"
 UNKNOWN_SIZE = (
     "The model's size is not known yet. For a large model give it, as launcher.parameters=1e9, and "
     "the jobs ask for the cores and the memory that they need."
@@ -23,11 +28,21 @@ def evaluator_memory(settings: Settings, parameters: float, frozen: float = 0) -
     return 0 if settings.experiment.is_script else round(needed)
 
 
+def with_expected_merge(config: SyncerConfig, values: Mapping[str, Any]) -> SyncerConfig:
+    """Return the settings with the rule that `merge=auto` will take, where the task shows that."""
+    if config.algorithm.merge == AUTO and value_at(values, OPTIMIZER_KIND) == "muon":
+        return replace(config, algorithm=replace(config.algorithm, merge="average"))
+    return config
+
+
 def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
     """Return `launcher.syncer`, with the model's cores and memory where the user names none."""
     launcher, parameters = settings.launcher, settings.launcher.parameters or 0
     given = {str(name).replace("-", "_"): one for name, one in (launcher.syncer or {}).items()}
-    request = request_for(settings.syncer_for(parameters), parameters, settings.experiment.syncers)
+    config = with_expected_merge(settings.syncer_for(parameters), settings.values)
+    request = request_for(
+        config, parameters, settings.experiment.syncers, has_half_weights=has_half_weights(settings)
+    )
     evaluator = evaluator_memory(settings, parameters, launcher.frozen_parameters or 0)
     memory = request.memory_bytes + (evaluator if index == 0 else 0)
     cores = "num_cpus" if launcher.name == "ray" else "cpus_per_task"
