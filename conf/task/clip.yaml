@@ -4,11 +4,16 @@ module:
   _target_: dd_lightning.tasks.models.CLIPModule
   # A name from `open_clip.list_models()`, `tiny`, `hf-hub:NAME`, or the folder of an export.
   model: ViT-B-32
+  # A model of timm as the image tower, by name or folder. `null` keeps that of `model`.
+  image_tower: null
+  # A model of transformers as the text tower, by name or folder. `null` keeps that of `model`.
+  text_tower: null
   # The weights to start from, as a tag of open_clip or a file. Give `true` for `hf-hub:`, a folder,
   # or towers of timm or transformers.
   pretrained: false
   pretrained_towers: [image, text]  # The towers that get the pretrained weights.
-  lock: null  # With `image` or `text`, that pretrained tower is neither trained nor sent.
+  # With `image`, `text` or a list of both, these pretrained towers are neither trained nor sent.
+  lock: null
   unlocked_groups: 0  # This many last groups of layers of the locked tower are still trained.
   # This many pairs pass through the towers at a time, while the loss contrasts the whole batch.
   micro_batch_size: null

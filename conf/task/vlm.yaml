@@ -9,6 +9,9 @@ module:
   # Whether the parts from the hub or a folder start from their pretrained weights.
   pretrained: false
   freeze: []  # The pretrained parts that are not trained: `vision`, `language` or both.
+  # To train the language model through adapters, give the fields of PEFT's `LoraConfig`, such as
+  # `{r: 16}`.
+  lora: null
   # The side of an image in pixels, a multiple of the patch size. `null` takes the encoder's own.
   image_size: null
   # A tokenizer's name on the hub, its folder, or `bytes`. `null` takes the language model's.

@@ -6,9 +6,7 @@ Shapes: B sequences, L tokens.
 from __future__ import annotations
 
 import copy
-import inspect
 import math
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -18,14 +16,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from dd_lightning.errors import SettingError
-from dd_lightning.tasks.vision.extra import require
 
 from . import hub
 from .attention import document_inputs
 from .base import Batch, PretrainingModule, Sums
 from .chat import ConversationEncoder, chat_template_of
 from .head_loss import IGNORED, HeadLoss, Prediction
-from .settings import applying, check_fields, check_flag, check_number, require_packages
+from .lora import checked_lora, merged, with_adapters
+from .settings import check_flag, check_number, require_packages
 
 
 def document_positions(ids_BL: Tensor, end: int) -> Tensor:
@@ -94,7 +92,7 @@ class CausalLMModule(PretrainingModule):
                 "or a folder as model, or pretrained=false."
             )
         self._z_loss = check_number("z_loss", z_loss, 0)
-        self._lora = None if lora is None else _checked_lora(lora, pretrained)
+        self._lora = None if lora is None else checked_lora(lora, pretrained)
         self.config, self.tokenizer = hub.language_model(
             "model", model, pretrained, tokenizer, config or {}
         )
@@ -121,7 +119,7 @@ class CausalLMModule(PretrainingModule):
                 f"document_masks is true, but a {config.model_type} model cannot keep documents "
                 "apart; allowed: false, or a model such as Llama or Qwen3."
             )
-        return network if self._lora is None else _with_adapters(network, self._lora)
+        return network if self._lora is None else with_adapters(network, self._lora)
 
     def _predict(self, batch: Batch, **options: Any) -> Prediction:
         ids_BL = batch["input_ids"]
@@ -167,10 +165,7 @@ class CausalLMModule(PretrainingModule):
 
         LoRA adapters are merged into the weights, also in this module; `adapter/` has them alone.
         """
-        if hasattr(self.model, "merge_and_unload"):
-            self.model.save_pretrained(folder / "adapter", save_embedding_layers=False)
-            _untie_adapted(self.model)
-            self.model = self.model.merge_and_unload()
+        self.model = merged(self.model, folder / "adapter")
         self.model.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
 
@@ -189,61 +184,9 @@ def _separates_documents(network: Any) -> bool:
     return bool(change[2:].max() <= 1e-4 * change[:2].max())
 
 
-def _untie_adapted(network: Any) -> None:
-    """Untie head and embeddings if one has an adapter, since merging it would change both."""
-    layers = network.get_input_embeddings(), network.get_output_embeddings()
-    embeddings, head = (getattr(layer, "base_layer", layer) for layer in layers)
-    if (embeddings, head) != layers and head.weight is embeddings.weight:
-        head.weight = nn.Parameter(head.weight.detach().clone(), requires_grad=False)
-        for config in (network.config, network.config.get_text_config()):
-            config.tie_word_embeddings = False
-
-
 def balancing_weight(config: Any) -> float:
     """Return the weight of the experts' balancing loss. It is 0 for a dense model, even if the
     configuration has a coefficient."""
     counts = (getattr(config, name, None) for name in ("num_local_experts", "num_experts"))
     is_dense = any(count in (0, 1) for count in counts)
     return 0.0 if is_dense else getattr(config, "router_aux_loss_coef", 0.0)
-
-
-def _checked_lora(fields: Mapping[str, Any], pretrained: bool) -> Mapping[str, Any]:
-    if not isinstance(fields, Mapping):
-        raise SettingError(f"lora is {fields!r}; allowed: null, or fields of LoraConfig: {{r: 8}}.")
-    if not pretrained:
-        raise SettingError(
-            "lora is set, but pretrained is false: the frozen weights would stay random. Set "
-            "pretrained=true, or lora=null."
-        )
-    require("peft", "task.module.lora", "hf")
-    from peft import LoraConfig
-
-    check_fields("lora", fields, inspect.signature(LoraConfig).parameters)
-    return fields
-
-
-def _with_adapters(network: Any, fields: Mapping[str, Any]) -> nn.Module:
-    """Add LoRA adapters to the network. Raises ValueError for fields that do not fit it."""
-    from peft import LoraConfig, get_peft_model
-    from transformers.pytorch_utils import Conv1D
-
-    layers = dict(network.named_modules())
-    linear = {name for name, one in layers.items() if isinstance(one, nn.Linear | Conv1D)}
-    mixers = [name for name, one in layers.items() if hasattr(one, "A_log") and hasattr(one, "D")]
-    # A router that chooses its experts returns several tensors. Mamba reads the weight of dt_proj
-    # past any adapter, and its fused kernels those of x_proj and out_proj too.
-    unfit = {name for name in linear if hasattr(layers[name], "top_k")}
-    unfit |= linear & {f"{name}.dt_proj" for name in mixers}
-    spared = unfit | linear & {f"{name}.{end}" for name in mixers for end in ("x_proj", "out_proj")}
-    names = ", ".join(sorted({name.rpartition(".")[2] for name in linear - spared}))
-    with applying("lora", fields, f"values of peft's LoraConfig; as target_modules {names}"):
-        defaults = {"task_type": "CAUSAL_LM", "target_modules": "all-linear"}
-        config: Any = LoraConfig(**defaults | copy.deepcopy(dict(fields)))
-        if spared and config.target_modules == "all-linear":
-            if isinstance(own := config.exclude_modules or (), str):
-                own = [name for name in linear if re.fullmatch(own, name)]
-            config.exclude_modules = {*own, *spared}
-        adapted = get_peft_model(network, config, autocast_adapter_dtype=False)
-        if wrong := unfit.intersection(adapted.targeted_module_names):
-            raise SettingError(f"{min(wrong)} cannot use an adapter")
-    return adapted

@@ -25,6 +25,7 @@ from . import hub
 from .base import ONLY_A_BOUND, Batch, PretrainingModule, Sums
 from .blocks import parameters_on_meta
 from .classifier import top_k_hits
+from .published_towers import ImageTower, TextTower
 from .retrieval import recalls
 from .settings import (
     applying,
@@ -34,7 +35,7 @@ from .settings import (
     did_you_mean,
     require_packages,
 )
-from .towers import CONFIGS, LIBRARIES, TOWERS, Towers
+from .towers import CONFIGS, LIBRARIES, TOWERS, Towers, copy_towers, freeze_unused_pooler
 
 log = logging.getLogger(__name__)
 LOSSES = ("clip", "siglip")
@@ -44,6 +45,8 @@ SIGLIP_START = {"init_logit_scale": math.log(10), "init_logit_bias": -10.0}  # a
 TOKENIZER_FIELDS = ("hf_tokenizer_name", "tokenizer_kwargs", "tokenizer_mode")  # of text_cfg
 TIMM_ONLY = ("ratio", "re_prob", "re_count")  # fields of aug_cfg
 NOT_WITH_TIMM = ("color_jitter_prob", "gray_scale_prob")
+CHECKPOINTS = (".safetensors", ".bin", ".pth")  # what open_clip looks for in a folder
+CONTEXT_LENGTH = 77  # open_clip's default
 PRESETS = Path(__file__).with_name("open_clip_configs")  # ours, in open_clip's format
 
 
@@ -65,10 +68,12 @@ class CLIPModule(PretrainingModule):
         prompts: for zero-shot accuracy: "simple" (7), or "openai" (the 80 of published figures).
         decay_positions: weight decay also on the positional embeddings, which open_clip exempts.
         pretrained_towers: those of "image" and "text" that take these weights.
-        lock: the pretrained tower that is not trained, "image" or "text".
+        lock: the pretrained tower that is not trained, "image" or "text", or a list of both.
         unlocked_groups: so many of its last groups of layers are trained nevertheless.
         micro_batch_size: the towers take so many pairs at a time, and the loss the whole batch.
         aug_cfg: fields of open_clip's `AugmentationCfg`.
+        image_tower, text_tower: a model of timm, or of transformers with its tokenizer, in place
+            of that tower of `model`, by name or folder. Its new projection is always trained.
         training: arguments of `PretrainingModule`.
     """
 
@@ -84,10 +89,12 @@ class CLIPModule(PretrainingModule):
         prompts: str = "simple",
         decay_positions: bool = True,
         pretrained_towers: Sequence[str] = TOWERS,
-        lock: str | None = None,
+        lock: str | Sequence[str] | None = None,
         unlocked_groups: int = 0,
         micro_batch_size: int | None = None,
         aug_cfg: Mapping[str, Any] | None = None,
+        image_tower: str | None = None,
+        text_tower: str | None = None,
         **training: Any,
     ) -> None:
         require_packages("CLIPModule")
@@ -104,10 +111,20 @@ class CLIPModule(PretrainingModule):
         self._name, self.config = _find(model)
         self._own_config, self._loss = copy.deepcopy(self.config), loss
         _check_config(self.config, config or {})
+        self._published = _published_towers(image_tower, text_tower, self.config, config or {})
+        for tower, published in self._published.items():
+            self.config[CONFIGS[tower]] = published.config
         _check_same_tokenizer(self.config["text_cfg"], (config or {}).get("text_cfg", {}))
         for name, value in (config or {}).items():
             is_part = isinstance(value, Mapping)
             self.config[name] = {**self.config.get(name, {}), **value} if is_part else value
+        self._has_checkpoint = _has_checkpoint(self._name, pretrained)
+        if (
+            self._published
+            and not self._has_checkpoint
+            and pretrained_towers in (TOWERS, [*TOWERS])
+        ):
+            pretrained_towers = list(self._published) if pretrained else TOWERS
         self._towers = Towers(pretrained_towers, lock, unlocked_groups, bool(pretrained))
         self._pretrained = _checked_weights(self._name, pretrained, self.config, self._towers)
         self._towers.check_config(config or {})
@@ -124,9 +141,15 @@ class CLIPModule(PretrainingModule):
             self._preprocess = self._check_model()
         self._aug_cfg = aug_cfg or {}
         self._check_augmentation()
-        length = self.config["text_cfg"].get("context_length", 77)
-        with hub.loading("model", model, "a model whose tokenizer can be read"):
-            self.tokenizer = open_clip.get_tokenizer(self._name, context_length=length)
+        text = self.config["text_cfg"]
+        length = self._context_length = text.get("context_length", CONTEXT_LENGTH)
+        if text_tower is None:
+            with hub.loading("model", model, "a model whose tokenizer can be read"):
+                self.tokenizer = open_clip.get_tokenizer(self._name, context_length=length)
+        else:
+            self.tokenizer = open_clip.tokenizer.HFTokenizer(
+                text["hf_tokenizer_name"], length, **text["tokenizer_kwargs"]
+            )
         self.encode_caption: Callable[[str], tuple[Tensor, bool]] = functools.partial(
             _encode_caption, self.tokenizer
         )
@@ -143,6 +166,11 @@ class CLIPModule(PretrainingModule):
             raise SettingError(
                 f"model is {self._name!r}, a {type(network).__name__}; allowed: a contrastive "
                 "model of images and text, such as ViT-B-32."
+            )
+        if not any(weight.requires_grad for weight in network.parameters() if weight.numel() > 1):
+            raise SettingError(
+                "lock names both towers, so nothing would be trained; lock one, or set "
+                "unlocked_groups=1 to train their projections."
             )
         return dict(open_clip.get_model_preprocess_cfg(network))
 
@@ -176,21 +204,35 @@ class CLIPModule(PretrainingModule):
             return image_transform_v2(PreprocessCfg(**self._preprocess), train, dict(self._aug_cfg))
 
     def build(self, weights: bool) -> nn.Module:
-        loads, towers = weights and bool(self._pretrained), self._towers
-        has_checkpoint = self._pretrained is not True or ":" in self._name
-        is_whole = has_checkpoint and len(towers.pretrained) == len(TOWERS)
-        network = self._create(self.config, weights, loads and is_whole)
-        if loads and not is_whole:
-            others = (CONFIGS[name] for name in TOWERS if name not in towers.pretrained)
-            config = self.config | {name: self._own_config[name] for name in others}
-            if has_checkpoint:  # which may have been trained with the other loss
-                config["init_logit_bias"] = self._own_config.get("init_logit_bias")
-            with torch.random.fork_rng([]):  # a new projection may be locked too: all need the same
-                torch.default_generator.manual_seed(0)
-                own = () if has_checkpoint else towers.pretrained
-                towers.copy(self._create(config, True, has_checkpoint, own), network)
-        towers.lock(network)
+        towers = self._towers
+        loaded = towers.pretrained if weights and self._pretrained else ()
+        of_model = [tower for tower in loaded if tower not in self._published]
+        is_whole = self._has_checkpoint and len(of_model) == len(TOWERS)
+        network = self._create(self.config, weights, is_whole)
+        if of_model and not is_whole:
+            self._load_towers(network, of_model)
+        for tower, published in self._published.items():
+            if tower in loaded:
+                published.load(network, self.config[CONFIGS[tower]])
+        for tower in towers.locked_towers:
+            if tower in self._published:
+                self._published[tower].lock(network, int(towers.unlocked_groups))
+            else:
+                towers.lock(network, tower)
+        if "text" in self._published or self.config["text_cfg"].get("hf_model_config"):
+            freeze_unused_pooler(network, self.config["text_cfg"])
         return network
+
+    def _load_towers(self, network: nn.Module, towers: Sequence[str]) -> None:
+        """Give some towers the weights of `model`'s checkpoint, or else those of their library."""
+        others = (CONFIGS[name] for name in TOWERS if name not in towers)
+        config = self.config | {name: self._own_config[name] for name in others}
+        if self._has_checkpoint:  # which may have been trained with the other loss
+            config["init_logit_bias"] = self._own_config.get("init_logit_bias")
+        with torch.random.fork_rng([]):  # a new projection may be locked too: all need the same
+            torch.default_generator.manual_seed(0)
+            own = () if self._has_checkpoint else towers
+            copy_towers(self._create(config, True, self._has_checkpoint, own), network, towers)
 
     def _create(
         self, config: Mapping[str, Any], weights: bool, loads: bool, own: Sequence[str] = ()
@@ -203,6 +245,8 @@ class CLIPModule(PretrainingModule):
         for tower, library in LIBRARIES.items():
             if config[CONFIGS[tower]].get(f"{library}_model_name"):
                 config[CONFIGS[tower]][f"{library}_model_pretrained"] = tower in own
+
+        image = self._published.get("image")
 
         def is_told(record: logging.LogRecord) -> bool:
             # it warns of random weights, also where an export or a checkpoint is about to fill them
@@ -217,6 +261,8 @@ class CLIPModule(PretrainingModule):
                 load_weights=loads,
                 require_pretrained=loads,
                 pretrained_text=False,
+                force_custom_text=bool(config["text_cfg"].get("hf_model_name")),
+                force_preprocess_cfg=image and image.preprocess,
                 device="cpu" if weights else "meta",
                 output_dict=True,
                 **config | {"nonscalar_logit_scale": True},  # FSDP2 cannot shard a scalar
@@ -286,7 +332,7 @@ class CLIPModule(PretrainingModule):
     def example_forward(self, data: Mapping[str, Any]) -> int:
         pairs, size = int(data["batch_size"]), self._preprocess["size"]
         sides = (size, size) if isinstance(size, int) else size
-        ids = torch.zeros(pairs, self.model.context_length, dtype=torch.long)
+        ids = torch.zeros(pairs, self._context_length, dtype=torch.long)
         self._embed(torch.empty(pairs, 3, *sides), ids)
         self.recomputations += (self._micro_batch_size or pairs) < pairs
         return pairs
@@ -335,7 +381,10 @@ class CLIPModule(PretrainingModule):
         """Write what `open_clip.create_model_and_transforms(f"local-dir:{folder}")` loads."""
         from open_clip.push_to_hf_hub import save_for_hf
 
-        config = self.config | {"nonscalar_logit_scale": True}
+        config = copy.deepcopy(self.config) | {"nonscalar_logit_scale": True}
+        source = config["text_cfg"].get("hf_model_name")
+        if source and Path(source).is_dir():  # open_clip reads the tower's config.json from there
+            config["text_cfg"]["hf_model_name"] = str(Path(source).absolute())
         save_for_hf(self.model, self.tokenizer, config, folder, safe_serialization=True)
 
 
@@ -355,6 +404,26 @@ def _find(model: str) -> tuple[str, dict[str, Any]]:
         near = did_you_mean(model, open_clip.list_models())
         raise SettingError(f"model is {model!r}; allowed: {allowed}.{near}")
     return name, config
+
+
+def _published_towers(
+    image: str | None, text: str | None, own: Mapping[str, Any], fields: Mapping[str, Any]
+) -> dict[str, ImageTower | TextTower]:
+    """Return the towers that replace those of the model with the configuration `own`."""
+    towers: dict[str, ImageTower | TextTower] = {}
+    if image is not None:
+        towers["image"] = ImageTower(image, fields.get("vision_cfg", {}).get("image_size"))
+    if text is not None:
+        towers["text"] = TextTower(text, own["text_cfg"].get("context_length", CONTEXT_LENGTH))
+    return towers
+
+
+def _has_checkpoint(name: str, pretrained: bool | str) -> bool:
+    """Whether the weights of a whole model are named, and not only those of single towers."""
+    if name.startswith("local-dir:"):
+        folder = Path(name.removeprefix("local-dir:"))
+        return any(file.suffix in CHECKPOINTS for file in folder.iterdir())
+    return ":" in name or isinstance(pretrained, str)
 
 
 def _in_words(classes: list[str]) -> list[str]:
@@ -384,8 +453,8 @@ def _check_same_tokenizer(own: Mapping[str, Any], fields: Mapping[str, Any]) -> 
     for name in TOKENIZER_FIELDS:
         if name in fields and fields[name] != own.get(name):
             raise SettingError(
-                f"config.text_cfg.{name} is set, but open_clip takes the tokenizer from the model; "
-                "name as model a folder with that tokenizer and an open_clip_config.json."
+                f"config.text_cfg.{name} is set, but open_clip takes the tokenizer from the model. "
+                "For a text tower of transformers with its tokenizer, set text_tower=NAME."
             )
 
 
@@ -397,18 +466,19 @@ def _checked_weights(
 
     if pretrained is False:
         return False
+    are_published = all(
+        config[CONFIGS[tower]].get(f"{LIBRARIES[tower]}_model_name") for tower in towers.pretrained
+    )
+    if pretrained is True and (are_published or _has_checkpoint(name, pretrained)):
+        return True
     if name.startswith(f"local-dir:{PRESETS}"):
         allowed = "false, since a preset has no weights"
-    elif ":" in name:
-        if pretrained is True:
-            return True
+    elif ":" in name and _has_checkpoint(name, pretrained):
         allowed = "true, false"
+    elif ":" in name:
+        allowed = "false, since its folder has no weights; true only if all pretrained_towers are "
+        allowed += "models of timm or transformers"
     else:
-        named = (
-            config[CONFIGS[one]].get(f"{LIBRARIES[one]}_model_name") for one in towers.pretrained
-        )
-        if pretrained is True and all(named):
-            return True
         tags = open_clip.list_pretrained_tags_by_model(name)
         if pretrained in tags or Path(hub.located(pretrained)).is_file():
             return hub.located(pretrained)

@@ -1,4 +1,4 @@
-"""The two towers of a CLIP: which begin with pretrained weights, and which one is locked."""
+"""The two towers of a CLIP: which begin with pretrained weights, and which are locked."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from torch import nn
 
 from dd_lightning.errors import SettingError
 
+from .blocks import blocks_of
 from .settings import check_number
 
 TOWERS = ("image", "text")
@@ -22,7 +23,7 @@ class Towers:
     """Holds `CLIPModule`'s settings for its towers. Raises SettingError for wrong ones."""
 
     pretrained: Sequence[str]
-    locked: str | None
+    locked: str | Sequence[str] | None
     unlocked_groups: int
     has_weights: bool
 
@@ -40,13 +41,21 @@ class Towers:
             raise SettingError(
                 f"pretrained_towers is {list(given)}, but pretrained is false; name its weights."
             )
-        if self.locked is not None and not (self.has_weights and self.locked in given):
+        if not all(self.has_weights and tower in given for tower in self.locked_towers):
             raise SettingError(
                 f"lock is {self.locked!r}; allowed: null, or a tower (image, text) that is "
-                "pretrained. Set pretrained, and name the tower in pretrained_towers."
+                "pretrained, or [image,text]. Set pretrained, and name the tower in "
+                "pretrained_towers."
             )
-        if check_number("unlocked_groups", self.unlocked_groups, 0) and self.locked is None:
+        if check_number("unlocked_groups", self.unlocked_groups, 0) and not self.locked_towers:
             raise SettingError("unlocked_groups is set, but no tower is locked; set lock too.")
+
+    @property
+    def locked_towers(self) -> tuple[Any, ...]:
+        """The names of the locked towers."""
+        if isinstance(self.locked, Sequence) and not isinstance(self.locked, str):
+            return tuple(self.locked)
+        return () if self.locked is None else (self.locked,)
 
     def check_config(self, fields: Mapping[str, Any]) -> None:
         """Refuse open_clip's own switch for pretrained weights, where the tower would be random."""
@@ -56,27 +65,59 @@ class Towers:
             if is_random and fields.get(CONFIGS[tower], {}).get(switch):
                 raise SettingError(
                     f"config.{CONFIGS[tower]}.{switch} is true, but would have no effect. Set "
-                    f"pretrained=true and pretrained_towers=[{tower}] instead, with a model of "
-                    "open_clip.list_models()."
+                    f"pretrained=true and pretrained_towers=[{tower}] instead, and name the model "
+                    f"as {tower}_tower."
                 )
 
-    def copy(self, source: nn.Module, network: nn.Module) -> None:
-        """Give the network's pretrained towers the weights that they have in `source`."""
-        weights = {
-            name: value
-            for name, value in source.state_dict().items()
-            if not name.startswith("logit_")
-            and ("image" if name.startswith("visual.") else "text") in self.pretrained
-        }
-        network.load_state_dict(weights, strict=False)
+    def lock(self, network: Any, tower: str) -> None:
+        """Freeze a tower. Frozen weights are in no fragment, so they never travel."""
+        from open_clip.hf_model import HFTextEncoder
 
-    def lock(self, network: Any) -> None:
-        """Freeze the locked tower. Frozen weights are in no fragment, so they never travel."""
-        if self.locked is not None:
-            getattr(network, f"lock_{self.locked}_tower")(int(self.unlocked_groups))
+        if tower == "text" and isinstance(getattr(network, "text", None), HFTextEncoder):
+            lock_text_encoder(network.text, int(self.unlocked_groups))
+        else:
+            getattr(network, f"lock_{tower}_tower")(int(self.unlocked_groups))
 
     def keep_statistics(self, network: nn.Module) -> None:
         """Keep locked BatchNorm layers from updating their statistics, which would then travel."""
-        for layer in network.modules() if self.locked == "image" else ():
-            if isinstance(layer, nn.BatchNorm2d) and not layer.weight.requires_grad:
+        for layer in network.modules() if "image" in self.locked_towers else ():
+            if (
+                isinstance(layer, nn.modules.batchnorm._BatchNorm)
+                and not layer.weight.requires_grad
+            ):
                 layer.eval()
+
+
+def copy_towers(source: nn.Module, network: nn.Module, towers: Sequence[str]) -> None:
+    """Give these towers of the network the weights that they have in `source`."""
+    weights = {
+        name: value
+        for name, value in source.state_dict().items()
+        if not name.startswith("logit_")
+        and ("image" if name.startswith("visual.") else "text") in towers
+    }
+    network.load_state_dict(weights, strict=False)
+
+
+def lock_text_encoder(tower: Any, unlocked_groups: int) -> None:
+    """Freeze a text tower of transformers but for its last groups, the projection first.
+
+    open_clip's own `lock` finds the layers only in the architectures that it lists.
+    """
+    if type(tower.transformer.config).model_type == tower.config.model_type:
+        groups = [members for _, members in tower.layer_groups()]
+    else:
+        groups = [[block] for block in (*blocks_of(tower.transformer), tower.proj)]
+    tower.requires_grad_(False)
+    for group in groups[::-1][:unlocked_groups]:
+        for layer in group:
+            layer.requires_grad_(True)
+
+
+def freeze_unused_pooler(network: Any, text_config: Mapping[str, Any]) -> None:
+    """Freeze a pooler of transformers that no caption passes, since DDP would wait for it."""
+    encoder = getattr(getattr(network, "text", None), "transformer", None)
+    pooler = getattr(encoder, "pooler", None)
+    if pooler is not None and text_config.get("hf_pooler_type") != "cls_pooler":
+        for weight in pooler.parameters():
+            nn.init.zeros_(weight.requires_grad_(False))  # It must be the same in all learners.

@@ -25,6 +25,7 @@ from .base import Batch, PretrainingModule, Sums
 from .causal_lm import balancing_weight, check_length, with_perplexity
 from .chat import IMAGE_TOKEN, JOIN_PARTS, ConversationEncoder, chat_template_of
 from .head_loss import IGNORED, HeadLoss, Prediction
+from .lora import checked_lora, merged, with_adapters
 from .pixels import as_picture, resized_weights, with_image_size
 from .settings import check_fields, check_flag, check_number, require_packages
 
@@ -56,6 +57,7 @@ PREFIXES = {  # of each part's weights
     "projector": ("model.multi_modal_projector.",),
     "language": ("model.language_model.", "lm_head."),
 }
+PEFT_PREFIX = "base_model.model."  # before those, under LoRA
 PRETRAINED_LR = 5e-5  # nanoVLM's rate for its encoder and its language model
 CONVERSATION_LENGTH = 2048
 SHORT_ANSWER = 16  # tokens on average; longer answers are rarely right word for word
@@ -87,6 +89,8 @@ class VLMModule(PretrainingModule):
         part_lr: the peak rate of "vision", "projector" and "language". "auto" is the optimizer's,
             but at most 5e-5 for a pretrained part. A part that is not named has the optimizer's.
         image_size: the side of an image in pixels. None: that of the encoder's preprocessing.
+        lora: fields of peft's `LoraConfig`. The language model is then trained only through
+            adapters, whose "auto" rate is the optimizer's.
         training: arguments of `PretrainingModule`.
     """
 
@@ -109,6 +113,7 @@ class VLMModule(PretrainingModule):
         chat_template: str | None = None,
         part_lr: Mapping[str, float | str] | None = None,
         image_size: int | None = None,
+        lora: Mapping[str, Any] | None = None,
         **training: Any,
     ) -> None:
         require_packages("VLMModule")
@@ -116,6 +121,7 @@ class VLMModule(PretrainingModule):
         self.save_hyperparameters()
         self._sources = _sources(vision, language, check_flag("pretrained", pretrained), freeze)
         self._frozen = tuple(freeze)
+        self._lora = None if lora is None else checked_lora(lora, "language" in self._sources)
         self._is_whole = vision == language and vision not in VISION_PRESETS
         if self._is_whole:
             self.config, self.processor = _llava(vision, tokenizer, config, image_size)
@@ -142,7 +148,9 @@ class VLMModule(PretrainingModule):
             _encode_caption, self.tokenizer, self.config.image_token_id, length
         )
         self.encode_conversation = self._conversation_encoder(chat_template, conversation_length)
-        self._rates = _rates(part_lr or {}, self.optimizer_config.lr, self._sources)
+        adapted = () if lora is None else ("language",)
+        gentle = [part for part in self._sources if part not in adapted]
+        self._rates = _rates(part_lr or {}, self.optimizer_config.lr, gentle)
         self._head_loss = HeadLoss()
         self._earlier_images: list[Tensor] = []  # of a validation
 
@@ -161,6 +169,7 @@ class VLMModule(PretrainingModule):
         return ConversationEncoder(tokenizer, template, image_tokens, length)
 
     def group_options(self, name: str, group: Mapping[str, Any]) -> dict[str, Any]:
+        name = name.removeprefix(PEFT_PREFIX)
         for part, rate in self._rates.items():
             if name.startswith(PREFIXES[part]):  # Muon's rate changes by the same factor
                 return {"lr": group["lr"] * (rate / self.optimizer_config.lr)}
@@ -182,12 +191,15 @@ class VLMModule(PretrainingModule):
         network.generation_config.eos_token_id = self.tokenizer.eos_token_id
         self.encode_conversation.stop_after_answers(network.generation_config)
         tower, decoder = network.model.vision_tower, network.model.language_model
+        if self._lora is not None:
+            others = (*PREFIXES["vision"], *PREFIXES["projector"])
+            network = with_adapters(network, self._lora, others, whole=["multi_modal_projector"])
         for name, weight in tower.named_parameters():
             name = name.removeprefix("vision_model.")  # transformers 5.0 has this further level
             weight.requires_grad_("vision" not in self._frozen and not name.startswith(UNUSED))
             if name.startswith("pooler."):
                 nn.init.zeros_(weight)  # frozen weights must be the same in all learners
-        if "language" in self._frozen:
+        if "language" in self._frozen and self._lora is None:
             decoder.requires_grad_(False)
             network.lm_head.requires_grad_(False)
         return network
@@ -326,7 +338,8 @@ class VLMModule(PretrainingModule):
 
     def example_forward(self, data: Mapping[str, Any]) -> int:
         """Call the parts one by one, because LLaVA finds an image's place by the ids' values."""
-        parts, side = self.model.eval().model, self.config.vision_config.image_size
+        llava = self.model if self._lora is None else self.model.get_base_model()
+        parts, side = llava.eval().model, self.config.vision_config.image_size
         patches = parts.vision_tower(torch.empty(data["batch_size"], 3, side, side))[0]
         images = parts.multi_modal_projector(patches[:, -self.config.image_seq_length :])
         length = len(self._prefix) - images.shape[1] + self._caption_length
@@ -340,7 +353,12 @@ class VLMModule(PretrainingModule):
         return sum(one.shape[:2].numel() for one in inputs)
 
     def export_hf(self, folder: Path) -> None:
-        """Write what `AutoModelForImageTextToText` and `AutoProcessor` load."""
+        """Write what `AutoModelForImageTextToText` and `AutoProcessor` load.
+
+        LoRA adapters are merged into the weights, also in this module. If the image encoder is
+        frozen, `adapter/` has all that was trained: the adapters and the projector.
+        """
+        self.model = merged(self.model, folder / "adapter" if "vision" in self._frozen else None)
         self.model.save_pretrained(folder)
         self.processor.save_pretrained(folder)
 
@@ -388,7 +406,8 @@ def _llava(
 
     config = hub.load_config("vision", name, VISION_PRESETS)
     is_ours = config.model_type == "llava" and config.vision_feature_layer == -1
-    if not is_ours or tokenizer or fields or image_size:
+    is_resized = is_ours and image_size not in (None, config.vision_config.image_size)
+    if not is_ours or tokenizer or fields or is_resized:
         raise SettingError(
             f"vision and language are both {name!r}, a {config.model_type} model; allowed as both: "
             "an export of this task, without another tokenizer, config or image_size."

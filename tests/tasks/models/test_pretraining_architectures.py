@@ -80,7 +80,7 @@ def test_lists_with_an_entry_for_each_layer_follow_the_depth(saved):
     ("task", "config", "said"),
     [
         ("causal_lm", {"num_attention_heads": 2}, "num_key_value_heads"),
-        ("clip", {"text_cfg": {"hf_tokenizer_name": "another"}}, "open_clip_config.json"),
+        ("clip", {"text_cfg": {"hf_tokenizer_name": "another"}}, "set text_tower=NAME"),
         ("clip", {"embed_dims": 8}, "Did you mean embed_dim"),
         ("clip", {"vision_cfg": {"layer": 1}}, "Did you mean layers"),
         ("clip", {"text_cfg": 1}, "text_cfg is 1; allowed"),

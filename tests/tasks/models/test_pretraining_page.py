@@ -10,6 +10,7 @@ import io
 import itertools
 import json
 import os
+import random
 import runpy
 import subprocess
 import sys
@@ -21,7 +22,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 import yaml
-from PIL import Image
+from PIL import Image, ImageDraw
 
 from dd_lightning.lab.launch import build_data, load_trained
 from dd_lightning.records import read_tape
@@ -214,6 +215,115 @@ def test_a_classifier_learns_and_torchvision_gives_its_outputs(here):
     ours = load_trained(here / "runs/classifier").module
     pixels = ours.image_transform(train=False)(some_photo(here))[None]
     torch.testing.assert_close(loaded["model"].eval()(pixels), ours(pixels))
+
+
+SHAPES = [
+    f"{colour} {shape}" for colour in ("red", "green", "blue") for shape in ("circle", "square")
+]
+KILL = ["chaos=kill_learner", "chaos.at_step=10", "checkpoint.every_s=20", "evaluate.every_s=1000"]
+ON_SHAPES = ["task.data.train=shapes.csv", "task.data.validation_samples=12", *KILL, *PATIENT]
+ON_SHAPES += ["task.module.optimizer.warmup_steps=4", "algorithm.sync_every=8"]
+
+
+def draw_shape(number):
+    """A coloured shape of random place and size, and its caption."""
+    caption, place = SHAPES[number % len(SHAPES)], random.Random(number).randint
+    colour, shape = caption.split()
+    picture, left, top, side = (
+        Image.new("RGB", (64, 64), "white"),
+        place(8, 18),
+        place(8, 18),
+        place(28, 38),
+    )
+    draw = ImageDraw.Draw(picture)
+    (draw.ellipse if shape == "circle" else draw.rectangle)(
+        (left, top, left + side, top + side), colour
+    )
+    return picture, caption
+
+
+@pytest.fixture
+def unseen_shapes(tmp_path, monkeypatch):
+    """Writes 600 shapes to train on, and gives 24 others."""
+    monkeypatch.chdir(tmp_path)
+    rows = ["filepath,title"]
+    for number in range(600):
+        picture, caption = draw_shape(number)
+        picture.save(f"{number}.png")
+        rows.append(f"{number}.png,{caption}")
+    (tmp_path / "shapes.csv").write_text("\n".join(rows))
+    return [draw_shape(number) for number in range(600, 624)]
+
+
+def run_with_a_kill(folder, name, *smaller):
+    for words in arguments_of(PAGE, "dd-lightning"):
+        if any(word.endswith(f"runs/{name}") for word in words):
+            more = [*ON_SHAPES, *smaller] if words[0] == "launch" else []
+            run(folder, sys.executable, "-m", "dd_lightning.cli", *words, *more)
+    tape = read_tape(folder / "runs" / name / "tape.jsonl")
+    assert [row["learner"] for row in tape if row["event"] == "join"].count("1") == 2
+
+
+def test_dinov2_and_smollm2_describe_pictures_after_both_stages(unseen_shapes, tmp_path):
+    sizes = ["task.module.image_size=42", "task.module.caption_length=4", "task.data.batch_size=6"]
+    run_with_a_kill(
+        tmp_path, "stage1", *sizes, "trainer.max_steps=32", "task.module.optimizer.lr=2e-3"
+    )
+    run_with_a_kill(tmp_path, "stage2", *sizes, "trainer.max_steps=40")
+    cli = (sys.executable, "-m", "dd_lightning.cli")
+    run(
+        tmp_path,
+        *cli,
+        "export",
+        "runs/stage1",
+        "--step",
+        "0",
+        "--format",
+        "hf",
+        "--out",
+        "my_stage0",
+    )
+    (script,) = [body for body in fenced(PAGE, "python") if "load_stage2.py" in body]
+    right = []
+    for stage in range(3):
+        loaded = {}
+        exec(script.replace("my_stage2", f"my_stage{stage}"), loaded)
+        written = [(loaded["describe"](picture), caption) for picture, caption in unseen_shapes]
+        right.append(
+            sum(word in text.split() for text, caption in written for word in caption.split())
+        )
+    print("words that are right, of 48:", right)
+    assert right[2] > max(right[0], 20)  # A fixed answer has 8 colours and 12 shapes right.
+
+
+def test_a_resnet_and_minilm_match_pictures_with_captions_in_open_clip(unseen_shapes, tmp_path):
+    import open_clip
+
+    sizes = ["+task.module.config.vision_cfg.image_size=64", "task.data.batch_size=12"]
+    sizes += ["+task.module.config.text_cfg.context_length=8", "trainer.max_steps=120"]
+    run_with_a_kill(tmp_path, "towers", *sizes)
+    cli = (sys.executable, "-m", "dd_lightning.cli")
+    run(
+        tmp_path,
+        *cli,
+        "export",
+        "runs/towers",
+        "--step",
+        "0",
+        "--format",
+        "open_clip",
+        "--out",
+        "untrained",
+    )
+    right = []
+    for folder in ("local-dir:untrained", "local-dir:my_towers"):
+        model, _, preprocess = open_clip.create_model_and_transforms(folder)
+        pixels = torch.stack([preprocess(picture) for picture, _ in unseen_shapes])
+        scores, _ = model.eval().get_logits(pixels, open_clip.get_tokenizer(folder)(SHAPES))
+        chosen = zip(scores.argmax(1), unseen_shapes, strict=True)
+        right.append(sum(SHAPES[best] == caption for best, (_, caption) in chosen))
+    print("captions that are right, of 24:", right)
+    assert right[1] > max(right[0], 12)  # Chance has 4 right, and the colour or the shape alone 12.
 
 
 def some_photo(folder):
