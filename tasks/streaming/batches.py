@@ -97,7 +97,7 @@ class Batches(IterableDataset[tuple[Any, Receipt]]):
                 with _seeded(key):  # the same key gives the same crops
                     samples = [m.take(i.count) for m, i in zip(mixtures, ingredients, strict=True)]
                     batch = self._recipe.collate(samples, key, account)
-                account.epochs = max(feed.progress for feed in feeds)
+                account.epochs = max(feed.epochs_read for feed in feeds)
                 state = {"batches": number + 1, "feeds": [feed.state() for feed in feeds]}
                 del samples  # as large as the batch
                 yield batch, Receipt(reader, state, account)

@@ -82,6 +82,7 @@ class Feed:
         self.stream, self.inspector, self._epochs = stream, inspector, epochs
         self.drawn = 0  # samples
         self.progress = 0.0  # epochs
+        self._span = (0.0, 0.0)  # of the last record
         self._position = Position()
         self._items = stream.items(self._position, epochs)
         self._good_at: float | None = None  # progress of the last good record
@@ -93,6 +94,11 @@ class Feed:
         Raises ValueError if too many samples are bad, or there are none.
         """
         raise NotImplementedError
+
+    @property
+    def epochs_read(self) -> float:
+        """The passes over the data that the samples so far amount to."""
+        return self._span[1]
 
     def state(self) -> dict[str, Any]:
         """Return plain values for `restore`."""
@@ -165,6 +171,7 @@ class Feed:
         """Account for a record, move the position past it, and return whether it is good."""
         self._position = item.position._replace(taken=item.position.taken + 1)
         self.progress = item.progress
+        self._span = item.span
         is_good = self.inspector.accept(item.record, loaded, item.position.epoch == 0)
         if is_good or self._good_at is None:
             self._good_at = item.progress

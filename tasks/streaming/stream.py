@@ -86,11 +86,14 @@ class Item(NamedTuple):
 
     Args:
         progress: the epochs read up to and including this record, measured in bytes of the files.
+        span: the epochs before and after this record, for the account of the data. Unlike
+            `progress`, by which a reader finds its place, it counts each record by its size.
     """
 
     record: Record
     position: Position
     progress: float
+    span: tuple[float, float] = (0.0, 0.0)
 
 
 class RecordStream:
@@ -130,12 +133,16 @@ class RecordStream:
                 while window := self._take(stored):
                     is_empty = False
                     at, last = window[0].position, window[-1].progress
+                    begin = self._progress_at(window[0]) if before is None else before
                     before = window[0].progress if before is None else before
                     order = self._order(len(window), _RECORDS, *at[:4])
+                    sizes = np.cumsum([0, *(window[index].record.size or 1 for index in order)])
+                    borders = (begin + (last - begin) * sizes / sizes[-1]).tolist()
                     for taken in range(start.taken, len(window)):
                         progress = before + (last - before) * (taken + 1) / len(window)
                         position = Position(*at[:4], taken, at.lanes)
-                        yield Item(window[order[taken]].record, position, progress)
+                        span = borders[taken], borders[taken + 1]
+                        yield Item(window[order[taken]].record, position, progress, span)
                     start, before = start._replace(taken=0), last
                     window.clear()  # before the next one is read
             if is_whole and is_empty:
@@ -155,6 +162,13 @@ class RecordStream:
         """Return the epochs that have been read when this group of files begins."""
         order = self._order(len(self.files), _FILES, epoch)
         return epoch + float(self._shares[order[: self._first_file(group)]].sum())
+
+    def _progress_at(self, item: Item) -> float:
+        """Return the epochs before a stored record. Within a group, that includes the record."""
+        at = item.position
+        if any(cursor[0] or cursor[1] for cursor in at.lanes):
+            return item.progress
+        return self.progress_before(at.epoch, at.file)
 
     def _first_file(self, group: Any) -> Any:
         return group * len(self.files) // self._groups

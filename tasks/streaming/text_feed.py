@@ -53,6 +53,7 @@ class _Middle:
     serial: int
     start: int
     end: int
+    span: tuple[float, float]  # of the whole document, in epochs
 
 
 class TextFeed(Feed):
@@ -102,6 +103,25 @@ class TextFeed(Feed):
         self.drawn += sequence is not None
         return sequence
 
+    @property
+    def epochs_read(self) -> float:
+        """Of long documents, only the tokens that were drawn count."""
+        unread = [
+            (middle.span, (middle.end - middle.start) / middle.ids.shape[-1])
+            for middle in self._middles.values()
+        ]
+        if not self._offset:
+            reached = super().epochs_read
+        elif self._ahead:
+            item, _, ids, _ = self._ahead[0]
+            reached = item.span[1]
+            unread.append((item.span, 1 - self._offset / ids.shape[-1]))
+        else:  # It was restored within a document, which it has not read again yet.
+            return 0.0
+        return max(
+            0.0, reached - sum((after - before) * share for (before, after), share in unread)
+        )
+
     def state(self) -> dict[str, Any]:
         state = {**super().state(), "offset": self._offset}
         if self._middles:
@@ -121,7 +141,9 @@ class TextFeed(Feed):
         for age, item in zip(range(max(waiting), -1, -1), self._items, strict=False):
             if age in waiting:
                 (turn, start, end), ids = waiting[age], self._encoded([item])[0].ids
-                self._middles[turn] = _Middle(item.position, ids, self._serial - age, start, end)
+                self._middles[turn] = _Middle(
+                    item.position, ids, self._serial - age, start, end, item.span
+                )
             if age == 0:
                 self._ahead += self._encoded([item])
 
@@ -155,7 +177,9 @@ class TextFeed(Feed):
             whole = (ids.shape[-1] - self._offset) // self._length
             if whole > 1 and self.stream.mixing.is_thorough:
                 start, self._offset = self._offset, self._offset + whole * self._length
-                self._middles[turn] = _Middle(item.position, ids, self._serial, start, self._offset)
+                self._middles[turn] = _Middle(
+                    item.position, ids, self._serial, start, self._offset, item.span
+                )
             if self._offset < ids.shape[-1]:
                 self._position = item.position
             else:

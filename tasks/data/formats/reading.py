@@ -181,7 +181,7 @@ def streamed(
 
     def read(chunk: int, part: Part, offset: int = 0) -> Iterator[Record]:
         owns, numbers = part.owns(), Numbers()
-        for index, (row, size) in enumerate(rows):
+        for index, (row, size, done) in enumerate(_with_progress(rows, stream, file.size)):
             if row is None:
                 continue
             number, name, path = index, f"{file.name} {label[0]}{index + label[1]}", None
@@ -189,12 +189,36 @@ def streamed(
                 path = image_path(row)
                 number = numbers.of(ascii(index if path is None else path).encode())
             if owns(number):
-                done = stream.tell() / file.size if file.size else 0.0
                 name = f"{path} ({name})" if path else name
                 yield Record(name, 0 if path else size, done, row, decode, number, offset)
             offset += size
 
     return Chunks(1, read, "stream", has_paths=image_path is not None)
+
+
+def _with_progress(
+    rows: Iterable[tuple[Any, int]], stream: IO[bytes], file_size: int | None
+) -> Iterator[tuple[Any, int, float]]:
+    """Add to each row the share of the file that has been read with it.
+
+    The stream's position moves by blocks, so the rows of a block divide that step among them.
+    """
+    if not file_size:
+        yield from ((row, size, 0.0) for row, size in rows)
+        return
+    begin = 0
+    for end, of_block in itertools.groupby(rows, key=lambda _: stream.tell()):
+        block: list[tuple[Any, int]] = []
+        damage = None
+        try:
+            block.extend(of_block)
+        except Exception as error:  # The rows before it are still good.
+            damage = error
+        for count, (row, size) in enumerate(block, 1):
+            yield row, size, (begin + (end - begin) * count / len(block)) / file_size
+        if damage is not None:
+            raise damage
+        begin = end
 
 
 def unpacked(file: File, stream: IO[bytes]) -> Iterator[bytes]:
