@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 GROUP, GROUP_NAMES = "group", "group_names"  # of a validation batch, see `ShardDataModule`
+SET_NAME = "validation_set"  # of a batch that is all from one named set, see `StreamDataModule`
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,11 @@ class GroupedCollate:
         samples, numbers = zip(*pairs, strict=True)
         group = {GROUP: torch.tensor(numbers), GROUP_NAMES: self.names}
         return {**self.collate(list(samples)), **group}
+
+
+def in_named_set(name: str, collate: Callable[[Any], Any], samples: Any) -> dict[str, Any]:
+    """Collate a batch that says from which validation set it is."""
+    return {**collate(samples), SET_NAME: name}
 
 
 def log_group_losses(module: pl.LightningModule, losses_B: Tensor, batch: dict) -> None:

@@ -42,7 +42,7 @@ data:
   # The training text: a file, folder, glob, brace list or URL, or a mixture `{PATH: weight}`.
   train: ""
   # The validation data. `null` takes the validation files beside the training data, or else holds
-  # out a part of it.
+  # out a part of it. `{NAME: DATA}` gives each of several sets a loss of its own.
   validation: null
   text_field: text  # The column or JSON key that holds the text.
   sequence_length: 1024  # The number of tokens in a sequence.

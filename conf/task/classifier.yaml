@@ -36,7 +36,7 @@ data:
   _target_: dd_lightning.tasks.streaming.ClassStreamDataModule
   train: ""  # The training images with their classes. See docs/data.md.
   # The validation data. `null` takes the validation files beside the training data, or else holds
-  # out a part of it.
+  # out a part of it. `{NAME: DATA}` gives each of several sets a loss of its own.
   validation: null
   # The classes, as a number, a list, or a file of names. `null` takes them from the data.
   classes: null

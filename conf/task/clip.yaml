@@ -49,7 +49,7 @@ data:
   _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
   train: ""  # The training images with their captions. See docs/data.md.
   # The validation data. `null` takes the validation files beside the training data, or else holds
-  # out a part of it.
+  # out a part of it. `{NAME: DATA}` gives each of several sets a loss of its own.
   validation: null
   zero_shot: null  # The images for the zero-shot accuracy, with a folder for each class.
   # Image paths in a table or JSON file are relative to this folder. `null` looks near that file.

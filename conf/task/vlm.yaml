@@ -50,7 +50,7 @@ data:
   _target_: dd_lightning.tasks.streaming.CaptionStreamDataModule
   train: ""  # The training images with their captions or conversations. See docs/data.md.
   # The validation data. `null` takes the validation files beside the training data, or else holds
-  # out a part of it.
+  # out a part of it. `{NAME: DATA}` gives each of several sets a loss of its own.
   validation: null
   text: null  # Plain text to mix in, named as the training data of `task=causal_lm`.
   text_batch_size: 0  # The number of plain-text sequences in a batch of one rank.

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from dd_lightning.errors import SettingError
 from dd_lightning.records import write_mfu
+from dd_lightning.tasks.group_losses import SET_NAME
 from dd_lightning.tasks.optimizer import OptimizerConfig, build_config, optimizer_of
 
 from . import blocks
@@ -229,9 +230,11 @@ class PretrainingModule(pl.LightningModule):
         self._sums.clear()
 
     def validation_step(self, batch: Batch, batch_index: int, dataloader_idx: int = 0) -> None:
+        set_name = batch.get(SET_NAME) if isinstance(batch, Mapping) else None
         for name, (total, count) in self.measure(batch).items():
-            self._sums[name][0] += float(total)
-            self._sums[name][1] += float(count)
+            for metric in (name, *_of_named_set(name, set_name)):
+                self._sums[metric][0] += float(total)
+                self._sums[metric][1] += float(count)
 
     def on_validation_epoch_end(self) -> None:
         ranks = self.from_all_ranks(dict(self._sums))
@@ -253,3 +256,12 @@ class PretrainingModule(pl.LightningModule):
         if len(gathered) > 1:
             dist.all_gather_object(gathered, own)
         return gathered
+
+
+def _of_named_set(metric: str, set_name: object) -> list[str]:
+    """Return the name under which a loss or an accuracy is also logged for one validation set."""
+    if set_name is None:
+        return []
+    if metric == "val_loss":
+        return [f"validation_loss_{set_name}"]
+    return [f"{metric}_{set_name}"] if metric.endswith("accuracy") else []

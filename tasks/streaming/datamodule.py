@@ -8,9 +8,9 @@ its batch has reached the model, so a checkpoint is never ahead of training.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ from dd_lightning.records import ACCOUNT, Account
 from dd_lightning.tasks.data import StreamPlan
 from dd_lightning.tasks.data.hub_datasets import share_listings
 from dd_lightning.tasks.data.records import MAX_SKIPPED, Formats, Inspector
+from dd_lightning.tasks.group_losses import in_named_set
 
 from .batches import Batches, Ingredient, Receipt, Recipe
 from .feeds import Feed, Mixture, check_records
@@ -73,7 +74,8 @@ class StreamDataModule(pl.LightningDataModule):
             `{"path": "OWNER/NAME", "subset": ..., "split": ...}`. False: it only validates.
         validation: the validation data, in the same forms as `train`. None takes the `val` files
             below `train`, or else a held-out part. False turns validation off, and holds nothing
-            out.
+            out. `{NAME: DATA}` gives a loader for each set, whose batches name it as
+            `validation_set`.
         batch_size: the number of samples in each rank's batch.
         num_workers: loader processes of a rank. "auto": none on a CPU; on a GPU `auto_workers`, or
             as many as the rank has CPUs to spare.
@@ -248,6 +250,27 @@ class StreamDataModule(pl.LightningDataModule):
                 f"there is no sample to validate on ({why}): give task.data.{setting}"
             )
         return samples
+
+    def _validation_loaders(self, collate: Callable[[Any], Any]) -> list[DataLoader[Any]]:
+        """Return a loader for each named validation set, or else a single one."""
+        return [
+            DataLoader(
+                samples,  # type: ignore[arg-type]
+                self.batch_size,
+                collate_fn=partial(in_named_set, name, collate) if name else collate,
+            )
+            for name, samples in self._validation_sets.items()
+        ]
+
+    @cached_property
+    def _validation_sets(self) -> dict[str, list[Any]]:
+        sets: dict[str, list[Source]] = {}
+        for source in self.sources.validation:
+            sets.setdefault(source.set_name, []).append(source)
+        return {name: self._draw_validation(own) for name, own in (sets or {"": []}).items()}
+
+    def _draw_validation(self, sources: Sequence[Source]) -> list[Any]:
+        raise NotImplementedError
 
     def train_dataloader(self) -> DataLoader[Any]:
         if self.train is False:

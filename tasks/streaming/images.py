@@ -49,10 +49,8 @@ class _ImageDataModule(StreamDataModule):
     def _loader(self, samples: list[Sample], collate: ImageCollate) -> DataLoader[Any]:
         return DataLoader(samples, self.batch_size, collate_fn=collate)  # type: ignore[arg-type]
 
-    @cached_property
-    def _validation_set(self) -> list[Sample]:
-        found = self._images(self.sources.validation, self.formats, train=False)
-        return self.validation_set(found)
+    def _draw_validation(self, sources: Sequence[Source]) -> list[Sample]:
+        return self.validation_set(self._images(sources, self.formats, train=False))
 
 
 class ClassStreamDataModule(_ImageDataModule):
@@ -92,12 +90,12 @@ class ClassStreamDataModule(_ImageDataModule):
         images = self._images(self.sources.train, self.formats, train=True)
         return Recipe([images], self._collate(train=True).training)
 
-    def val_dataloader(self) -> DataLoader[Any]:
-        return self._loader(self._validation_set, self._collate(train=False))
+    def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
+        loaders = self._validation_loaders(self._collate(train=False))
+        return loaders if len(loaders) > 1 else loaders[0]
 
-    @cached_property
-    def _validation_set(self) -> list[Sample]:
-        samples = super()._validation_set
+    def _draw_validation(self, sources: Sequence[Source]) -> list[Sample]:
+        samples = super()._draw_validation(sources)
         labels = [one.label for one in samples]
         seen, is_cut = len(set(labels)), len(samples) == self.validation_samples
         if is_cut and 2 * seen <= min(len(self.classes), len(labels) // 4):
@@ -120,7 +118,7 @@ class CaptionStreamDataModule(_ImageDataModule):
     Args:
         image_column, caption_column: a table's columns. If None, the usual names are tried.
         image_folder: where the images that a table names are.
-        zero_shot: images in classes. They are a second validation loader, of `pixel_values`,
+        zero_shot: images in classes. They are the last validation loader, of `pixel_values`,
             `labels` and `class_names`.
         classes: the classes of the `zero_shot` images; see `class_names`.
         text: plain text data, in the same forms as `train`. Each training batch then also has
@@ -186,11 +184,11 @@ class CaptionStreamDataModule(_ImageDataModule):
         return Recipe([images, *self._text], self._captioned(train=True).training)
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
-        captions = self._loader(self._validation_set, self._captioned(train=False))
-        if not self.zero_shot:
-            return captions
-        collate = self._collate(train=False, class_names=self.classes)
-        return [captions, self._loader(self._zero_shot_set, collate)]
+        loaders = self._validation_loaders(self._captioned(train=False))
+        if self.zero_shot:
+            collate = self._collate(train=False, class_names=self.classes)
+            loaders.append(self._loader(self._zero_shot_set, collate))
+        return loaders if len(loaders) > 1 else loaders[0]
 
     def _captioned(self, train: bool) -> ImageCollate:
         encode, chat = self.from_module("encode_caption"), self.offered("encode_conversation")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -27,6 +28,7 @@ class Component:
 
     Args:
         subsets, split, revision: select files of a Hugging Face data set; see `dataset_files`.
+        set_name: the named validation set to which it belongs, if any.
     """
 
     paths: tuple[str, ...]
@@ -34,14 +36,19 @@ class Component:
     subsets: tuple[str, ...] = ()
     split: str | None = None
     revision: str | None = None
+    set_name: str = ""
 
 
 def read_mixture(value: Any, setting: str) -> list[Component]:
     """Parse a path, a list of paths, `{PATH: WEIGHT}` or `[{path: ..., weight: ...}]`.
 
+    The validation data may also be `{NAME: any of these}`.
+
     Raises:
         ValueError: it is none of these.
     """
+    if setting == "task.data.validation" and _has_named_sets(value):
+        return [part for name in value for part in _read_named_set(name, value[name])]
     if isinstance(value, Mapping):
         entries = [value] if "path" in value else [{"path": p, "weight": value[p]} for p in value]
     elif _is_list(value) and any(isinstance(entry, Mapping) for entry in value):
@@ -77,6 +84,22 @@ def read_mixture(value: Any, setting: str) -> list[Component]:
         )
     total = sum(one.weight for one in found)
     return [replace(one, weight=one.weight / total) for one in found]
+
+
+def _has_named_sets(value: Any) -> bool:
+    if not isinstance(value, Mapping) or "path" in value:
+        return False
+    return any(isinstance(data, str | os.PathLike | Mapping | Sequence) for data in value.values())
+
+
+def _read_named_set(name: Any, value: Any) -> list[Component]:
+    if not re.fullmatch(r"[\w-]+", str(name)):  # It becomes a part of a metric's name.
+        raise SettingError(
+            f"task.data.validation has a set named {name!r}; allowed: names of letters, digits, _ "
+            "and -, as in {web: c4/en, books: books/val}. In a mixture, each path has a number."
+        )
+    mixture = read_mixture(value, f"task.data.validation.{name}")
+    return [replace(part, set_name=str(name)) for part in mixture]
 
 
 def whole_number(name: str, value: Any) -> int:

@@ -51,6 +51,7 @@ class Source:
         has_shards: whether each file holds many samples.
         is_streamed: whether the files can only be read from their beginning.
         is_small: whether the files total at most `SMALL_BYTES`.
+        set_name: the named validation set to which it belongs, if any.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Source:
     is_streamed: bool = False
     is_small: bool = False
     held_out: HeldOut | None = None
+    set_name: str = ""
 
     @classmethod
     def sequential(cls, name: str, files: Sequence[File], weight: float) -> Source:

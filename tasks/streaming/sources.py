@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -94,8 +94,9 @@ def find_validation(
     sources = []
     for component in read_mixture(value, f"task.data.{role}"):
         files = _listed(component, role, formats, account, order).validation
-        sources.append(_source(component, files, formats, order))
-        account.sources.append(_describe(role, sources[-1]))
+        source = _source(component, files, formats, order)
+        sources.append(replace(source, set_name=component.set_name))
+        account.sources.append(_describe(f"{role} {component.set_name}".strip(), source))
     return sources
 
 

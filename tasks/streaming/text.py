@@ -94,9 +94,10 @@ class TextStreamDataModule(StreamDataModule):
     def recipe(self) -> Recipe:
         return Recipe([self._text], partial(_collate, end=self._end))
 
-    def val_dataloader(self) -> DataLoader[Any]:
+    def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
         collate = partial(_pad, length=self.sequence_length, end=self._end)
-        return DataLoader(self._validation_set, self.batch_size, collate_fn=collate)  # type: ignore[arg-type]
+        loaders = self._validation_loaders(collate)
+        return loaders if len(loaders) > 1 else loaders[0]
 
     @cached_property
     def _encoder(self) -> DocumentEncoder | None:
@@ -111,12 +112,8 @@ class TextStreamDataModule(StreamDataModule):
         shape, chat = (self.sequence_length, self.batch_size), self.offered("encode_conversation")
         return text_ingredient(self, self.sources.train, self.formats, *shape, self._encoder, chat)
 
-    @cached_property
-    def _validation_set(self) -> list[np.ndarray]:
-        text = self._text
-        found = self.validation_set(
-            Ingredient(self.sources.validation, text.formats, text.make_feed, text.count)
-        )
+    def _draw_validation(self, sources: Sequence[Source]) -> list[np.ndarray]:
+        found = self.validation_set(replace(self._text, sources=sources))
         return [ids for ids in found if ids.size > 1] or found  # a lone token predicts nothing
 
 

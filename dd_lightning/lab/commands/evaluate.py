@@ -1,9 +1,11 @@
 """Run a task's validation on a trained model.
 
+Settings of task.data score it on other data.
 For the small text task, --text adds the bits per byte of held-out text, and --reviews the accuracy
 of classifying film reviews. Both are shown beside simple baselines.
 
-Example:
+Examples:
+  dd-lightning evaluate runs/a task.data.validation=books
   dd-lightning evaluate runs/a --text docs
 """
 
@@ -22,6 +24,12 @@ from dd_lightning.errors import report_error
 def parse(argv: list[str] | None) -> argparse.Namespace:
     parser = OneLineParser(prog="dd-lightning evaluate", description=__doc__)
     parser.add_argument("model", type=Path, help="Give a run's folder, a checkpoint or an export.")
+    parser.add_argument(
+        "settings",
+        nargs="*",
+        metavar="task.data.KEY=VALUE",
+        help="Change the data on which the model is scored.",
+    )
     parser.add_argument(
         "--run",
         type=Path,
@@ -68,13 +76,14 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
         help="Keep prepared data in this folder (default: DD_DATA, or data).",
     )
     parser.add_argument("--json", action="store_true", help="Print the result as one JSON object.")
-    return parser.parse_args(argv)
+    return parser.parse_intermixed_args(argv)
 
 
 def main(argv: list[str] | None = None) -> int:
     """Evaluate the model and print its metrics. A wrong setting gives exit code 2."""
     arguments = parse(argv)  # before torch is imported
     from dd_lightning.lab.launch import load_trained, untrained
+    from dd_lightning.lab.launch.training.other_data import on_other_data
     from dd_lightning.tasks.evaluation import Questions, evaluate, table
     from dd_lightning.tasks.evaluation.probe import FineTuning
 
@@ -83,6 +92,8 @@ def main(argv: list[str] | None = None) -> int:
         trained = load_trained(arguments.model, arguments.run)
         if arguments.untrained:
             trained = untrained(trained.values, Path("untrained"))
+        if arguments.settings:
+            trained = on_other_data(trained, arguments.settings)
         questions = Questions(
             tuple(arguments.text),
             tuple(arguments.reviews),
