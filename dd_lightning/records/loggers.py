@@ -37,7 +37,10 @@ from dd_lightning.records.bounded import drop_oldest
 from dd_lightning.records.follower import Follower
 from dd_lightning.records.lightning_logger import TARGET, LightningWriter, check_packages
 from dd_lightning.records.points import (
+    BYTES_AXIS,
     EXPERIMENT,
+    SECONDS_AXIS,
+    SWEPT,
     Point,
     Points,
     RunInfo,
@@ -63,6 +66,7 @@ MOST_REMEMBERED = 4096  # notes, curves and waiting evaluations
 RESULTS = ("evaluation", "fault", "run_end")  # events that even a logger in a hurry gets
 SWEEP = "sweep_id"  # a parameter in Aim that all runs in one folder share
 CHOICES = "choices"  # of Hydra's groups; the launcher adds them to a logger's settings
+ALMOST_ZERO = 1e-9  # Aim takes a 0 on a custom x axis for a missing value, and draws no curve
 RUN_STEP = "run_step"  # the x axis of every curve in Aim, which calls it "Steps"
 
 # --- Opening and closing --------------------------------------------------------------------------
@@ -86,7 +90,7 @@ def check_loggers(loggers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[st
                 f"settings have a logger of Lightning as {TARGET}."
             )
         kind, given = LOGGER_KINDS[name], given or {}
-        for setting in sorted(set(given) - {*kind.settings, CHOICES}):
+        for setting in sorted(set(given) - {*kind.settings, CHOICES, SWEPT}):
             allowed = ", ".join(kind.settings) or "no settings"
             raise SettingError(f"logger.{name}.{setting} is unknown; allowed: {allowed}.")
         if importlib.util.find_spec(name) is None:  # each package has the name of its logger
@@ -448,7 +452,7 @@ class AimWriter:
                 tag = f"algorithm={choices['algorithm']}"  # not the preset that it builds on
             if tag not in run.tags:
                 run.add_tag(tag)
-        for name, values in (("config", info.config), ("hparams", hparams_of(info.config))):
+        for name, values in (("config", info.config), ("hparams", info.hparams)):
             if values:
                 run[name] = dict(values)
         axis = {} if self._is_older else {"axis": RUN_STEP}
@@ -497,7 +501,10 @@ class AimWriter:
                 step = point.run_step
                 if site := site_of(self._config, str(context.get("learner"))):
                     context["site"] = site
-            self._run.track(point.value, name=point.name, step=step, context=context)
+            value = point.value
+            if point.name in (SECONDS_AXIS, BYTES_AXIS):
+                value = value or ALMOST_ZERO
+            self._run.track(value, name=point.name, step=step, context=context)
 
     def write_note(self, event: str, at_s: float, text: str) -> None:
         from aim import Text
@@ -601,7 +608,7 @@ class WandbWriter:
             resume="allow" if key else None,
             name=info.name,
             dir=str(info.folder),
-            config={"config": dict(info.config), "hparams": hparams_of(info.config)},
+            config={"config": dict(info.config), "hparams": info.hparams},
             tags=[tag[:64] for tag in info.tags],  # W&B takes no longer ones
             reinit="create_new",  # a simulated sweep has several runs in one process
             settings=wandb.Settings(

@@ -21,12 +21,15 @@ from dd_lightning.records.tape import Event, Observer, finite
 INNER_STEP, ROUND, SECOND, TOKENS = "inner_step", "round", "second", "tokens_merged"
 
 EXPERIMENT = "dd_lightning"  # name of the experiment where none is given
+SWEPT = "swept"  # among a logger's settings: the launcher adds what a sweep has varied
 LEAST_INTERVAL_S = 2.0
 TOGETHER_S = 0.5  # the syncer writes the figures of all learners within this time
 
 Context = Mapping[str, str | int]  # tells curves of one name apart: {"learner": "0"}
 VALIDATION: Context = {"subset": "validation"}
 TRAIN: Context = {"subset": "train"}  # of what a learner's module logs
+# Each evaluation also has these points, which a dashboard can take as its x axis.
+SECONDS_AXIS, BYTES_AXIS = "run_seconds", "bytes_sent"
 SYNCER: Context = {"process": "syncer"}
 
 
@@ -187,6 +190,14 @@ class Points(Observer):
     def on_evaluation(self, event: Event) -> None:
         tokens = 0 if event.get("initial") else event.get("tokens_merged") or 0
         self._add(TOKENS, tokens, VALIDATION, validation_loss=event["loss"], **event["metrics"])
+        at_s = finite(event.get("checkpoint_t_s"))
+        if at_s is not None:
+            import numpy as np
+
+            series = self.record.series
+            sent = float(np.sum(series.sent(np.array([at_s]))))
+            axes = {SECONDS_AXIS: series.running_s(at_s), BYTES_AXIS: sent}
+            self._add(TOKENS, tokens, VALIDATION, **axes)
 
 
 def flat_name(name: str, context: Context) -> str:
@@ -246,14 +257,23 @@ class RunInfo:
         return str(self.settings.get("name") or f"{self.folder.name} {self.run_id}")
 
     @property
+    def hparams(self) -> dict[str, Any]:
+        """The settings by which it is compared with other runs."""
+        return hparams_of(self.config, self.settings.get(SWEPT))
+
+    @property
     def tags(self) -> list[str]:
         """By which runs that belong together are found."""
         own = self.settings.get("experiment") or self.settings.get("project")
         return tags_of(self.config, own or EXPERIMENT)
 
 
-def hparams_of(config: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings by which runs are compared in a logger's table, without those that are null."""
+def hparams_of(config: Mapping[str, Any], swept: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """The settings by which runs are compared in a logger's table, without those that are null.
+
+    Args:
+        swept: the settings that a sweep has varied, by their short names.
+    """
     algorithm = config.get("algorithm") or {}
     names = ("preset", "merge", "codec", "sync_every", "fragments", "quorum", "grace_cap", "outer")
     found = {name: config.get(name) for name in ("mode", "learners", "seed")}
@@ -261,6 +281,7 @@ def hparams_of(config: Mapping[str, Any]) -> dict[str, Any]:
     found |= {name: _name(algorithm.get(name)) for name in names}
     trainer, budget = config.get("trainer") or config, config.get("budget") or {}
     found |= {"max_steps": trainer.get("max_steps"), "budget_tokens": budget.get("tokens")}
+    found |= swept or {}
     return {name: value for name, value in found.items() if value is not None}
 
 

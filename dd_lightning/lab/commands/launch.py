@@ -57,6 +57,7 @@ from dd_lightning.lab.launch import (
     without_effect,
 )
 from dd_lightning.lab.launch.configuration.command_line import check_learners, with_open_keys
+from dd_lightning.lab.launch.configuration.library_logs import quiet_libraries
 from dd_lightning.lab.launch.configuration.refusals import check_flags, check_headers, one_line
 from dd_lightning.lab.launch.configuration.site_ranks import values_of, with_kept_ranks
 from dd_lightning.lab.launch.configuration.site_settings import SITES, with_sites
@@ -190,6 +191,7 @@ def run_experiment(config: DictConfig) -> Any:
         KeyboardInterrupt: the run was interrupted, and has ended in order.
     """
     mask_hydra_records()
+    quiet_libraries()
     hydra_config = HydraConfig.get()
     folder = Path(hydra_config.runtime.output_dir)
     check_headers(config, hydra_config.runtime.choices)

@@ -3,7 +3,8 @@
 A job of a sweep is its resolved configuration, not its number: `job.json` in a folder of the sweep
 says whose it is. So the same command with the same `hydra.sweep.dir`, also with values added, skips
 what has finished. A job that failed or was cut short is played anew in an emptied folder; with
-`launcher.resume=last` it continues from its checkpoints instead. If the user's code was edited
+`launcher.resume=last` it continues from its checkpoints instead. A job that has never trained
+leaves its folder to its mended successor. If the user's code was edited
 after a job has finished, the job runs again in another folder.
 
 Another release has other defaults, so its jobs are known by their overrides, and nothing of them is
@@ -52,6 +53,7 @@ from dd_lightning.lab.report.code_versions import edited_since
 from dd_lightning.lab.report.measures import StudyPlan, as_list, more_is_better
 from dd_lightning.lab.report.stored_settings import (
     changes_job,
+    class_name,
     flatten,
     labelled,
     name_of,
@@ -62,6 +64,8 @@ from dd_lightning.lab.report.stored_settings import (
 from dd_lightning.locks import lock, try_lock
 from dd_lightning.masking import mask
 from dd_lightning.records import SUMMARY, TAPE, runs_in
+from dd_lightning.records.points import SWEPT as SWEPT_KEY
+from dd_lightning.records.summary import total_of
 from dd_lightning.syncer.history import UNDONE
 from dd_lightning.version import __version__
 from dd_lightning.yaml_files import read_stored
@@ -185,6 +189,14 @@ def find_or_take(
     marks = [mark for mark in marks if not _outdated_modules(mark.parent, code or {})]
     own = [mark.parent for mark in marks if _owner(mark) == sha256]
     own = own or [mark.parent for mark in marks if _can_adopt(mark, overrides)]
+    if not own:  # The same command may have been refused before its files were mended.
+        begun = (mark for mark in marks if mark.with_name(".hydra").is_dir())
+        mended = (mark.parent for mark in begun if _has_overrides(mark, overrides))
+        own = list(
+            itertools.islice(
+                (folder for folder in mended if take_untrained(folder, sha256, overrides)), 1
+            )
+        )
     if own:  # several where two that are the same began at once
         return max(own, key=lambda folder: read_status(folder) == "finished").name
     for candidate in itertools.count(number):
@@ -224,8 +236,7 @@ def take(folder: Path, sha256: str, overrides: Collection[str]) -> bool:
     mark = folder / JOB
     if not mark.exists():
         written = folder / f".{JOB}.{os.getpid()}"
-        job = {"sha256": sha256, "overrides": list(overrides), "version": __version__}
-        write_atomically(written, json.dumps(job, indent=1), private=mask(job) != job)
+        _write_mark(written, sha256, overrides)
         try:
             os.link(written, mark)  # whole at once, and only one can
         except FileExistsError:
@@ -233,6 +244,30 @@ def take(folder: Path, sha256: str, overrides: Collection[str]) -> bool:
         finally:
             written.unlink()
     return _owner(mark) == sha256 or _can_adopt(mark, overrides)
+
+
+def take_untrained(folder: Path, sha256: str, overrides: Collection[str]) -> bool:
+    """Take the folder of another job that has not trained, and that nobody plays or has queued."""
+    with open(folder / JOB, "r+") as mark:
+        if not try_lock(mark) or _earlier(folder / JOB) or not _is_untrained(folder):
+            return False
+        _write_mark(folder / JOB, sha256, overrides)
+    return True
+
+
+def _is_untrained(folder: Path) -> bool:
+    if (folder / SUMMARY).is_file():
+        summary = json.loads((folder / SUMMARY).read_text())
+        return summary["status"] == "failed" and not total_of(summary, "steps")
+    if (folder / TAPE).exists():
+        return False
+    launcher = read_stored(folder / CONFIG)["launcher"] if (folder / CONFIG).is_file() else {}
+    return bool(launcher.get("name", "local") == "local")  # A cluster may still start it.
+
+
+def _write_mark(file: Path, sha256: str, overrides: Collection[str]) -> None:
+    job = {"sha256": sha256, "overrides": list(overrides), "version": __version__}
+    write_atomically(file, json.dumps(job, indent=1), private=mask(job) != job)
 
 
 def _owner(mark: Path) -> str:
@@ -257,12 +292,15 @@ def _earlier(mark: Path) -> str:
 
 def _can_adopt(mark: Path, overrides: Collection[str]) -> bool:
     """Whether another version made the mark for these overrides, and no job of today has it."""
+    if not _earlier(mark) or mark.with_name(ADOPTED).exists():
+        return False
+    return _has_overrides(mark, overrides)
 
+
+def _has_overrides(mark: Path, overrides: Collection[str]) -> bool:
     def of_run(words: Iterable[str]) -> list[str]:
         return sorted(word.lstrip("+") for word in words if changes_job(name_of(word)))
 
-    if not _earlier(mark) or mark.with_name(ADOPTED).exists():
-        return False
     return of_run(json.loads(mark.read_text())["overrides"]) == of_run(overrides)
 
 
@@ -315,16 +353,20 @@ def own_folder(
     Raises:
         ValueError: the folder is another configuration's.
     """
-    if not take(folder, fingerprint(values), overrides):
-        raise SettingError(
-            f"hydra.sweep.subdir gives the folder {str(folder)!r}, which holds a job of another "
-            f"configuration; allowed: ${{{RESOLVER}:${{hydra.job.num}}}} (the default), or a name "
-            "that no other job of the sweep has."
-        )
+    sha256 = fingerprint(values)
+    refusal = SettingError(
+        f"hydra.sweep.subdir gives the folder {str(folder)!r}, which holds a job of another "
+        f"configuration; allowed: ${{{RESOLVER}:${{hydra.job.num}}}} (the default), or a name "
+        "that no other job of the sweep has. To give that job up, delete its folder."
+    )
+    if not take(folder, sha256, overrides) and not take_untrained(folder, sha256, overrides):
+        raise refusal
     with open(folder / JOB, "r+") as mark:  # NFS locks exclusively only what is open for writing
         if not try_lock(mark):
             print(f"waiting: another process plays {folder}", flush=True)
             lock(mark)
+        if not take(folder, sha256, overrides):  # Another job has taken it before our lock.
+            raise refusal
         if _can_adopt(folder / JOB, overrides):
             _adopt(folder, values, overrides)
         _tell_of_edits(folder, values)
@@ -335,15 +377,20 @@ CURVE_POINTS = 10  # evaluate.points of a simulated job that names none
 
 
 def as_job(values: Mapping[str, Any], overrides: Iterable[str]) -> dict[str, Any]:
-    """Add what a job of a sweep gets by default: a telling name, and points for its loss curve."""
+    """Add what a job of a sweep gets by default: a name, and points for its loss curve."""
     swept = [*os.environ.get(SWEPT, "").split(), "seed"]
     given = {name_of(word): word.partition("=")[2] for word in overrides if name_of(word) in swept}
-    name = " ".join(map(labelled, titles(given), map(typed_value, mask(given).values())))
+    typed = dict(zip(titles(given), map(typed_value, mask(given).values()), strict=True))
+    name = " ".join(map(labelled, typed, typed.values()))
     found = dict(values)
     for logger, own in (values["logger"] or {}).items():
         key = "run_name" if "run_name" in (own or {}) else "name"
         if name and (logger in ("aim", "wandb") or key == "run_name") and not (own or {}).get(key):
             found = merged(found, {"logger": {logger: {key: name}}})
+        if typed and logger in ("aim", "wandb") and "_target_" not in (own or {}):
+            # In Aim's queries, a dot would begin a further level.
+            hparams = {title.replace(".", "_"): class_name(typed[title]) for title in typed}
+            found = merged(found, {"logger": {logger: {SWEPT_KEY: hparams}}})
     if values["mode"] == "simulate" and values["evaluate"].get("points", 0) is None:
         found = merged(found, {"evaluate": {"points": CURVE_POINTS}})
     return found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import shlex
 import signal
 import sqlite3
@@ -14,12 +15,13 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
 from dd_lightning.lab.commands import launch as app
-from dd_lightning.lab.launch import check_task, finish_run, sweep
+from dd_lightning.lab.launch import check_settings, check_task, finish_run, sweep
 from dd_lightning.lab.launch.sweep import SaysHowToGoOn
 from dd_lightning.lab.launch.view import next_lines
 from dd_lightning.lab.simulate import DataParallelRun, SimulatedRun
 from dd_lightning.records import check_loggers, close_logs, open_logs, read_evaluations
 from dd_lightning.records.loggers import archive_aim_run
+from dd_lightning.records.points import RunInfo
 from tests.simulated_runs import TINY, Silent, settings_of
 from tests.unit.test_launch_sweep import launch, runs  # noqa: F401 (fixtures)
 
@@ -32,6 +34,43 @@ def test_a_job_with_aim_is_named_and_a_new_label_trains_nothing(launch, runs, tm
     stored = yaml.safe_load((tmp_path / "sweep" / "0" / "config.yaml").read_text())
     assert len(runs.played) == 1 and stored["study"] == {"x_label": "a"}
     assert stored["logger"]["aim"]["name"] == "outer.lr=0.5 seed=2"
+    info = RunInfo("", tmp_path, 0.0, stored, check_loggers(stored["logger"])["aim"])
+    assert info.hparams["outer_lr"] == 0.5
+
+
+@pytest.mark.parametrize("subdir", [[], ["hydra.sweep.subdir=${hydra.job.override_dirname}"]])
+def test_a_mended_sweep_starts_in_its_own_folders(subdir, launch, runs, tmp_path, monkeypatch):  # noqa: F811
+    def launch_with(key):
+        (tmp_path / "conf/experiment/mine.yaml").write_text(
+            f"# @package _global_\nalgorithm: {{{key}: 6}}"
+        )
+        launch("experiment=mine", "seed=1,2", *subdir, f"hydra.searchpath=[file://{tmp_path}/conf]")
+
+    def check_and_play(folder, values):
+        check_settings(values)
+        return runs.play(folder, values)
+
+    monkeypatch.setattr(app, "_play", check_and_play)
+    (tmp_path / "conf/experiment").mkdir(parents=True)
+    with pytest.raises(SystemExit):
+        launch_with("sync_evry")
+    refused = sorted(mark.parent.name for mark in tmp_path.glob("sweep/*/job.json"))
+    launch_with("sync_every")
+    assert [name for name, *_ in runs.played] == refused and len(refused) == 2
+
+
+def test_a_folder_whose_job_waits_on_a_cluster_is_not_taken(tmp_path):
+    assert sweep.take(tmp_path, "queued", [])
+    (tmp_path / "config.yaml").write_text("launcher: {name: slurm}")
+    assert not sweep.take_untrained(tmp_path, "another", [])
+
+
+def test_the_hubs_requests_stay_out_of_the_terminal(launch, caplog):  # noqa: F811
+    client = logging.getLogger("httpx2")
+    client.setLevel(logging.NOTSET)
+    with caplog.at_level(logging.INFO):  # as under Hydra's own logging
+        launch("seed=1")
+        assert client.isEnabledFor(logging.WARNING) and not client.isEnabledFor(logging.INFO)
 
 
 @pytest.mark.parametrize(
