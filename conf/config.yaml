@@ -45,7 +45,7 @@ evaluate:
   accelerator: auto
   timeout_s: 3600  # The run waits this many seconds for its final evaluation.
   # A simulation makes this many further evaluations, spread evenly over its steps. `null` means 10
-  # in a sweep, and otherwise 0.
+  # in a sweep or for a model of up to 10 million parameters, and otherwise 0.
   points: null
 checkpoint:  # of the syncer
   # The seconds between two checkpoints of the syncer, and of a task's learners. `auto` is 30 for a

@@ -28,6 +28,11 @@ ERRORS = re.compile(r"loss|err|error|r?mse|map?e|nll|ppl|perplexity|bp[bc]|[cw]e
 SCORES = re.compile(r"acc\d*|f1|auc|auroc|precision|m?iou|bleu|psnr")
 LIKE_THE_LOSS = ("perplexity", "bits_per_byte", "validation_loss", "val_loss", "expert_")
 WORDS = {"zero_shot_accuracy": "zero-shot accuracy", "image_to_text_r1": "image-to-text recall@1"}
+# The loss on one of several validation sets: by its name, or by Lightning's number of its loader
+SET_LOSS = re.compile(
+    r"validation_loss_(?P<name>(?!epoch|step)[^/]+)(/dataloader_idx_\d+)?"
+    r"|(val|valid|validation|eval)[-_/. ]loss(_epoch)?/dataloader_idx_(?P<loader>\d+)"
+)
 BARS = "▁▂▃▄▅▆▇█"
 MOST_BARS = 16
 MOST_LETTERS = 40  # of a caption in a terminal
@@ -37,6 +42,26 @@ def own_metric(names: Iterable[str]) -> str | None:
     """Choose, among the metrics that a task logs, the one that tells most beside its loss."""
     known = sorted(name for name in names if not name.startswith(LIKE_THE_LOSS))
     return next((name for name in (*PREFERRED, *known) if name in known), None)
+
+
+def validation_set_of(metric: str) -> str | None:
+    """Return the name of the validation set whose loss this metric is, or else None."""
+    found = SET_LOSS.fullmatch(metric)
+    return found and (found["name"] or f"loader {found['loader']}")
+
+
+def losses_by_set(loss: float, metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Return an evaluation's loss on each validation set; none if the run has only one."""
+    losses = {validation_set_of(name): finite(value) for name, value in metrics.items()}
+    known = {name: value for name, value in losses.items() if name and value is not None}
+    named = {name: value for name, value in known.items() if not name.startswith("loader ")}
+    # The first loader's loss is the run's own, and so not among the metrics.
+    return named or ({"loader 0": loss} | known if known else {})
+
+
+def loss_text(loss: float) -> str:
+    """Return three decimals, or more if a small loss needs them for three digits."""
+    return f"{loss:#.3g}" if 0 < abs(loss) < 0.1 else f"{loss:.3f}"
 
 
 def direction_of(name: str) -> bool | None:

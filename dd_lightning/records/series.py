@@ -25,13 +25,14 @@ from dd_lightning.records.follower import savable
 from dd_lightning.records.lanes import AWAY, HANDING_IN, PAUSED, STEPPING, Lanes, Span
 from dd_lightning.records.lives import unpaused_s
 from dd_lightning.records.merge_curves import MergeCurves
-from dd_lightning.records.quality import EXAMPLES, own_metric
+from dd_lightning.records.quality import EXAMPLES, losses_by_set, own_metric
 from dd_lightning.records.run_steps import RunSteps
 from dd_lightning.records.tape import Event, Observer, finite
 from dd_lightning.records.traffic import Traffic
 
 __all__ = ["AWAY", "HANDING_IN", "PAUSED", "STEPPING", "Evaluated", "Series", "Span"]
 
+MOST_SETS = 16  # validation sets with a curve of their own
 MOST_WARNINGS = 1000  # different texts
 # Only the parts of a series read these events, but a subclass may override their `on_*` methods.
 HANDED_ON = frozenset({"round_open", "merge", "all_reduce", "state", "dead", "leave"})
@@ -80,6 +81,7 @@ class Series(Observer):
         self.evaluated: list[Evaluated] = []  # by time
         self.metric: str | None = None  # the task's own, and its value by an evaluation's time
         self.metric_at: dict[float, float] = {}
+        self.set_losses: dict[str, dict[float, float]] = {}  # by validation set, and by that time
         self.examples: list[dict[str, str]] = []  # of the last evaluation that had any
         self.lost_in_faults = 0.0  # tokens; the other causes also occur without any fault
         self._uploads: Counter[int] = Counter()  # by their bits; 0: those of the run's codec
@@ -118,6 +120,11 @@ class Series(Observer):
         return (self.config.get("algorithm") or {}).get("preset") == "data_parallel"
 
     @property
+    def is_simulated(self) -> bool:
+        """Whether its times are those of a simulated clock."""
+        return self.config.get("mode") == "simulate"
+
+    @property
     def upload_bits(self) -> float | None:
         """The mean bits of a weight in the contributions; None if the codec has no such number."""
         codec = CODEC_BITS.get(str((self.config.get("algorithm") or {}).get("codec")))
@@ -146,6 +153,10 @@ class Series(Observer):
         moved.train_losses = retimed_each(self.train_losses, clock)
         moved.evaluated = [row._replace(at_s=clock(row.at_s)) for row in self.evaluated]
         moved.metric_at = {clock(at_s): value for at_s, value in self.metric_at.items()}
+        moved.set_losses = {
+            name: {clock(at_s): loss for at_s, loss in losses.items()}
+            for name, losses in self.set_losses.items()
+        }
         moved.evaluated_steps = {clock(at_s): step for at_s, step in self.evaluated_steps.items()}
         moved.end_s = clock(self.end_s)
         return moved
@@ -179,6 +190,9 @@ class Series(Observer):
         self.metric = self.metric or own_metric(metrics)
         if (value := finite(metrics.get(self.metric))) is not None:
             self.metric_at[at_s] = value
+        for name, own in losses_by_set(loss, metrics).items():
+            if name in self.set_losses or len(self.set_losses) < MOST_SETS:
+                self.set_losses.setdefault(name, {})[at_s] = own
         if event.get(EXAMPLES) and not (self.examples and event.get("initial")):
             self.examples = event[EXAMPLES]
         index = bisect_right(self.evaluated, at_s, key=lambda one: one.at_s)

@@ -43,6 +43,7 @@ def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) 
         (folder := tmp_path / name).mkdir()
         metrics = {"loss": 1.0, "metrics": {"accuracy": 0.5}}
         last = {"event": "evaluation", "t_s": 99.0, "file": "last.ckpt", **metrics}
+        last["checkpoint_t_s"] = 9.0
         append(folder, [*fleet_tape(2, 10), last])
         (log,) = follow_tape(settings, "run", folder, {}, 0.0, from_start=True)
         close_logs([log], 60.0)
@@ -51,7 +52,7 @@ def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) 
     command = [sys.executable, str(SCRIPT), "--repo", str(tmp_path), "--port", str(port)]
     dashboard = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
-        said = [dashboard.stdout.readline() for _ in range(2)]
+        said = [dashboard.stdout.readline() for _ in range(4)]
         server, _, view = said[1].strip().partition("/metrics/")
         assert server == f"http://127.0.0.1:{port}"
 
@@ -66,7 +67,10 @@ def test_it_serves_the_runs_and_ctrl_c_leaves_no_process_behind(tmp_path: Path) 
         assert select["query"] == f'run.hash in ["{log.key}"]'
         pinned = [one["name"] for one in get("projects/pinned-sequences")["sequences"]]
         assert pinned[-5:] == ["train_loss", "train_loss", "goodput", *["tokens_per_s"] * 2]
-        assert aim_overview(server) == said[1].strip() and len(get("dashboards")) == 1
+        assert aim_overview(server) == said[1].strip() and len(get("dashboards")) == 3
+        for line, axis in zip(said[2:], ("run_seconds", "bytes_sent"), strict=True):
+            chart = get(f"apps/{line.strip().rpartition('/')[2]}")["state"]["chart"]
+            assert chart["alignmentConfig"] == {"type": "custom", "metric": axis}
         both = aim_overview(server, shown_of(tmp_path)).rpartition("/")[2]
         assert get(f"apps/{both}")["state"]["chart"]["aggregationConfig"]["isApplied"]
         family = psutil.Process(dashboard.pid).children(recursive=True)

@@ -118,6 +118,9 @@ def test_aim_has_the_whole_run(played: Played) -> None:
     assert sum(len(own) for (name, *_), own in series.items() if name == "staleness") > 0
     evaluations = [one["loss"] for one in played.of("evaluation")]
     assert sorted(series["validation_loss", "validation"]) == pytest.approx(sorted(evaluations))
+    for axis in ("run_seconds", "bytes_sent"):  # Aim draws no curve on an axis with a gap or a 0.
+        values = series[axis, "validation"]
+        assert len(values) == len(evaluations) and min(values) > 0
     assert series["faults", "syncer"] == [1.0]
     assert not [one for one in played.of("warning") if "lacks" in one["text"]]
 

@@ -33,7 +33,7 @@ from tests.fleet_tapes import fleet_tape
 from tests.tapes import Tape, assert_valid, small_tape
 
 pytestmark = pytest.mark.unit
-DRAWN = set(TITLES) - {"metric"}  # of a task that has only a loss
+DRAWN = set(TITLES) - {"metric", "loss_sets"}  # of a task that has only one loss
 NASTY = "<b>\"'&"
 
 
@@ -104,7 +104,7 @@ def test_page_escapes_every_text_of_the_run(run_dir: Path) -> None:
 def test_figures_follow_the_reader_s_colours(run_dir: Path) -> None:
     for path in (run_dir / "figures").glob("*.svg"):
         drawing = ElementTree.parse(path)
-        text = path.read_text()
+        text = style.for_page(path.read_text())
         _, _, dark = text.partition("@media(prefers-color-scheme:dark)")
         assert dark and all(f"--{one[1:]}:{other}" in dark for one, other in DARK.items())
         assert NASTY not in text and "<text" not in text  # letters are paths

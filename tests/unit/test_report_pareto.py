@@ -103,7 +103,8 @@ def test_the_page_answers_the_study_s_question_at_the_top(study, tmp_path):
     page = render_study(study, tmp_path, [])
     assert page.index("How does") < page.index("had the lowest") < page.index("<table>")
     assert "text &lt;b&gt;" in page and "text <b>" not in page
-    assert page.count("<tr") == 4 * page.count("<table>") == 4 * page.count("<tr class=best>")
+    assert page.count("<tr") == 4 * page.count("<table>")
+    assert "<td><b>2.0115</b> <small>± 0.0007</small>" in page
 
 
 def test_the_experiment_s_own_question_stands_there(study):

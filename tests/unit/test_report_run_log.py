@@ -155,7 +155,8 @@ def test_evaluations_are_taken_from_the_evaluators_file_while_the_run_lasts(tmp_
     writer = Kept()
     saved = {"event": "checkpoint", "t_s": 1.0, "epoch": 1, "file": "a.ckpt", "tokens_merged": 9}
     opened(writer, tmp_path, saved).close(WAIT_S)
-    assert [(p.value, p.step) for p in writer.seen] == [(3.0, 9)]
+    seen = [(point.name, point.value, point.step) for point in writer.seen]
+    assert seen == [("validation_loss", 3.0, 9), ("run_seconds", 1.0, 9), ("bytes_sent", 0.0, 9)]
 
 
 @pytest.mark.parametrize("name", LOGGER_KINDS)

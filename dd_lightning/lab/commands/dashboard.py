@@ -1,7 +1,7 @@
 """Serve Aim's web pages for the runs made with logger=aim, until Ctrl-C.
 
 They open on the given sweep, grouped by its settings with the seeds aggregated, or on the given
-run, or else on the newest run.
+run, or else on the newest run. Further pages show the loss by steps, by time and by bytes.
 
 Example:
   dd-lightning dashboard runs/sweep --port 43800
@@ -18,8 +18,7 @@ from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.extras import how_to_install
 from dd_lightning.lab.launch import Child, Interrupt, end_all, scrubbed_environment
-from dd_lightning.lab.report import aim_overview
-from dd_lightning.lab.report.aim_view import Shown, shown_of
+from dd_lightning.lab.report.aim_view import Shown, aim_pages, shown_of
 from dd_lightning.transport import free_pair
 
 WATCH_S = 0.2
@@ -84,12 +83,13 @@ def main(argv: list[str]) -> int:
 
 
 def _opening(server: str, shown: Shown | None) -> str:
-    """Return the URL of the overview of losses, goodput and speeds, or else Aim's start page."""
+    """Return the URL of the overview and a line for each further page, or Aim's start page."""
     try:
-        return aim_overview(server, shown)
+        (_, first), *others = aim_pages(server, shown).items()
     except OSError as error:
         print(f"warning: Aim did not take the overview ({error})", file=sys.stderr)
         return server
+    return "\n".join([first, *(f"by {axis}: {url}" for axis, url in others)])
 
 
 def _answers(host: str, port: int) -> bool:

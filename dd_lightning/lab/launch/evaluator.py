@@ -22,10 +22,12 @@ from typing import Any
 import lightning.pytorch as pl
 import yaml
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
 from dd_lightning.errors import SettingError
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.launch.task import task_validation
+from dd_lightning.lab.launch.training.task_trainer import is_built_in
 from dd_lightning.lab.launch.training.validation import VALIDATION_LOSS, loss_name
 from dd_lightning.masking import mask_output
 from dd_lightning.protocol import Extra
@@ -125,9 +127,17 @@ class Evaluator:
 
     def __init__(self, values: Mapping[str, Any], folder: Path) -> None:
         self._folder = folder
+        self._values = values
         self._task = values["task"]
         self._examples, self._count = Examples(folder), 0
         self._validation = task_validation(values, [self._examples])
+
+    def count_weights(self) -> int:
+        """Return the number of the model's weights, as far as it has made its layers."""
+        module: Any = self._validation.module
+        if is_built_in(self._values) and hasattr(module, "count_weights"):
+            return int(module.count_weights())  # It makes its network only for a Trainer.
+        return sum(weight.numel() for weight in module.parameters() if not is_lazy(weight))
 
     def evaluate(
         self, checkpoint: Path, initial: bool, final: bool, others: Sequence[Path] = ()

@@ -14,16 +14,23 @@ from dd_lightning.errors import SettingError
 from dd_lightning.lab.report.code_versions import CODE
 from dd_lightning.lab.report.grouping import Grouping
 from dd_lightning.lab.report.measures import StudyRun
-from dd_lightning.lab.report.stored_settings import flatten, given_values, is_condition, swept_names
+from dd_lightning.lab.report.stored_settings import (
+    flatten,
+    given_values,
+    is_below,
+    is_condition,
+    swept_names,
+)
 from dd_lightning.records import STATES, runs_in
 from dd_lightning.records.loggers import SWEEP
-from dd_lightning.records.points import TRAIN, VALIDATION
-from dd_lightning.records.quality import own_metric
+from dd_lightning.records.points import BYTES_AXIS, SECONDS_AXIS, TRAIN, VALIDATION
+from dd_lightning.records.quality import own_metric, validation_set_of
 from dd_lightning.yaml_files import read_stored
 
 OVERVIEW = ("validation_loss", "train_loss", "goodput", "tokens_per_s")
 MOST_LOGGED = 4  # charts of what the training step logs
 BOOKMARK = "Loss and speed"
+AXES = {"steps": None, "time": SECONDS_AXIS, "bytes": BYTES_AXIS}  # each has a bookmark
 PINNED = "projects/pinned-sequences/"
 TIMEOUT_S = 60.0
 CHOICES = "logger.aim.choices"  # Aim has them as the parameter `choices`
@@ -39,6 +46,7 @@ class Shown:
         repo: the folder that holds their repository.
         conditions, settings: keys of the configuration that tell charts and colours apart.
         sweep: the query for the sweep's later runs, if those are shown too.
+        axis: the horizontal axis of the first page, one of `AXES`.
     """
 
     title: str
@@ -47,6 +55,7 @@ class Shown:
     conditions: Sequence[str] = ()
     settings: Sequence[str] = ()
     sweep: str | None = None
+    axis: str = "steps"
 
 
 def with_choices(
@@ -96,13 +105,15 @@ def shown_of(folder: Path) -> Shown:
             keys = [one for one in _naming_keys(name) if one in configs[-1]]
             (conditions if is_condition(name) else settings).extend(keys[:1])
             sweep = sweep if keys else None  # later runs would be averaged with unlike ones
+    # A slower network changes no step of the baseline. It shows only in the time.
+    axis = "time" if any(is_below(name, ["network"]) for name in grouping.swept) else "steps"
     if not settings:  # only conditions were swept, so they are what is compared
         conditions, settings = [], conditions
     last, named = runs[-1].folder.resolve(), Path(configs[-1].get("logger.aim.repo", "."))
     places = (last / states[-1].get("repo", ""), named, *(one / named for one in last.parents))
     repo = next((one.resolve() for one in places if (one / ".aim").is_dir()), named)
     hashes = [one["key"] for one in states]
-    return Shown(str(folder), hashes, str(repo), conditions, settings, sweep)
+    return Shown(str(folder), hashes, str(repo), conditions, settings, sweep, axis)
 
 
 def _naming_keys(name: str) -> tuple[str, ...]:
@@ -140,7 +151,15 @@ def _keys_for(name: str, values: Sequence[str], configs: Sequence[Mapping[str, A
 def aim_overview(server: str, shown: Shown | None = None) -> str:
     """Set up Aim's charts of some runs, or else of the newest run, and return their URL.
 
-    The charts are bookmarked. The metrics in `OVERVIEW` are also pinned on every run's page, unless
+    See `aim_pages`, of which this is the first.
+    """
+    return next(iter(aim_pages(server, shown).values()))
+
+
+def aim_pages(server: str, shown: Shown | None = None) -> dict[str, str]:
+    """Set up a page of charts for each of `AXES`, and return their URLs, the one to open first.
+
+    The pages are bookmarked. The metrics in `OVERVIEW` are also pinned on every run's page, unless
     the user has pinned others.
 
     Args:
@@ -158,8 +177,25 @@ def aim_overview(server: str, shown: Shown | None = None) -> str:
         ]
         _call(server, PINNED, {"sequences": curves})
     shown = shown or _newest(server)
-    app = {"type": "metrics", "state": _explorer(shown, _metrics(server, shown))}
-    name = f"{BOOKMARK}: {shown.title}"
+    curves = []
+    for key in shown.hashes[:1]:
+        curves = _call(server, f"runs/{key}/info/?sequence=metric")["traces"]["metric"]
+    validated = [curve["name"] for curve in curves if curve["context"] == VALIDATION]
+    pages = {}
+    for axis in dict.fromkeys((shown.axis, *AXES)):
+        if AXES[axis] is None:
+            state = _explorer(shown, _metrics(curves, shown))
+            pages[axis] = _bookmark(server, f"{BOOKMARK}: {shown.title}", state)
+        elif AXES[axis] in validated:  # Runs of 0.8.0 and earlier have no such curve.
+            state = _explorer(shown, [*_of_validation(validated), OVERVIEW[0]])
+            state["chart"]["alignmentConfig"] = {"type": "custom", "metric": AXES[axis]}
+            pages[axis] = _bookmark(server, f"Loss by {axis}: {shown.title}", state)
+    return pages
+
+
+def _bookmark(server: str, name: str, state: Mapping[str, Any]) -> str:
+    """Store a state of the metrics explorer under a name, and return its URL."""
+    app = {"type": "metrics", "state": state}
     for one in _call(server, "dashboards/"):
         if one["name"] == name:  # the sweep may have grown
             _call(server, f"apps/{one['app_id']}/", app, "PUT")
@@ -178,17 +214,21 @@ def _newest(server: str) -> Shown:
     return Shown("the newest run", [run["run_id"] for run in runs[-1:]])
 
 
-def _metrics(server: str, shown: Shown) -> list[str]:
-    """Return the curves that are drawn, with the task's own metric."""
-    curves = []
-    for key in shown.hashes[:1]:
-        curves = _call(server, f"runs/{key}/info/?sequence=metric")["traces"]["metric"]
+def _of_validation(names: Sequence[str]) -> list[str]:
+    """Choose, among the curves of the validation, the task's own metric and each set's loss."""
+    own = own_metric(name for name in names if name not in AXES.values())
+    sets = sorted(filter(validation_set_of, names))[:MOST_LOGGED]
+    return [own, *sets] if own else sets
+
+
+def _metrics(curves: Sequence[Mapping[str, Any]], shown: Shown) -> list[str]:
+    """Return the curves that are drawn against steps, of those that a run has."""
     names = [one["name"] for one in curves if one["context"] == VALIDATION]
     logged = sorted({one["name"] for one in curves if TRAIN.items() <= one["context"].items()})
     logged[:0] = sorted(
         curve["name"] for curve in curves if curve["context"] == {"subset": "merge"}
     )
-    own = [name] if (name := own_metric(names)) else []
+    own = _of_validation(names)
     if shown.sweep or len(shown.hashes) > 1:
         return [*(own or OVERVIEW[1:2]), OVERVIEW[0]]
     return list(dict.fromkeys([*own, *OVERVIEW, *logged[:MOST_LOGGED]]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import zip_longest
+from itertools import cycle, zip_longest
 from operator import itemgetter
 from pathlib import Path
 from statistics import fmean
@@ -13,7 +13,7 @@ from dd_lightning.lab.report import style
 from dd_lightning.lab.report.style import draw_empty, engineering, new_figure, time_axis
 from dd_lightning.records import Tokens
 from dd_lightning.records.points import site_of
-from dd_lightning.records.quality import metric_label, metric_text
+from dd_lightning.records.quality import loss_text, metric_label, metric_text
 from dd_lightning.records.series import AWAY, HANDING_IN, PAUSED, STEPPING, Series, Span
 
 if TYPE_CHECKING:
@@ -24,6 +24,7 @@ TITLES = {  # in the order of the report
     "metric": "The task's own metric against tokens",
     "loss_tokens": "Validation loss against tokens",
     "loss_time": "Validation loss against time",
+    "loss_sets": "Validation loss of each set against tokens",
     "loss_train": "Training loss of each learner",
     "agreement": "Agreement of the contributions",
     "timeline": "Learners, rounds and versions",
@@ -44,6 +45,7 @@ def write_figures(
         figures |= {
             "loss_tokens": draw_loss(series, against_tokens=True),
             "loss_time": draw_loss(series, against_tokens=False),
+            **({"loss_sets": draw_set_losses(series)} if series.set_losses else {}),
             "loss_train": draw_train_loss(series),
             "agreement": draw_agreement(series),
             "timeline": draw_timeline(series),
@@ -67,7 +69,7 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
         axes.xaxis.set_major_formatter(engineering())
     else:
         points = [(one.at_s, one.loss) for one in series.evaluated]
-        time_axis(axes, bool(series.stops))
+        time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("validation loss")
     if not points:
         draw_empty(axes, "no evaluation in the event log")
@@ -78,7 +80,49 @@ def draw_loss(series: Series, against_tokens: bool) -> Figure:
         *zip(*drawn, strict=True), color=style.BLUE, marker="o", markersize=6 if len(xs) < 60 else 0
     )
     place = {"xytext": (-4, 10), "textcoords": "offset points", "ha": "right"}
-    axes.annotate(f"{ys[-1]:.3f}", (xs[-1], ys[-1]), **place)
+    axes.annotate(loss_text(ys[-1]), (xs[-1], ys[-1]), **place)
+    if against_tokens:
+        _mark_steps(axes, series)
+    return figure
+
+
+def _mark_steps(axes: Axes, series: Series) -> None:
+    """Add an upper axis with the run's steps to a chart against tokens."""
+    import numpy as np
+    from matplotlib.ticker import MaxNLocator
+
+    known = [row for row in series.evaluated if row.tokens is not None]
+    places = sorted((series.evaluated_steps.get(row.at_s, 0), row.tokens) for row in known)
+    steps, tokens = zip(*places, strict=True)
+    if steps[0] < steps[-1]:
+        marks = MaxNLocator(6, integer=True).tick_values(steps[0], steps[-1])
+        marks = [mark for mark in marks if steps[0] <= mark <= steps[-1]]
+        upper = axes.secondary_xaxis("top")
+        upper.set_xticks(np.interp(marks, steps, tokens), [f"{mark:,.0f}" for mark in marks])
+        upper.set_xlabel("steps")
+
+
+def draw_set_losses(series: Series) -> Figure:
+    """A curve for each validation set."""
+    figure, (axes,) = new_figure()
+    tokens = {row.at_s: row.tokens for row in series.evaluated if row.tokens is not None}
+    looks = cycle((*line, dashes) for dashes in ("-", "--", ":") for line in style.LINES)
+    for (name, losses), (colour, marker, dashes) in zip(
+        series.set_losses.items(), looks, strict=False
+    ):
+        times = sorted(losses.keys() & tokens.keys(), key=tokens.__getitem__)
+        look = {"color": colour, "marker": marker, "markersize": 6 if len(times) < 60 else 0}
+        curve = [tokens[at_s] for at_s in times], [losses[at_s] for at_s in times]
+        axes.plot(*curve, linestyle=dashes, label=_short(name), **look)
+    axes.set_xlabel("tokens merged")
+    axes.xaxis.set_major_formatter(engineering())
+    axes.set_ylabel("validation loss")
+    axes.legend(
+        axes.lines,
+        [line.get_label() for line in axes.lines],
+        loc="center left",
+        bbox_to_anchor=(1.0, 0.5),
+    )
     return figure
 
 
@@ -105,7 +149,7 @@ def draw_train_loss(series: Series) -> Figure:
     import numpy as np
 
     figure, (axes,) = new_figure()
-    time_axis(axes, bool(series.stops))
+    time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("training loss (mean of 20 steps)")
     if not series.train_losses:
         draw_empty(axes, "no training loss in the event log")
@@ -171,7 +215,7 @@ def _rows_height(learners: int) -> float:
 def draw_agreement(series: Series) -> Figure:
     """A dot for each merge of several contributions, and their mean over time."""
     figure, (axes,) = new_figure()
-    time_axis(axes, bool(series.stops))
+    time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("agreement (1: same direction)")
     if not series.agreements:
         draw_empty(axes, "no merge had two contributions")
@@ -196,7 +240,7 @@ def _means(points: Sequence[tuple[float, float]], most: int) -> list[tuple[float
 def draw_bytes(series: Series) -> Figure:
     """Bytes per second of all learners together."""
     figure, (axes,) = new_figure()
-    time_axis(axes, bool(series.stops))
+    time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("bytes per second")
     axes.yaxis.set_major_formatter(engineering("B/s"))
     if not series.transfers:
@@ -216,7 +260,7 @@ def draw_contributors(series: Series, num_learners: int) -> Figure:
     import numpy as np
 
     figure, (axes,) = new_figure()
-    time_axis(axes, bool(series.stops))
+    time_axis(axes, bool(series.stops), series.is_simulated)
     axes.set_ylabel("contributors of a merge")
     if not series.contributors:
         draw_empty(axes, "no merge in the event log")
@@ -269,7 +313,7 @@ def draw_timeline(series: Series) -> Figure:
     else:
         draw_empty(middle, "no merge")
         draw_empty(bottom, "version 0")
-    time_axis(bottom, bool(series.stops))
+    time_axis(bottom, bool(series.stops), series.is_simulated)
     for axes in (top, middle):
         axes.tick_params(axis="x", labelbottom=False)
     figure.align_ylabels()

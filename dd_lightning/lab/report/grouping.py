@@ -34,6 +34,7 @@ class Grouping:
     def __init__(self, runs: Sequence[StudyRun], by_seed: bool = False) -> None:
         self._runs = runs
         self._stored = {id(run): _stored_settings(run) for run in runs}
+        self._choices = {id(run): _choices(run) for run in runs}
         self._code = version_names([run.folder for run in runs])
         self._seeds = _following_the_seed(runs)
         self.edited: list[str] = []
@@ -55,7 +56,7 @@ class Grouping:
             return self._code[run.folder]
         if name in run.given and name not in self.edited:
             return run.given[name]
-        return self._stored[id(run)].get(name, UNSET)
+        return self._stored[id(run)].get(name, self._choices[id(run)].get(name, UNSET))
 
     def moved(self) -> dict[str, list[str]]:
         """Map each unswept setting that differs between rows to the swept ones it changes with.
@@ -103,6 +104,17 @@ def version_of(run: StudyRun) -> str:
 
 def _stored_settings(run: StudyRun) -> dict[str, Any]:
     return flatten(run.config) | {VERSION: version_of(run), SEED: run.summary[SEED]}
+
+
+def _choices(run: StudyRun) -> dict[str, str]:
+    """Return the choice of each of Hydra's groups, also where it was not typed."""
+    record = run.folder / ".hydra" / "hydra.yaml"
+    # A resume overwrites that record with the choices of its own command line.
+    is_resumed = bool(run.series.stops or (run.config.get("launcher") or {}).get("resume"))
+    if run.measured is not None or is_resumed or not record.is_file():
+        return {}
+    choices = read_stored(record)["hydra"].get("runtime", {}).get("choices", {})
+    return {group: name for group, name in choices.items() if name}
 
 
 def _following_the_seed(runs: Sequence[StudyRun]) -> set[str]:

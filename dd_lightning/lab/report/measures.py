@@ -31,6 +31,7 @@ SPEED_UP = "speed_up"  # needs the other runs of a study, so `read_study` fills 
 TIME_TO_LOSS = "seconds_to_loss"
 OF_MERGES = "merge."  # begins the measure of a number that the merge rule logs
 LOGGED = ("metrics.", OF_MERGES)
+TIMES = ("seconds", "training_seconds", TIME_TO_LOSS, "seconds_to_tokens")
 COSTS = ("seconds", "bytes", "faults")  # of a run, against which its loss is drawn
 TOKENS = ("tokens", "tokens_merged")  # every table has one of them
 HAPPENED = ("effective_h", "bits", "tokens_merged_share")  # which a setting only asks for
@@ -287,16 +288,24 @@ class Measure:
         source: a function, or where it is in the summary: "loss.validation"; "per_learner.KEY" is
             the sum over learners, "bytes" that of both ways.
         scale: the shown value is value x scale.
+        least_digits: a small value gets further decimals, until it has so many significant digits.
     """
 
     label: str
     source: str | Callable[[StudyRun], float | None]
     scale: float = 1.0
     form: str = ".4g"
+    least_digits: int = 0
 
     def form_for(self, value: float) -> str:
-        """Return `form`, unless a loss or a metric would keep fewer than three digits in it."""
-        return ".2e" if self.form == ".4f" and 0 < abs(value * self.scale) < 0.01 else self.form
+        """Return `form`, unless the value would keep too few digits in it."""
+        shown = abs(value * self.scale)
+        if self.form == ".4f" and 0 < shown < 0.01:  # a loss or a metric
+            return ".2e"
+        if self.least_digits and 0 < shown < math.inf:
+            decimals = self.least_digits - 1 - math.floor(math.log10(shown))
+            return f".{max(decimals, int(self.form[1:-1]))}f"
+        return self.form
 
     def of(self, run: StudyRun) -> float | None:
         """None: it was not measured."""
@@ -332,10 +341,10 @@ MEASURES: dict[str, Measure] = {
     "goodput": Measure("goodput (%)", "goodput", PERCENT, ".1f"),
     "uptime": Measure("uptime (%)", "uptime", PERCENT, ".1f"),
     "tokens_merged_share": Measure("tokens merged (%)", "tokens_merged_share", PERCENT, ".1f"),
-    "seconds": Measure("time of the run (s)", _seconds, form=".1f"),
-    "training_seconds": Measure("training time (s)", _training_seconds, form=".1f"),
-    "seconds_to_loss": Measure("time to the loss (s)", seconds_to_loss, form=".1f"),
-    "seconds_to_tokens": Measure("time to the tokens (s)", _seconds_to_tokens, form=".1f"),
+    "seconds": Measure("time of the run (s)", _seconds, form=".1f", least_digits=2),
+    "training_seconds": Measure("training time (s)", _training_seconds, 1.0, ".1f", 2),
+    "seconds_to_loss": Measure("time to the loss (s)", seconds_to_loss, 1.0, ".1f", 2),
+    "seconds_to_tokens": Measure("time to the tokens (s)", _seconds_to_tokens, 1.0, ".1f", 2),
     "rounds": Measure("merges", "rounds", form=".0f"),
     "effective_h": Measure("effective H (steps)", "effective_h", form=".1f"),
     "bits": Measure("bits per uploaded weight", lambda run: run.series.upload_bits, form=".1f"),
@@ -343,15 +352,17 @@ MEASURES: dict[str, Measure] = {
     "least_weight_share": Measure("least share of weight (%)", _least_weight_share, PERCENT, ".1f"),
     "agreement": Measure("agreement of contributions", _agreement, form=".3f"),
     "steps": Measure("steps of all learners", "per_learner.steps", form=".0f"),
-    "tokens": Measure("tokens processed (thousands)", "per_learner.tokens", THOUSANDS, ".0f"),
+    "tokens": Measure("tokens processed (thousands)", "per_learner.tokens", THOUSANDS, ".0f", 3),
     "tokens_merged": Measure(
-        "tokens merged (thousands)", "per_learner.tokens_merged", THOUSANDS, ".0f"
+        "tokens merged (thousands)", "per_learner.tokens_merged", THOUSANDS, ".0f", 3
     ),
-    "tokens_lost": Measure("tokens lost (thousands)", "per_learner.tokens_lost", THOUSANDS, ".0f"),
-    "bytes": Measure("sent both ways (MiB)", "bytes", MIB, ".1f"),
-    "bytes_up": Measure("sent by learners (MiB)", "bytes.up", MIB, ".1f"),
+    "tokens_lost": Measure(
+        "tokens lost (thousands)", "per_learner.tokens_lost", THOUSANDS, ".0f", 3
+    ),
+    "bytes": Measure("sent both ways (MiB)", "bytes", MIB, ".1f", 3),
+    "bytes_up": Measure("sent by learners (MiB)", "bytes.up", MIB, ".1f", 3),
     "faults": Measure("faults", _faults, form=".1f"),
-    "bytes_down": Measure("sent to learners (MiB)", "bytes.down", MIB, ".1f"),
+    "bytes_down": Measure("sent to learners (MiB)", "bytes.down", MIB, ".1f", 3),
     "largest_fragment": Measure("largest fragment / mean", _largest_fragment, form=".2f"),
     "link_needed": Measure("link needed for float32 (Mbit/s)", _link_needed, form=".2f"),
 }

@@ -18,6 +18,7 @@ import jinja2
 
 from dd_lightning.files import write_atomically
 from dd_lightning.lab.report.figures import TITLES, write_figures
+from dd_lightning.lab.report.style import for_page
 from dd_lightning.records import (
     FIGURES,
     FORMULA,
@@ -30,6 +31,7 @@ from dd_lightning.records.overview import link_in_words
 from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import (
     EXAMPLES,
+    loss_text,
     metric_label,
     metric_text,
     own_metric,
@@ -109,15 +111,18 @@ def _about_stand_in(summary: Summary, series: Series) -> str:
 def _about_loss(summary: Summary, series: Series) -> str:
     learners = _counted(summary["learners"], "learner") + _regions(series.config)
     within = f"in {format_seconds(series.running_s(summary['seconds']))}"
+    if series.is_simulated:
+        within += " of simulated time"
     first, last = summary["loss"]["initial"], summary["loss"]["validation"]
     if last is None:
         merges = _counted(summary["rounds"], "merge")
         made = f"{learners} made {merges} {within}"
         return f"{_about_train_loss(summary, series)}{made}; no validation loss was measured"
     if first is None:
-        return f"{learners} reached a validation loss of {last:.3f} {within}"
+        return f"{learners} reached a validation loss of {loss_text(last)} {within}"
     verb = "brought" if last <= first else "raised"
-    return f"{learners} {verb} the validation loss from {first:.3f} to {last:.3f} {within}"
+    change = f"from {loss_text(first)} to {loss_text(last)}"
+    return f"{learners} {verb} the validation loss {change} {within}"
 
 
 def _about_metric(summary: Summary, series: Series) -> str:
@@ -315,7 +320,7 @@ def render_page(figures: Mapping[str, Path], values: Mapping[str, Any], **conten
     """
     template = Path(__file__).with_name("page.html").read_text()
     drawings = {
-        title: base64.b64encode(path.with_suffix(".svg").read_bytes()).decode()
+        title: base64.b64encode(for_page(path.with_suffix(".svg").read_text()).encode()).decode()
         for title, path in figures.items()
     }
     texts = {name: json.dumps(one, indent=1, ensure_ascii=False) for name, one in values.items()}

@@ -16,6 +16,7 @@ OPERATING = (
     "launcher.metrics",
     "launcher.recovery_key",
 )
+METHODS = ("algorithm", "method", "arm", "study.arm")  # settings whose values name a method
 RECORDING = ("logger", "evaluate", "task.data.cache_dir", "launcher.listen", "launcher.step_log")
 
 

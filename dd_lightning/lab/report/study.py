@@ -29,6 +29,7 @@ from dd_lightning.lab.report.measures import (
     LOSS,
     SPEED_UP,
     TIME_TO_LOSS,
+    TIMES,
     TOKENS,
     StudyPlan,
     StudyRun,
@@ -43,7 +44,13 @@ from dd_lightning.lab.report.stored_rows import (
     for_spreadsheet,
     stored_beside,
 )
-from dd_lightning.lab.report.stored_settings import class_name, given_values, labelled, titles
+from dd_lightning.lab.report.stored_settings import (
+    METHODS,
+    class_name,
+    given_values,
+    labelled,
+    titles,
+)
 from dd_lightning.lab.report.study_defaults import common_loss, with_default_measures
 from dd_lightning.lab.report.study_speed_up import speed_ups
 from dd_lightning.lab.report.style import LINES
@@ -57,6 +64,12 @@ OVERRIDES = Path(".hydra") / "overrides.yaml"  # what Hydra records of a job
 CONFIG = "config.yaml"
 MOST_MOVED = 3  # settings that get a column because they followed a swept one
 ALWAYS_MEASURED = ("initial_loss", LOSS, "training_seconds", *COSTS, *TOKENS, *HAPPENED)
+METHOD_LABELS = {  # unless `study.labels` has others
+    "auto": "Decoupled DiLoCo",
+    "decoupled": "Decoupled DiLoCo",
+    "data_parallel": "DDP",
+    "data_parallel_elastic": "elastic DDP",
+}
 NOT_MEASURED = "–"
 STATISTICS = ("mean", "std", "least", "most")  # columns of the CSV
 
@@ -127,16 +140,29 @@ class Study:
         values = [group.settings[setting] for group in self.groups]
         return all(type(value) in (int, float) and math.isfinite(value) for value in values)
 
+    @property
+    def is_simulated(self) -> bool:
+        """Whether all its times are those of a simulated clock."""
+        modes = {run.config.get("mode") for group in self.groups for run in group.runs}
+        return modes - {None} == {"simulate"}  # A stored run may not know its mode.
+
     def title_of(self, measure: str) -> str:
         """Return what a column or an axis calls a measure."""
+        title = measure_of(measure).label
         if measure == TIME_TO_LOSS and self.plan.target_loss is not None:
-            return f"time to a loss of {self.plan.target_loss:.4g} (s)"
-        return measure_of(measure).label
+            title = f"time to a loss of {self.plan.target_loss:.4g} (s)"
+        return f"simulated {title}" if measure in TIMES and self.is_simulated else title
 
-    def label_of(self, value: Any) -> Any:
-        """Return the user's label for a swept value, or else the value."""
+    def title_of_setting(self, setting: str) -> str:
+        """Return the shortest name that no other of the groups' settings has."""
+        settings = list(self.groups[0].settings)
+        return titles(settings)[settings.index(setting)]
+
+    def label_of(self, value: Any, setting: str | None = None) -> Any:
+        """Return the user's label for a swept value, a method's usual name, or else the value."""
         value = class_name(value)
-        return (self.plan.labels or {}).get(str(value), value)
+        usual = METHOD_LABELS if setting in METHODS else {}
+        return (usual | (self.plan.labels or {})).get(str(value), value)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -168,7 +194,7 @@ class Study:
         ):
             says_nothing = (value == UNSET and group.is_stored) or (name, value) == (CODE, UNEDITED)
             if name not in without and not says_nothing:
-                words.append(labelled(title, self.label_of(value)))
+                words.append(labelled(title, self.label_of(value, name)))
         return ", ".join(words) or "these settings"
 
 
@@ -422,7 +448,8 @@ def table_of(study: Study) -> list[dict[str, str]]:
     rows, settings = [], list(dict.fromkeys((*study.swept, *study.plan.settings, *moved)))
     for group, compared in zip_longest(study.groups, compare(study)):
         runs = len(group.runs)
-        values = [str(study.label_of({**group.moved, **group.settings}[name])) for name in settings]
+        known = {**group.moved, **group.settings}
+        values = [str(study.label_of(known[name], name)) for name in settings]
         row = dict(zip(titles(settings), values, strict=True))
         row["runs"] = f"{runs} stored" if group.is_stored else str(runs)
         for name in study.plan.tabled:
@@ -432,7 +459,9 @@ def table_of(study: Study) -> list[dict[str, str]]:
             row["loss fell by"] = cell(LOSS, compared.fell, runs)
             row["in standard deviations"] = NOT_MEASURED if many is None else f"{many:.0f}"
         if compared is not None:
-            row[f"behind {study.plan.baseline}"] = cell(LOSS, compared.behind, runs)
+            row[f"behind {study.label_of(study.plan.baseline, study.x)}"] = cell(
+                LOSS, compared.behind, runs
+            )
         if any(one.unfinished for one in study.groups):
             row["not finished"] = str(group.unfinished)
         rows.append(row)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from dd_lightning.lab.report.grouping import SEED
-from dd_lightning.lab.report.measures import HAPPENED, measure_of, more_is_better
+from dd_lightning.lab.report.measures import HAPPENED, TOKENS, measure_of, more_is_better
 from dd_lightning.lab.report.stored_settings import is_condition
 from dd_lightning.lab.report.study import Group, Spread, Study, cell
 from dd_lightning.protocol.status import SPARSE_FACTOR
@@ -82,10 +82,27 @@ def contests(study: Study, measure: str | None = None) -> list[Contest]:
     return results
 
 
+def best_cells(study: Study) -> set[tuple[int, str]]:
+    """Return the row and the column's title of each cell that wins under its condition."""
+    cells = set()
+    for name in study.plan.tabled:
+        is_a_result = name not in (*HAPPENED, *TOKENS, "faults", "initial_loss")
+        for contest in contests(study, name) if is_a_result else ():
+            shown = {group: cell(name, group.measures[name], 0) for group in contest.ranked}
+            best = [
+                group
+                for group in contest.ranked
+                if group in contest.best or shown[group] == shown[contest.ranked[0]]
+            ]
+            if len(best) < len(contest.ranked):
+                cells |= {(study.groups.index(group), study.title_of(name)) for group in best}
+    return cells
+
+
 def verdict(study: Study, contest: Contest) -> str:
     """Return a sentence that names the best setting, or those that tie."""
     name, first = study.plan.drawn[0], contest.ranked[0]
-    value, label = cell(name, first.measures[name], len(first.runs)), measure_of(name).label
+    value, label = cell(name, first.measures[name], len(first.runs)), study.title_of(name)
     names = listed([study.name_of(group, contest.settings) for group in contest.best])
     extreme = f"{'highest' if ranks_highest_first(study, name) else 'lowest'} {label}"
     if len(contest.ranked) == 1:

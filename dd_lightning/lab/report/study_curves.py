@@ -9,6 +9,7 @@ import numpy as np
 
 from dd_lightning.lab.report.measures import StudyRun
 from dd_lightning.lab.report.study import Group, Study
+from dd_lightning.lab.report.study_looks import DASHES, Looks, legend_above
 from dd_lightning.lab.report.style import LINES, engineering, log_x_axis
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ AXES = {
     "seconds": "time (s)",
     "bytes": "bytes sent both ways",
 }
-DASHES = ("-", "--", ":")
+MOST_SETS = 6  # validation sets that get a chart
 LEAST_POINTS = 2  # beside the loss of the first weights
 WIDE_RANGE = 20  # curves whose lengths differ by this factor get a logarithmic axis
 
@@ -34,13 +35,13 @@ class Curve(NamedTuple):
     std: np.ndarray
 
 
-def curve_of(group: Group, axis: str) -> Curve | None:
+def curve_of(group: Group, axis: str, validation_set: str | None = None) -> Curve | None:
     """Return the mean loss curve of a group's runs, or None if a run has too few evaluations.
 
     Runs are averaged at equal fractions of their length. So the curve ends at the table's mean
     loss, even if the seeds take different times.
     """
-    runs = [_points(run, axis) for run in group.runs]
+    runs = [_points(run, axis, validation_set) for run in group.runs]
     if not runs or any(len(points) < LEAST_POINTS for points in runs):
         return None
     shares = [points[:, 0] / points[-1, 0] for points in runs]
@@ -52,10 +53,13 @@ def curve_of(group: Group, axis: str) -> Curve | None:
     return Curve(grid * length, losses.mean(axis=0), losses.std(axis=0, ddof=int(len(runs) > 1)))
 
 
-def _points(run: StudyRun, axis: str) -> np.ndarray:
+def _points(run: StudyRun, axis: str, validation_set: str | None = None) -> np.ndarray:
     """Return rows of x and loss. The untrained model is left out: it would flatten the rest."""
     series = run.series
     trained = [one for one in series.evaluated if one.tokens]
+    if validation_set is not None:
+        losses = series.set_losses.get(validation_set, {})
+        trained = [row._replace(loss=losses[row.at_s]) for row in trained if row.at_s in losses]
     xs = np.array([one.at_s for one in trained])
     if axis == "steps":
         xs = np.array([series.evaluated_steps[one.at_s] for one in trained])
@@ -71,51 +75,101 @@ def _points(run: StudyRun, axis: str) -> np.ndarray:
     return np.array(kept)
 
 
+class Chart(NamedTuple):
+    """One panel of a figure of curves."""
+
+    groups: Sequence[Group]
+    axis: str
+    title: str = ""
+    validation_set: str | None = None
+
+
 def draw_curves(study: Study) -> Figure | None:
     """Draw a chart for each of `study.curves`; None if no run has a curve.
 
-    Where there are more groups than colours, each value of `study.lines` gets a column of charts.
+    Where the dashes would be too many, each value of `study.lines` gets a column of charts.
     """
+    shown = [group for group in study.groups if curve_of(group, "seconds")]
+    if not shown or not study.plan.curves:
+        return None
+    looks = Looks(study)
+    dashed = looks.further_settings([looks.method])
+    kinds = {looks.label(group, dashed) for group in shown}
+    is_crowded = len(kinds) > len(DASHES) or len(shown) > len(LINES) or study.plan.stored
+    split_by = study.split_by
+    if split_by == looks.method and len(kinds) <= len(DASHES):  # Methods belong side by side.
+        split_by = next(iter(dashed), None)
+    if not is_crowded or split_by is None:
+        charts = [Chart(shown, axis) for axis in study.plan.curves]
+        return _draw_charts(looks, charts, min(2, len(charts)), dashed)
+    columns: dict[str, list[Group]] = {}
+    for group in shown:
+        columns.setdefault(looks.label(group, [split_by]), []).append(group)
+    charts = [
+        Chart(groups, axis, "" if row else title)
+        for row, axis in enumerate(study.plan.curves)
+        for title, groups in columns.items()
+    ]
+    across = len(columns) if len(columns) > 1 else min(2, len(charts))
+    return _draw_charts(looks, charts, across, looks.further_settings([looks.method, split_by]))
+
+
+def draw_set_curves(study: Study) -> Figure | None:
+    """Draw a chart for each validation set, against the first of `study.curves`."""
+    runs = (run for group in study.groups for run in group.runs)
+    names = list(dict.fromkeys(name for run in runs for name in run.series.set_losses))
+    charts = [
+        Chart(groups, axis, name, name)
+        for axis in study.plan.curves[:1]
+        for name in names[:MOST_SETS]
+        if (groups := [group for group in study.groups if curve_of(group, axis, name)])
+    ]
+    if not charts:
+        return None
+    looks = Looks(study)
+    across = 2 if len(charts) == 4 else min(3, len(charts))
+    return _draw_charts(looks, charts, across, looks.further_settings([looks.method]))
+
+
+def _draw_charts(
+    looks: Looks, charts: Sequence[Chart], across: int, dashed: Sequence[str]
+) -> Figure:
     from matplotlib.figure import Figure
 
-    shown, names = [one for one in study.groups if curve_of(one, "seconds")], study.plan.curves
-    if not shown or not names:
-        return None
-    columns, without = {"": shown}, []
-    if study.split_by and (len(shown) > len(LINES) or study.plan.stored):
-        columns, without = study.panels(shown), [study.split_by]
-    labels = list(dict.fromkeys(study.name_of(group, without) for group in shown))
-    charts = [(name, title) for name in names for title in columns]
-    across = len(columns) if len(columns) > 1 else min(2, len(names))
-    down, width = -(-len(charts) // across), max(7.0, 4.6 * across)
-    legend_columns = max(1, int(width / (0.9 + 0.1 * max(map(len, labels)))))
-    figure = Figure(figsize=(width, 0.4 + 3.3 * down + 0.3 * len(labels) / legend_columns))
-    legend: dict = {}
-    for index, (name, title) in enumerate(charts):
+    groups = [group for chart in charts for group in chart.groups]
+    legend = looks.colour_legend(groups) | looks.dashes_legend(groups, dashed)
+    down = -(-len(charts) // across)
+    width = max(7.0, 4.6 * across)
+    legend_rows = len(legend) * (0.9 + 0.1 * max(map(len, legend), default=0)) / width
+    figure = Figure(figsize=(width, 0.4 + 3.3 * down + 0.3 * legend_rows))
+    for index, chart in enumerate(charts):
         axes = figure.add_subplot(down, across, index + 1)
-        _draw_chart(
-            axes, {study.name_of(one, without): one for one in columns[title]}, name, labels
-        )
-        axes.set_title(title if index < across else "", size=14)
+        _draw_chart(axes, looks, chart, dashed)
+        axes.set_title(chart.title, size=14)
         axes.set_ylabel("" if index % across else "validation loss")
-        legend |= {str(line.get_label()): line for line in axes.lines}
-    figure.legend(legend.values(), legend, loc="outside upper center", ncols=legend_columns)
+    legend_above(figure, legend)
     return figure
 
 
-def _draw_chart(axes: Axes, groups: dict[str, Group], axis: str, labels: Sequence[str]) -> None:
+def _draw_chart(axes: Axes, looks: Looks, chart: Chart, dashed: Sequence[str]) -> None:
+    axis = chart.axis
     ends = []
-    for label, group in groups.items():
-        if (curve := curve_of(group, axis)) is None:
+    for group in chart.groups:
+        if (curve := curve_of(group, axis, chart.validation_set)) is None:
             continue
-        turn, number = divmod(labels.index(label), len(LINES))
-        (colour, marker), dashes = LINES[number], DASHES[turn % len(DASHES)]
         x, mean, std = curve
-        size = 4 if len(x) < 30 else 0
-        axes.plot(x, mean, dashes, color=colour, marker=marker, markersize=size, label=label)
-        axes.fill_between(x, mean - std, mean + std, color=colour, alpha=0.18, linewidth=0)
+        look = looks.colour(group) | looks.dashes(group, dashed)
+        axes.plot(
+            x, mean, markersize=4 if len(x) < 30 else 0, label=looks.study.name_of(group), **look
+        )
+        axes.fill_between(x, mean - std, mean + std, color=look["color"], alpha=0.18, linewidth=0)
         ends.append(x[-1])
-    axes.set_xlabel(AXES[axis])
+    is_simulated = axis == "seconds" and looks.study.is_simulated
+    axes.set_xlabel(f"simulated {AXES[axis]}" if is_simulated else AXES[axis])
+    low, high = axes.dataLim.intervaly
+    if 0 < WIDE_RANGE * low < high:  # The ends of the curves would lie on each other.
+        axes.set_yscale("log")
+        axes.yaxis.set_major_formatter("{x:g}")
     if ends and max(ends) > WIDE_RANGE * min(ends):
         log_x_axis(axes)
     else:

@@ -8,16 +8,21 @@ from msgspec import structs
 
 from dd_lightning.lab.report.measures import OF_MERGES, TIME_TO_LOSS, StudyPlan, StudyRun
 from dd_lightning.lab.report.stored_settings import is_below
+from dd_lightning.records.quality import validation_set_of
 
-MOST_LOGGED_COLUMNS = 4  # of the numbers that merge rules have logged
+MOST_LOGGED_COLUMNS = 4  # of the numbers that merge rules have logged, and of validation sets
 
 
 def with_default_measures(
     plan: StudyPlan, runs: Sequence[StudyRun], swept: Sequence[str]
 ) -> StudyPlan:
-    """Add what merge rules have logged and, in a study of networks, the time to a loss."""
+    """Add the validation sets, what merge rules log, and for networks the time to a loss."""
     logged = dict.fromkeys(OF_MERGES + name for run in runs for name in run.series.merge_means)
     measures = [*plan.measures, *list(logged)[:MOST_LOGGED_COLUMNS]]
+    metrics = (name for run in runs for name in run.summary["metrics"])
+    sets = dict.fromkeys(f"metrics.{name}" for name in metrics if validation_set_of(name))
+    if len(sets) <= MOST_LOGGED_COLUMNS:
+        measures[1:1] = sets
     drawn = plan.draw
     compares_networks = any(is_below(name, ["network"]) for name in swept)
     # Stored rows have no curves, and different tasks have no common loss.

@@ -25,7 +25,7 @@ from dd_lightning.lab.report.measures import (
 )
 from dd_lightning.lab.report.page import render_page
 from dd_lightning.lab.report.series import SPANS
-from dd_lightning.lab.report.stored_settings import labelled, short
+from dd_lightning.lab.report.stored_settings import short
 from dd_lightning.lab.report.study import (
     Group,
     Study,
@@ -36,16 +36,17 @@ from dd_lightning.lab.report.study import (
     study_as_json,
     table_of,
 )
-from dd_lightning.lab.report.study_best import contests
-from dd_lightning.lab.report.study_curves import WIDE_RANGE, draw_curves
+from dd_lightning.lab.report.study_best import best_cells, contests
+from dd_lightning.lab.report.study_curves import WIDE_RANGE, draw_curves, draw_set_curves
 from dd_lightning.lab.report.study_effects import settings_without_effect
+from dd_lightning.lab.report.study_looks import Looks, legend_above
 from dd_lightning.lab.report.study_text import (
     study_answer,
     study_notes,
     study_question,
     study_reasons,
 )
-from dd_lightning.lab.report.style import LINES, new_figure, time_axis
+from dd_lightning.lab.report.style import new_figure, time_axis
 from dd_lightning.records import FIGURES, read_events
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ TITLES = {  # of the figures, by the names of their files
     "study": "Final results: means, and a pale mark for each seed",
     "pareto": "What a loss costs",
     "curves": "Validation loss during training: mean and standard deviation over seeds",
+    "sets": "Validation loss of each set",
     "timeline": "Who computes, waits and sends",
 }
 
@@ -90,13 +92,14 @@ def report_study(
     above = list(settings_without_effect(study))
     texts["study.md"] = "\n\n".join([*above, table])
     texts["study.md"] += "".join(f"\n{note}\n" for note in notes if note not in above)
-    texts["study.tex"] = latex_table(rows, len(study.swept), notes)
+    texts["study.tex"] = latex_table(rows, len(study.swept), notes, best_cells(study))
     for name, text in texts.items():
         write_atomically(folder / name, text)
     (folder / FIGURES).mkdir(exist_ok=True)
     draw = {
         "study": draw_ranking if _is_ranking(study) else draw_measures,
         "curves": draw_curves,
+        "sets": draw_set_curves,
         "pareto": draw_pareto,
         "timeline": draw_timeline,
     }
@@ -123,6 +126,9 @@ def report_study(
 # --- study.png: measures against what was swept ---------------------------------------------------
 
 
+AXIS_LETTERS = 30  # that fit beside a chart in one line
+
+
 def draw_measures(study: Study) -> Figure:
     """A panel for each measure that the plan names."""
     from matplotlib.figure import Figure
@@ -130,44 +136,44 @@ def draw_measures(study: Study) -> Figure:
     drawn = study.plan.drawn
     figure = Figure(figsize=(max(8.0, 5.8 * len(drawn)), 4.2))
     panels = figure.subplots(1, len(drawn), squeeze=False, gridspec_kw={"wspace": 0.06})[0]
+    looks = Looks(study)
+    dashed = looks.further_settings([looks.method, study.x])
     for panel, name in zip(panels, drawn, strict=True):
-        _draw_measure(panel, study, name)
-    lines = {study.line_of(group) for group in study.groups}
-    if len(lines) > 1:
-        _legend_above(figure, *panels[0].get_legend_handles_labels())
+        _draw_measure(panel, looks, name, dashed)
+    colours = {} if looks.method == study.x else looks.colour_legend(study.groups)
+    legend_above(figure, colours | looks.dashes_legend(study.groups, dashed))
     return figure
 
 
-def _legend_above(figure: Figure, handles: Sequence[Any], labels: Sequence[str]) -> None:
-    """Put the legend above all panels, in as many columns as fit the figure's width."""
-    column_inches = 0.9 + 0.1 * max(map(len, labels), default=0)
-    columns = min(3, max(1, int(figure.get_figwidth() / column_inches)))
-    figure.legend(handles, labels, loc="outside upper center", ncols=columns)
-
-
-def _draw_measure(axes: Axes, study: Study, name: str) -> None:
+def _draw_measure(axes: Axes, looks: Looks, name: str, dashed: Sequence[str]) -> None:
     """A small dot for each run, and a line through the means of its groups."""
+    study = looks.study
     measure = measure_of(name)
-    axes.set_ylabel(study.title_of(name))
+    axes.set_ylabel(textwrap.fill(study.title_of(name), AXIS_LETTERS))
     axes.set_xlabel(study.plan.x_label or _axis_label(study.x or "run"))
     values = list(dict.fromkeys(_x_of(study, group) for group in study.groups))
     if all(isinstance(value, int | float) for value in values):
         values.sort()
     is_numeric = study.x is not None and study.is_number(study.x)
+    of_lines = [setting for setting in (looks.method, *dashed) if setting and setting != study.x]
     lines: dict[str, list[Group]] = {}
     for group in study.groups:
-        lines.setdefault(study.line_of(group), []).append(group)
-    for index, (line, groups) in enumerate(lines.items()):
-        colour, marker = LINES[index % len(LINES)]
+        lines.setdefault(looks.label(group, of_lines), []).append(group)
+    for line, groups in lines.items():
         means = []
         for group in groups:
             x = _x_of(study, group) if is_numeric else values.index(_x_of(study, group))
             dots = measure.scale * group.values[name].dropna()
-            axes.plot([x] * len(dots), dots, marker, color=colour, alpha=0.45, markersize=6)
+            look = looks.colour(group) | {"linestyle": "none", "zorder": 3}
+            axes.plot([x] * len(dots), dots, alpha=0.45, markersize=6, **look)
             if len(dots):
+                axes.plot(x, dots.mean(), markersize=10, **look)
                 means.append((x, dots.mean()))
+        look = looks.dashes(groups[0], dashed)
+        # A line that leads from one method to another has the colour of neither.
+        look["color"] = style.GREY if looks.method == study.x else looks.colour(groups[0])["color"]
         xs, ys = zip(*sorted(means), strict=True) if means else ((), ())
-        axes.plot(xs, ys, color=colour, marker=marker, markersize=10, label=line or None)
+        axes.plot(xs, ys, label=line or None, **look)
     if is_numeric:
         _number_axis(axes, values)
     else:
@@ -208,9 +214,12 @@ def _is_ranking(study: Study) -> bool:
 def draw_ranking(study: Study) -> Figure:
     """A row for each value of `x`, by rising first measure, and a panel for each measure."""
     from matplotlib.figure import Figure
+    from matplotlib.lines import Line2D
 
     drawn, lines = study.plan.drawn, study.panels()
+    looks = Looks(study)
     named = {group: study.name_of(group, [study.split_by]) for group in study.groups}
+    legend = {}
 
     def first_measure(group: Group) -> float:
         return spread.mean if (spread := group.measures[drawn[0]]) else float("inf")
@@ -223,14 +232,18 @@ def draw_ranking(study: Study) -> Figure:
     for axes, name in zip(panels, drawn, strict=True):
         measure = measure_of(name)
         for index, (line, groups) in enumerate(lines.items()):
-            colour, marker = LINES[index % len(LINES)]
+            marker = MARKERS[index % len(MARKERS)]
             shift = 0.6 * ((index + 0.5) / len(lines) - 0.5)
-            places = [names.index(named[group]) + shift for group in groups]
-            values = [measure.scale * group.values[name] for group in groups]
-            for place, dots in zip(places, values, strict=True):
+            for group in groups:
+                place = names.index(named[group]) + shift
+                dots = measure.scale * group.values[name]
+                colour = looks.colour(group)["color"]
                 axes.plot(dots, [place] * len(dots), "|", color=colour, alpha=0.5, markersize=9)
-            means = [dots.mean() for dots in values]
-            axes.plot(means, places, marker, color=colour, markersize=7, label=line)
+                axes.plot(dots.mean(), place, marker, color=colour, markersize=7)
+            shared = (
+                looks.colour(groups[0])["color"] if looks.method == study.split_by else style.GREY
+            )
+            legend[line] = Line2D([], [], color=shared, marker=marker, linestyle="none")
         axes.set_xlabel(study.title_of(name))
         if 0 < WIDE_RANGE * axes.dataLim.x0 < axes.dataLim.x1:
             style.log_x_axis(axes)
@@ -238,13 +251,13 @@ def draw_ranking(study: Study) -> Figure:
     panels[0].set_ylim(len(names) - 0.5, -0.5)
     panels[0].set_ylabel(study.plan.x_label)
     if len(lines) > 1:
-        _legend_above(figure, *panels[0].get_legend_handles_labels())
+        legend_above(figure, legend)
     return figure
 
 
 def _x_of(study: Study, group: Group) -> Any:
     value = group.settings[study.x] if study.x else ""
-    return value if isinstance(value, int | float) else str(study.label_of(value))
+    return value if isinstance(value, int | float) else str(study.label_of(value, study.x))
 
 
 def _axis_label(setting: str) -> str:
@@ -260,7 +273,7 @@ def _axis_label(setting: str) -> str:
 # --- pareto.png: what a low loss costs in time and bytes, and how many faults it withstood --------
 
 MORE_IS_BETTER = ("faults",)
-MARKERS = "os^DvPX"  # of the values of `study.x`; further ones are dots without a name
+MARKERS = "os^DvPX"  # of the settings beside the method; further ones are dots without a name
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,26 +321,33 @@ def draw_pareto(study: Study) -> Figure | None:
     if not costs or _is_ranking(study):
         return None
     figure, panels = new_figure((1.0,) * len(costs), 1.0 + 3.4 * len(costs), same_x=False)
-    lines = dict.fromkeys(study.line_of(group) for group in study.groups)
-    colours = dict(zip(lines, itertools.cycle(colour for colour, _ in LINES)))
+    looks = Looks(study)
+    shaped = looks.further_settings([looks.method])
     best = [point.group for cost in costs for point in front(points(study, cost), cost)]
-    xs = list(dict.fromkeys(_x_of(study, group) for group in study.groups))
-    xs = xs if len(xs) <= len(MARKERS) else list(dict.fromkeys(_x_of(study, one) for one in best))
-    markers = dict(zip(xs, MARKERS, strict=False))
+    labels = dict.fromkeys(looks.label(group, shaped) for group in study.groups)
+    if len(labels) > len(MARKERS):
+        labels = dict.fromkeys(looks.label(group, shaped) for group in best)
+    markers = dict(zip(labels, MARKERS, strict=False))
+    styles = {
+        group: looks.colour(group) | {"marker": markers.get(looks.label(group, shaped), ".")}
+        for group in study.groups
+    }
     for axes, cost in zip(panels, costs, strict=True):
-        _draw_front(axes, study, cost, colours, markers)
-    legend = {"front: none is better in both": Line2D([], [], color=style.GREY, linestyle="--")}
-    for line, colour in colours.items() if len(colours) > 1 else ():
-        legend[line] = Line2D([], [], color=colour, linewidth=6)
-    for x, marker in markers.items():
+        _draw_front(axes, study, cost, styles)
+    legend = {
+        looks.method_of(group): Line2D([], [], color=styles[group]["color"], linewidth=6)
+        for group in study.groups
+    }
+    for label, marker in markers.items() if shaped else ():
         look = {"color": style.GREY, "marker": marker, "markersize": 8, "linestyle": "none"}
-        legend[labelled(short(study.x or ""), x)] = Line2D([], [], **look)
-    _legend_above(figure, list(legend.values()), list(legend))
+        legend[label] = Line2D([], [], **look)
+    legend["Pareto front"] = Line2D([], [], color=style.GREY, linestyle="--")
+    legend_above(figure, legend)
     return figure
 
 
 def _draw_front(
-    axes: Axes, study: Study, cost: str, colours: Mapping[str, str], markers: Mapping[Any, str]
+    axes: Axes, study: Study, cost: str, styles: Mapping[Group, Mapping[str, str]]
 ) -> None:
     found = points(study, cost)
     best = front(found, cost)
@@ -340,18 +360,19 @@ def _draw_front(
         zorder=1,
     )
     for point in found:
-        colour, spread = colours[study.line_of(point.group)], point.group.measures[LOSS]
+        colour = styles[point.group]["color"]
+        spread = point.group.measures[LOSS]
         axes.errorbar(
             point.cost,
             point.loss,
             yerr=(spread and spread.std) or 0.0,
             color=colour,
-            marker=markers.get(_x_of(study, point.group), "."),
+            marker=styles[point.group]["marker"],
             markersize=10 if point in best else 7,
             markeredgecolor=style.INK if point in best else colour,
             linestyle="none",
         )
-    axes.set_xlabel(MEASURES[cost].label + (", of a run" if cost != "seconds" else ""))
+    axes.set_xlabel(study.title_of(cost) + (", of a run" if cost != "seconds" else ""))
     axes.set_ylabel("validation loss")
     axes.margins(x=0.08, y=0.1)
 
@@ -370,10 +391,11 @@ def draw_timeline(study: Study) -> Figure | None:
     figure, panels = new_figure((1.0,) * len(groups), height=1.2 + 1.9 * len(groups))
     for panel, group in zip(panels, groups, strict=True):
         _draw_lanes(panel, *read_work(group.runs[0]))
-        panel.set_title(str(group.settings.get(study.x, "")).replace("_", " "), loc="left", size=14)
+        panel.set_title(str(_x_of(study, group)).replace("_", " "), loc="left", size=14)
     panels[0].set_xlim(*study.plan.timeline)
-    time_axis(panels[-1])
-    _legend_above(figure, *panels[0].get_legend_handles_labels())
+    time_axis(panels[-1], is_simulated=study.is_simulated)
+    handles, labels = panels[0].get_legend_handles_labels()
+    legend_above(figure, dict(zip(labels, handles, strict=True)))
     return figure
 
 
@@ -465,15 +487,16 @@ def render_study(study: Study, folder: Path, figures: Sequence[Path]) -> str:
     seeds = sorted({run.summary["seed"] for run in runs})
     own = [run for run in runs if run.measured is None]
     what = dict.fromkeys(run.summary[name] for run in own[:1] for name in ("task", "mode"))
-    best = [group for one in contests(study) if len(one.ranked) > 1 for group in one.best]
+    best = best_cells(study)
     why = {"title": "What happened in the runs", "texts": study_reasons(study)}
-    marked = [study.groups.index(group) for group in best]
     tables: list[dict[str, Any]] = [
-        {"title": "Further columns", "rows": rows, "best": marked}
+        {"title": "Further columns", "rows": rows, "best": best}
         for rows in _fitting(table_of(study), len(study.swept))
     ]
     tables[0]["title"] = "Mean ± standard deviation over seeds"
-    tables[-1]["note"] = "Bold rows are the best of their condition, or tie with it. " * bool(best)
+    tables[-1]["note"] = (
+        "A bold cell is the best of its column under its condition, or ties with it. " * bool(best)
+    )
     tables[-1]["note"] += (
         f"In {folder}, study.tex, study.md and study.csv have this table, study_runs.csv has each "
         "run, and figures/ has each figure as PDF, SVG and PNG."

@@ -123,7 +123,8 @@ def _time_to_loss(study: Study) -> Iterator[str]:
         tie = "a tie, " if len(contest.best) > 1 else ""
         seconds = cell(TIME_TO_LOSS, first.measures[TIME_TO_LOSS], len(first.runs))
         winners.append(f"by {names}{where} ({tie}{seconds} s)")
-    yield f"Counting the start-up, a {target} was " + (
+    clock = " in simulated time" if study.is_simulated else ""
+    yield f"Counting the start-up{clock}, a {target} was " + (
         f"reached first {listed(winners)}." if winners else "not reached."
     )
 

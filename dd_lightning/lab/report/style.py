@@ -1,11 +1,10 @@
-"""How every figure looks: colours, fonts, axes, and files that follow a dark or light page.
+"""How every figure looks: colours, fonts, axes, its files, and its colours on a dark page.
 
 The colours are those of Okabe and Ito, which colour-blind readers can tell apart.
 """
 
 from __future__ import annotations
 
-import io
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -90,20 +89,18 @@ def new_figure(
 
 
 def save_figure(figure: Figure, path: Path, pdf: bool = False) -> Path:
-    """Save a PNG, and beside it an SVG whose colours follow the reader's light or dark mode."""
+    """Save a PNG, and beside it an SVG with plain colours on white, which every program draws."""
     figure.savefig(path)
     figure.set_layout_engine("none")  # keep the layout of the PNG
     if pdf:
         logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every glyph
         figure.savefig(path.with_suffix(".pdf"), metadata={"CreationDate": None})
-    text = io.StringIO()
-    figure.savefig(text, format="svg", transparent=True, metadata={"Date": None})
-    path.with_suffix(".svg").write_text(_follow_reader(text.getvalue()))
+    figure.savefig(path.with_suffix(".svg"), metadata={"Date": None})
     return path
 
 
-def _follow_reader(svg: str) -> str:
-    """The drawing with variables for colours, which depend on `prefers-color-scheme`."""
+def for_page(svg: str) -> str:
+    """Return the drawing with colours that follow a light or dark page. Only browsers draw it."""
     for light in DARK:
         svg = svg.replace(light.lower(), f"var(--{light[1:]})")
     light = ";".join(f"--{one[1:]}:{one}" for one in DARK)
@@ -113,8 +110,9 @@ def _follow_reader(svg: str) -> str:
     return svg[:start] + style + svg[start:]
 
 
-def time_axis(axes: Axes, has_pauses: bool = False) -> None:
-    axes.set_xlabel("time without pauses (s)" if has_pauses else "time since the run's start (s)")
+def time_axis(axes: Axes, has_pauses: bool = False, is_simulated: bool = False) -> None:
+    label = "time without pauses (s)" if has_pauses else "time since the run's start (s)"
+    axes.set_xlabel("simulated time (s)" if is_simulated else label)
 
 
 def engineering(unit: str = "") -> Any:

@@ -5,15 +5,25 @@ These evaluations read the weights in memory and take no virtual time, so they c
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
+
+DEFAULT_POINTS = 10
+SMALL_MODEL = 10_000_000  # parameters; a larger model's evaluations would take too long unasked
 
 
 class CurvePoints:
-    """Spreads evaluations evenly over the run's steps. The final evaluation is the last of them."""
+    """Spreads evaluations evenly over the run's steps. The final evaluation is the last of them.
 
-    def __init__(self, values: Mapping[str, Any]) -> None:
-        self._points = values["evaluate"].get("points") or 0
+    Args:
+        count_weights: gives the model's size. With it, a small model gets points by default.
+    """
+
+    def __init__(
+        self, values: Mapping[str, Any], count_weights: Callable[[], int] | None = None
+    ) -> None:
+        self._points: int | None = values["evaluate"].get("points")
+        self._count_weights = count_weights
         self._max_steps, self._budget = values["trainer"]["max_steps"], values["budget"]["tokens"]
         self._made = 0
         self._tokens = 0.0
@@ -24,6 +34,9 @@ class CurvePoints:
         An evaluation is due only just after a merge, since the global weights lag behind `step`
         between merges.
         """
+        if self._points is None:
+            is_small = self._count_weights is not None and self._count_weights() <= SMALL_MODEL
+            self._points = DEFAULT_POINTS if is_small else 0
         has_merged, self._tokens = tokens > self._tokens, tokens
         done, whole = (tokens, self._budget) if self._budget else (step, self._max_steps)
         number = int(self._points * done // whole)

@@ -89,7 +89,7 @@ class DataParallelRun:
         self._checkpoint_at_s = 0.0
         self._checkpoint_every_s = settings.experiment.checkpoint.learner_interval_s()
         self._newest: tuple[dict[str, Tensor], str]  # values and name of the last one
-        self._points = CurvePoints(settings.values)
+        self._points = CurvePoints(settings.values, self._count_weights if draw else None)
         self._evaluated = ""  # name of a checkpoint
         self._evaluate_at_s = settings.experiment.evaluate.every_s
 
@@ -227,6 +227,7 @@ class DataParallelRun:
                 self._evaluate()
         if point := self._points.due(step.number, self._tape.tokens, step.ended_s):
             self._evaluator.evaluate(self._weights(), **point)
+            self._tape.record_members(step)
         if step.ended_s >= self._refreshed_s + REFRESH_S:
             self._refreshed_s = step.ended_s
             self._view.refresh()
@@ -255,6 +256,9 @@ class DataParallelRun:
         else:
             course.checkpointed()
         return file
+
+    def _count_weights(self) -> int:
+        return self._evaluator.count_weights()
 
     def _weights(self) -> dict[str, Tensor]:
         module = self._module

@@ -489,6 +489,11 @@ class JobTape:
             loss=fmean(losses.values()) if losses else None,
         )
         if step.ended_s >= self._stats_s + STATS_EVERY_S:
+            self.record_members(step)
+
+    def record_members(self, step: Step) -> None:
+        """Write each member's loss and bytes after this step, unless that is done."""
+        if step.ended_s > self._stats_s:
             self._stats_s = step.ended_s
             for index in step.members:
                 self._stats(index, step.ended_s)

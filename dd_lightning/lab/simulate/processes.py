@@ -101,9 +101,17 @@ class VirtualEvaluator:
     ) -> None:
         """Evaluate the values of the checkpoint `name`."""
         with self._random.used():
-            if self._evaluator is None:
-                self._evaluator = Evaluator(self._values, self._folder)
-            self._evaluator.evaluate_theta(theta, name, initial, final, **position)
+            self._made().evaluate_theta(theta, name, initial, final, **position)
+
+    def count_weights(self) -> int:
+        """Return the size of the model that it evaluates."""
+        with self._random.used():
+            return self._made().count_weights()
+
+    def _made(self) -> Evaluator:
+        if self._evaluator is None:
+            self._evaluator = Evaluator(self._values, self._folder)
+        return self._evaluator
 
 
 class VirtualChildren:
@@ -289,6 +297,11 @@ class VirtualSyncer(VirtualProcess):
         self._killed = False
         self.run = SyncerRun(settings, self._close, self._machine)
         self._actor.start()
+
+    def record_learners(self) -> None:
+        """Make the next row with each learner's loss and bytes due now."""
+        for member in self.run._core.run.live:
+            member.stats_s = float("-inf")
 
     def kill(self) -> None:
         if self.ended:

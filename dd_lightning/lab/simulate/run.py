@@ -81,7 +81,7 @@ class SimulatedRun:
                 "simulated run is repeated exactly by its seed instead."
             )
         open_gpu(settings.experiment.trainer.get("accelerator"))
-        self._host = VirtualHost(settings, folder, view)
+        self._host = VirtualHost(settings, folder, view, draw)
         prepare = functools.partial(prepare_task, settings.values, data, folder)
         self._run = Run(settings, folder, prepare, view, self._host, draw)
         self.time = self._host.time
@@ -96,13 +96,13 @@ class SimulatedRun:
 class VirtualHost:
     """Where the processes of a simulated run live; as the launcher's `Host`."""
 
-    def __init__(self, settings: Settings, folder: Path, view: View) -> None:
+    def __init__(self, settings: Settings, folder: Path, view: View, draw: bool = False) -> None:
         self._settings, self._folder, self._say = settings, folder, view.say
         self.time, self.interrupt = VirtualTime(), Interrupt()
         schedule = JoinLeaveSchedule.from_config(settings.values)
         self._first, self._moves = schedule.first, list(schedule.moves)  # those still to come
         self._evaluator = VirtualEvaluator(settings.values, folder)
-        self._points = CurvePoints(settings.values)
+        self._points = CurvePoints(settings.values, self._evaluator.count_weights if draw else None)
         self._evaluated: Path | None = None
         controlled = settings.learner_ids if settings.faults.needs_proxy else ()
         given = self._given = settings.experiment.simulate
@@ -157,6 +157,7 @@ class VirtualHost:
             return
         if point := self._points.due(*syncer.run.position, self.time.now):
             self._evaluator.evaluate(syncer.run.global_weights(), extra=syncer.run.extra(), **point)
+            syncer.record_learners()
 
     def start(self) -> None:
         """The syncer and the first learners begin now; the others are planned."""

@@ -53,7 +53,7 @@ def test_seeds_are_averaged_however_they_were_logged_or_drawn(tmp_path):
     add_run(tmp_path, "logger=csv", 1, 2.0, logger={"csv": {"prefix": "a"}})
     add_run(tmp_path, "logger=aim ++study.x_label=a", 2, 3.0, study={"x_label": "a"})
     study, (row,), notes = read(tmp_path, measures=["validation_loss"])
-    assert list(row.values()) == ["2", "2.5000 ± 0.7071", "2"] and not notes  # with the tokens
+    assert list(row.values()) == ["2", "2.5000 ± 0.7071", "2.00"] and not notes  # with tokens
     for axis, xs in (("steps", [50, 100]), ("tokens", [1000, 2000]), ("seconds", [50, 100])):
         curve = curve_of(study.groups[0], axis)
         assert (list(curve.x), list(curve.mean)) == (xs, [5.0, 2.5])
