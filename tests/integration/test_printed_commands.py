@@ -43,6 +43,7 @@ ELSEWHERE = {
     "ray job submit -- dd-lightning launch": "wants a cluster: test_cluster_runs",
     "dd-lightning launch mode=simulate": "smaller ones by test_conf_runs",
     "dd-lightning launch task=": "by test_data_page and test_pretraining_page",
+    "dd-lightning evaluate runs/sets": "wants a trained run: test_validation_sets",
     "dd-lightning join": "run as printed by test_sites_runs",
     "pip install": "wants a package index; test_launch_wheel builds what it installs",
     "python train.py": HOST + "test_examples",
