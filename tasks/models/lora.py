@@ -23,7 +23,7 @@ def checked_lora(fields: Mapping[str, Any], pretrained: bool) -> Mapping[str, An
         raise SettingError(f"lora is {fields!r}; allowed: null, or fields of LoraConfig: {{r: 8}}.")
     if not pretrained:
         raise SettingError(
-            "lora is set, but the language model is not pretrained: its frozen weights would stay "
+            "lora is set, but the language model is not pretrained: the frozen weights would stay "
             "random. Name a pretrained one and set pretrained=true, or set lora=null."
         )
     require("peft", "task.module.lora", "hf")
