@@ -381,7 +381,7 @@ class CLIPModule(PretrainingModule):
         """Write what `open_clip.create_model_and_transforms(f"local-dir:{folder}")` loads."""
         from open_clip.push_to_hf_hub import save_for_hf
 
-        config = copy.deepcopy(self.config) | {"nonscalar_logit_scale": True}
+        config: dict[str, Any] = copy.deepcopy(self.config) | {"nonscalar_logit_scale": True}
         source = config["text_cfg"].get("hf_model_name")
         if source and Path(source).is_dir():  # open_clip reads the tower's config.json from there
             config["text_cfg"]["hf_model_name"] = str(Path(source).absolute())

@@ -37,7 +37,7 @@ class ThreadGroup(dist.ProcessGroup):
     """The process group of all ranks. It answers for the rank whose turn it is."""
 
     ranks = Ranks(1)  # torch asks for the rank before `process_group` has set them
-    name = BACKEND  # by which functional collectives look the group up
+    known_as = BACKEND  # by which functional collectives look the group up
 
     def rank(self) -> int:
         return self.ranks.current
@@ -47,7 +47,7 @@ class ThreadGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> Any:
-        return self.name
+        return self.known_as
 
     def barrier(self, *_: Any, **__: Any) -> Any:
         self.ranks.meet("a barrier", None, list)
@@ -170,7 +170,7 @@ def process_group(ranks: Ranks) -> Iterator[ThreadGroup]:
     assert isinstance(group, ThreadGroup)
     group.ranks = ranks
     c10d: Any = dist.distributed_c10d
-    group.name = c10d._world.pg_names[group]
+    group.known_as = c10d._world.pg_names[group]
     dist.GroupMember.WORLD = None
     # Every backend's groups are made here. A real one would wait for processes that do not exist.
     make_group = c10d._new_process_group_helper
