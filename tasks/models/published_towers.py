@@ -6,7 +6,9 @@ is trained even if the tower is locked.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -116,23 +118,36 @@ class TextTower:
 
     def load(self, network: Any, config: Mapping[str, Any]) -> None:
         """Give the network's tower the published weights. Raises SettingError if any is missing."""
-        own = network.text.transformer
-        if self._published.is_encoder_decoder:
-            from transformers import AutoModel
+        from transformers import AutoModel
 
-            published = hub.load_weights(AutoModel, "text_tower", self._name, self._published)
-            published = published.encoder
-        else:
-            has_pooler = hasattr(own, "pooler")  # which the mean does not pass, and files may lack
-            options = {"add_pooling_layer": False} if has_pooler else {}
-            published = hub.load_weights(
-                type(own), "text_tower", self._name, self._published, **options
-            )
+        own = network.text.transformer
+        is_half = self._published.is_encoder_decoder  # Only the encoder becomes the tower.
+        has_pooler = hasattr(own, "pooler")  # which the mean does not pass, and files may lack
+        options = {"add_pooling_layer": False} if has_pooler else {}
+        with _without_load_report():
+            kind = AutoModel if is_half else type(own)
+            whole = hub.load_weights(kind, "text_tower", self._name, self._published, **options)
+        published = whole.encoder if is_half else whole
         own.load_state_dict(own.state_dict() | published.state_dict())
 
     def lock(self, network: Any, unlocked_groups: int) -> None:
         """Freeze all but the projection and the last layers."""
         lock_text_encoder(network.text, 1 + unlocked_groups)
+
+
+@contextmanager
+def _without_load_report() -> Iterator[None]:
+    """Hide transformers' table of the heads that a tower leaves out. Missing weights raise."""
+
+    def is_told(record: logging.LogRecord) -> bool:
+        return "LOAD REPORT" not in record.getMessage()
+
+    theirs = logging.getLogger("transformers.modeling_utils")
+    theirs.addFilter(is_told)
+    try:
+        yield
+    finally:
+        theirs.removeFilter(is_told)
 
 
 def _timm_model(name: str) -> tuple[str, str, dict[str, Any], dict[str, Any]]:
