@@ -97,14 +97,14 @@ class Looks:
         return {"linestyle": DASHES[number % len(DASHES)], "alpha": alpha}
 
     def colour_legend(self, groups: Iterable[Group]) -> dict[str, Any]:
-        """Return a legend's entry for each method, by its label; none if there is only one."""
+        """Return a legend's entry for each method, by its label; none if the study has one."""
         from matplotlib.lines import Line2D
 
         entries = {
             self.method_of(group): Line2D([], [], **self.colour(group), **self.dashes(group, []))
             for group in groups
         }
-        return entries if len(entries) > 1 else {}
+        return entries if len(self._numbers) > 1 else {}
 
     def dashes_legend(self, groups: Iterable[Group], settings: Sequence[str]) -> dict[str, Any]:
         """Return a legend's entry for each kind of dashes; none if there is only one."""

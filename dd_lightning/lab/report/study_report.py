@@ -201,6 +201,7 @@ def _number_axis(axes: Axes, values: Sequence[float]) -> None:
         axes.set_xticks(values, [f"{value:g}" for value in values])
 
 
+WIDEST_FROM_ZERO = 10_000  # of a linear axis, whose longer labels would overlap
 MOST_WORDS, MOST_LETTERS = 5, 60  # that fit side by side below a chart
 
 
@@ -247,6 +248,11 @@ def draw_ranking(study: Study) -> Figure:
         axes.set_xlabel(study.title_of(name))
         if 0 < WIDE_RANGE * axes.dataLim.x0 < axes.dataLim.x1:
             style.log_x_axis(axes)
+        elif axes.dataLim.x0 == 0 and axes.dataLim.x1 > WIDEST_FROM_ZERO:
+            axes.set_xscale("symlog")  # One machine sends nothing, which no logarithm can show.
+            axes.set_xlim(left=-0.5)
+            axes.xaxis.get_major_locator().set_params(numticks=4)
+            axes.xaxis.set_major_formatter(style.engineering())
     panels[0].set_yticks(range(len(names)), names)
     panels[0].set_ylim(len(names) - 0.5, -0.5)
     panels[0].set_ylabel(study.plan.x_label)
