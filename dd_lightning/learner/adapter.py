@@ -70,7 +70,8 @@ class Adapter:
         sees_every_batch: if False, a step without a call of `saw` counts as one token.
         companions: modules outside the model, such as an EMA. Those that are copies of the model
             also get the run's initial weights.
-        restores_data: whether the framework's checkpoints have a position in the data.
+        restores_data: whether the framework goes on in the data from its own checkpoint.
+        draws_batches: whether the framework iterates over the loaders, and not the script.
     """
 
     options: Options
@@ -87,6 +88,7 @@ class Adapter:
     sees_every_batch: bool = False
     companions: Sequence[nn.Module] = ()
     restores_data: bool = False
+    draws_batches: bool = False
 
     @classmethod
     def of(cls, model: nn.Module, options: Options, name: str = "PyTorch") -> Self:

@@ -28,6 +28,7 @@ import torch
 from dd_lightning.algorithm import canonical_name
 from dd_lightning.errors import SettingError
 from dd_lightning.files import PARTIAL, replacing
+from dd_lightning.learner.errors import CheckpointRefused
 
 log = logging.getLogger(__name__)
 META = "meta.pt"  # Lightning's: all but weights and optimizer state
@@ -36,13 +37,15 @@ SHARDS = "shards-"  # begins the name of the folder into which one save has writ
 CHECKPOINT_KEY = "decoupled_diloco"
 ALL_LOADED = "_CheckpointConnector.resume_end"  # Lightning's barrier: all but the random states
 RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
-# 4 has no `continued_at`,
+# 5 has no `order` and does not describe its loader, 4 has no `continued_at`,
 # 3 has no `peak_rate`, 2 has no kept work in a cut, and 1 has a fixed `start_step`, no `first_step`
-STATE_VERSION = 5
+STATE_VERSION = 6
+ORDER = "order"  # the random states from which the order of the present pass was drawn
 DATA_BEGINS_ANEW = (
-    "after a restart, its data begins again at the first batch, or where its own checkpoint "
-    "puts it. To continue after the last trained batch, give the LightningDataModule "
-    "`skip_to(batches)`, or other loops `skip_to=`."
+    "after a restart, its data begins again at the first batch, unless the script itself restores "
+    "its place. Only a `DataLoader` with a length goes on by itself (in a plain loop, after "
+    "`learner.prepare`). For a stream, give the LightningDataModule `skip_to(batches)`, or other "
+    "loops `skip_to=`."
 )
 
 # --------------------------------------------------------------------- random states
@@ -51,17 +54,22 @@ DATA_BEGINS_ANEW = (
 def rng_states() -> dict[str, Any]:
     """Of python, numpy, torch and, where it is in use, every CUDA device; `torch.load` takes them
     with weights_only=True."""
+    states = host_rng_states()
+    if torch.cuda.is_available() and torch.cuda.is_initialized():
+        states["cuda"] = torch.cuda.get_rng_state_all()
+    return states
+
+
+def host_rng_states() -> dict[str, Any]:
+    """Return `rng_states` without those of accelerators."""
     version, words, gauss = random.getstate()
     legacy: Any = np.random.get_state(legacy=True)
     kind, keys, position, has_gauss, cached = legacy
-    states: dict[str, Any] = {
+    return {
         "python": [version, list(words), gauss],
         "numpy": [kind, torch.from_numpy(keys.astype(np.int64)), position, has_gauss, cached],
         "torch": torch.get_rng_state(),
     }
-    if torch.cuda.is_available() and torch.cuda.is_initialized():
-        states["cuda"] = torch.cuda.get_rng_state_all()
-    return states
 
 
 def packed(states: Mapping[str, Any]) -> bytes:
@@ -262,7 +270,7 @@ def take_out(checkpoint: dict[str, Any], learner: str) -> dict[str, Any]:
     """
     state = checkpoint.pop(CHECKPOINT_KEY, {})
     if state.get("version", 0) > STATE_VERSION:
-        raise SettingError(
+        raise CheckpointRefused(
             f"the checkpoint's learner state has version {state['version']}, this dd_lightning "
             f"reads up to {STATE_VERSION}: resume with the version that wrote it."
         )
@@ -273,7 +281,8 @@ def take_out(checkpoint: dict[str, Any], learner: str) -> dict[str, Any]:
             "same masks.",
             stacklevel=2,
         )
-        state = {key: value for key, value in state.items() if key not in ("rng", RNG_OF_RANKS)}
+        of_randomness = ("rng", RNG_OF_RANKS, ORDER)
+        state = {key: value for key, value in state.items() if key not in of_randomness}
     return state
 
 
@@ -306,22 +315,19 @@ def begin_rng(state: dict[str, Any], rank: int, ranks: int) -> None:
     restore_rng(state["rng"])
 
 
-def go_on(state: Mapping[str, Any], trainer: Any, datamodule_restored: bool) -> None:
+def go_on(state: Mapping[str, Any], trainer: Any) -> None:
     """The last of the restoring, right before the first batch."""
     # What was trained then is trained again: Lightning restores the optimizer's groups that
     # `BaseFinetuning` has added, but leaves their parameters frozen.
     for name, parameter in trainer.lightning_module.named_parameters():
         if canonical_name(name) in state.get("unfrozen", ()):
             parameter.requires_grad_(True)
-    warn_of_position(trainer, int(state["data_position"]), datamodule_restored)
-    if "cut" in state:
-        _begin_next_epoch(trainer)
     # in the middle of an epoch an undisturbed run draws no new order, as this process just did
     if trainer.fit_loop.restarted_mid_epoch and "rng" in state:
         restore_rng(state["rng"])
 
 
-def _begin_next_epoch(trainer: Any) -> None:
+def begin_next_epoch(trainer: Any) -> None:
     """Go on with the next epoch if the checkpoint was taken at the last batch of one.
 
     Lightning would skip `on_train_epoch_start`, or repeat an epoch of `limit_train_batches`.
@@ -333,28 +339,6 @@ def _begin_next_epoch(trainer: Any) -> None:
             loop.epoch_progress.increment_processed()
             loop.epoch_progress.increment_completed()
         loop.reset_restart_stage()
-
-
-def warn_of_position(trainer: Any, position: int, datamodule_restored: bool) -> None:
-    """Lightning itself warns in the middle of a finite epoch; of an endless stream it says nothing,
-    although it begins again at its first batch unless somebody keeps its position."""
-    if position and loses_position(trainer, datamodule_restored):
-        warnings.warn(
-            f"{position} batches of this learner's data were used before its checkpoint, and "
-            "nothing restores that position: the data begins again at its first batch. Give the "
-            "DataLoader or the LightningDataModule state_dict and load_state_dict, or the latter "
-            "skip_to(batches).",
-            stacklevel=2,
-        )
-
-
-def loses_position(trainer: Any, datamodule_restored: bool) -> bool:
-    """Return whether a Trainer that has loaded a checkpoint reads its stream from the beginning."""
-    loader = trainer.fit_loop._combined_loader
-    loaders = [] if loader is None else loader.flattened
-    stateful = loaders and all(hasattr(each, "load_state_dict") for each in loaders)
-    kept = bool(stateful) or datamodule_restored or can_skip(trainer.datamodule)
-    return not kept and trainer.num_training_batches == float("inf")
 
 
 def can_skip(datamodule: Any) -> bool:

@@ -213,7 +213,11 @@ class CutRecorder(UncopiedCallback):
         if self._boundary is not None:
             self._boundary()
         is_counted = not (counter.in_the_middle or counter.is_behind)
-        if is_counted and session.cut_is_due:
+        # Going back to an epoch's last batch would skip the hooks of its end: the next batch does.
+        has_next = not self._learner.is_done_at(session.steps) and batch_idx > 0
+        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        waits = trainer.is_last_batch and has_next and not is_last_epoch
+        if is_counted and session.cut_is_due and not waits:
             self._record(trainer, pl_module, root.absolute())
 
     def _record(self, trainer: Trainer, module: LightningModule, root: Path) -> None:
@@ -227,6 +231,7 @@ class CutRecorder(UncopiedCallback):
         state = session.state()
         if state is not None:
             checkpoint[CHECKPOINT_KEY] = state | self._learner.schedule_state()
+            checkpoint[CHECKPOINT_KEY] |= self._learner.order_state()
         parts = SplitCheckpoint(checkpoint, module, trainer.optimizers)
         part = session.record_cut()
         if state is not None:

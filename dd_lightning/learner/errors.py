@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from dd_lightning.errors import SettingError, wants_traceback
+from dd_lightning.errors import ExitCode, SettingError, wants_traceback
 
 
 class PrintedAlone(Exception):
@@ -31,6 +31,11 @@ class CannotTakePart(PrintedAlone, ConnectionError):
     """Why a learner is not in the run."""
 
 
+class CheckpointRefused(CannotTakePart, SettingError):
+    """The learner's checkpoint cannot join this run. Uncaught, it gives the exit code on which no
+    launcher starts the learner again."""
+
+
 class NotARun(PrintedAlone, SettingError):
     """A learner was told no run to take part in, or nonsense."""
 
@@ -41,3 +46,5 @@ def _print_alone(others: Callable[..., Any], kind: Any, error: BaseException, tr
         sys.stderr.flush()
     else:
         others(kind, error, trace)
+    if isinstance(error, CheckpointRefused) and not hasattr(sys, "ps1"):  # not at a prompt
+        raise SystemExit(ExitCode.WRONG_SETTING)

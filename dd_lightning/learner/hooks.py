@@ -46,7 +46,7 @@ from dd_lightning.learner.lightning import (
     TorchCheckpointIO,
     TrainerFn,
 )
-from dd_lightning.learner.loops import trainer_folders, trainer_global, trainer_late
+from dd_lightning.learner.loops import trainer_folders, trainer_global, trainer_late, trainer_place
 from dd_lightning.learner.loops.trainer_loops import FirstCallback, TrainerLoops
 from dd_lightning.learner.loops.trainer_schedules import NEGATIVE_LENGTH, has_negative_length
 from dd_lightning.learner.options import Identity, Options
@@ -104,7 +104,7 @@ class LearnerHooks(Strategy):
     _finished: Learner | None = None  # of the fit before, until this one begins to train
     _restored: dict[str, Any] | None = None  # our part of a checkpoint that was loaded, maybe empty
     _restored_step = 0  # of that checkpoint
-    _data_restored = False  # a LightningDataModule had a state in it
+    _data_restored = False  # it has changed the state of the LightningDataModule
     _interrupted: tuple[dict[str, Any], int] | None = None  # the last fit's state and first step
     _only_searches = False  # this `fit` is a call of the `Tuner`, and ends with its search
     _may_join = False  # the model is made, and a checkpoint is loaded if there is one
@@ -115,6 +115,7 @@ class LearnerHooks(Strategy):
     _shared_data = SharedData()  # of the Trainer's present call
     _scored: trainer_global.Scored | None = None
     _divides_streams = True  # under data="shard"
+    _savers: Sequence[Any] | None = None  # that wait with `save_on_exception` until the fit trains
     _is_counted = False  # this batch; a closure may be called several times
 
     # ------------------------------------------------------------------ what others may ask
@@ -208,6 +209,7 @@ class LearnerHooks(Strategy):
             self.checkpoint_io = StreamedCheckpointIO()
         self._only_searches = any(getattr(c, "_early_exit", False) for c in self._trainer.callbacks)
         if takes_part := self._is_fitting and not self._only_searches:
+            self._hold_savers()
             self.options.require_syncer()
         super().setup_environment()
         self.options = self.options.named(self.broadcast(self.identity.learner))
@@ -222,6 +224,21 @@ class LearnerHooks(Strategy):
         if self.runtime is None:  # simulated learners take turns, so a lock would never be released
             for owner in (self._trainer.datamodule, self.lightning_module):
                 self._shared_data.guard_hook(owner)
+
+    def _hold_savers(self) -> None:
+        """Let no exception write a checkpoint before this fit has trained.
+
+        That file would replace a whole one, such as one that the run has just refused.
+        """
+        savers = self._trainer.checkpoint_callbacks
+        self._savers = [saver for saver in savers if getattr(saver, "save_on_exception", False)]
+        for saver in self._savers:
+            saver.save_on_exception = False
+
+    def _release_savers(self) -> None:
+        for saver in self._savers or ():
+            saver.save_on_exception = True
+        self._savers = None
 
     def _place_checkpoints(self) -> None:
         if self._is_fitting and not (self._only_searches or self._trainer.fast_dev_run):
@@ -281,6 +298,8 @@ class LearnerHooks(Strategy):
             keeps_global=self.validate_global,
             most_skipped=MOST_SKIPPED if self._automatic and scaler else MOST_WITHOUT_STEP,
             sees_every_batch=True,
+            restores_data=self._data_restored,
+            draws_batches=True,
         )
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         if self._learner is not None and self._learner.has_finished:
@@ -417,8 +436,7 @@ class LearnerHooks(Strategy):
         trainer, learner = self._trainer, self._joined
         self._finished = None
         if self._restored:
-            checkpoints.go_on(learner.restored, trainer, self._data_restored)
-        learner.adapter.restores_data = not checkpoints.loses_position(trainer, self._data_restored)
+            checkpoints.go_on(learner.restored, trainer)
         learner.streams.make_own()
         plan = self._loops.plan
         if trainer.max_epochs > 0 and math.isfinite(trainer.num_training_batches):
@@ -433,6 +451,9 @@ class LearnerHooks(Strategy):
             for remark in trainer_late.follow_epoch(trainer, plan, learner.first_step):
                 log_remark(remark)
                 learner._say(remark)
+        self._loops.first_batch = trainer_place.go_on(trainer, learner)
+        if self._loops.first_batch is None and "cut" in learner.restored:
+            checkpoints.begin_next_epoch(trainer)
         for text in self._shared_data.warnings:
             learner._warn(text)
         learner.announcement.epoch = trainer.current_epoch
@@ -471,16 +492,22 @@ class LearnerHooks(Strategy):
         if all(getattr(hook, "__module__", "").startswith(PACKAGES) for hook in hooks):
             return
         self._start()
+        self._taken_over = self._copies_of_weights()
+
+    def _copies_of_weights(self) -> list[tuple[Tensor, Tensor]]:
+        """Return this rank's trained parameters and buffers, each with a copy in host memory."""
+        module = self._trainer.lightning_module
         trained = (one for one in module.parameters() if one.requires_grad)
         own = [
             local_part(one.detach()) for one in (*trained, *module.buffers()) if not is_lazy(one)
         ]
-        self._taken_over = [(tensor, tensor.to("cpu", copy=True)) for tensor in own]
+        return [(tensor, tensor.to("cpu", copy=True)) for tensor in own]
 
     def _start(self) -> None:
         self._loops.read_optimizers()
         with self._shared_data.not_reading():
             self._joined.start()
+        self._release_savers()
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Its batch is counted, once."""
@@ -582,6 +609,19 @@ class LearnerHooks(Strategy):
         if self._loops.last_step is not None:
             self._loops.last_step.save(by_epochs=True)
 
+    def _after_loop(self) -> None:
+        """Fetch the weights for `load_global` if the checkpoint has left this fit nothing to do.
+
+        Lightning then calls no hook, and the module keeps the checkpoint's weights.
+        """
+        is_skipped = self._is_training and self._session is not None
+        if is_skipped and self._restored and self._joined.welcome.initialized:
+            restored = self._copies_of_weights()
+            self._hand_in()
+            self._close()
+            for tensor, values in restored:
+                tensor.copy_(values)
+
     def on_train_end(self) -> None:
         super().on_train_end()
         if self._is_training:
@@ -607,6 +647,7 @@ class LearnerHooks(Strategy):
 
     def _close(self, error: BaseException | None = None) -> None:
         """Idempotent, within `timeouts.shutdown`."""
+        self._release_savers()
         if self._cuts is not None:
             trainer, ours = self._trainer, (self._first, self._cuts)
             trainer.callbacks = [one for one in trainer.callbacks if one not in ours]
@@ -637,6 +678,8 @@ class LearnerHooks(Strategy):
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
         """Lightning's, with what this learner needs to go on in its run."""
+        if self._savers is not None and self._trainer.interrupted:  # as in `_hold_savers`
+            return
         is_search = Path(filepath).name.startswith(OF_TUNER)
         session = None if is_search else self._session
         state = None if session is None else session.state()
@@ -645,7 +688,7 @@ class LearnerHooks(Strategy):
             counter = self._joined.counter
             if counter is not None and counter.step_is_open and not self._automatic:
                 state["step"] += 1  # its boundary comes after the hooks of this batch
-            state |= self._joined.schedule_state()
+            state |= self._joined.schedule_state() | self._joined.order_state()
             if not is_scored:  # else the file lacks this learner's unmerged training
                 state |= saved_weights.record(session.syncers)
             checkpoint[checkpoints.CHECKPOINT_KEY] = state | {"release": __version__}
@@ -687,7 +730,7 @@ class LearnerHooks(Strategy):
             checkpoint.pop(checkpoints.CHECKPOINT_KEY, None)
         self._restored = checkpoints.take_out(checkpoint, self.identity.learner)
         self._restored_step = checkpoints.steps_of(checkpoint, self._automatic)
-        self._data_restored = type(self._trainer.datamodule).__qualname__ in checkpoint
+        self._data_restored = trainer_place.changes_datamodule(self._trainer, checkpoint)
         return checkpoint
 
     # ------------------------------------------------------------------ pieces
@@ -697,6 +740,7 @@ class LearnerHooks(Strategy):
         gone = ("_cuts", "_first", "_trainer_loops", "_taken_over", "_may_join", "_restored")
         state = {name: one for name, one in super().__getstate__().items() if name not in gone}
         state.pop("_scored", None)
+        state.pop("_savers", None)
         if self._learner is not None:
             state |= {"options": self.options.for_copies(), "runtime": None}
             if self._session is None and not self._learner.has_left:  # it could not join

@@ -33,7 +33,8 @@ from dd_lightning.learner.checks.steps import StepWatch
 from dd_lightning.learner.checks.watch import TrainingWatch
 from dd_lightning.learner.clock.pacing import Pacing
 from dd_lightning.learner.counting import StepCounter, TokenCounter
-from dd_lightning.learner.data.learner_data import LearnerData
+from dd_lightning.learner.data.learner_data import Earlier, LearnerData
+from dd_lightning.learner.data.position import DataPosition
 from dd_lightning.learner.data.randomness import RandomStreams
 from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot
@@ -66,6 +67,7 @@ from dd_lightning.protocol import (
     Remark,
     Welcome,
 )
+from dd_lightning.protocol.messages import BY_STEPS
 from dd_lightning.version import __version__
 
 log = logging.getLogger(__name__)
@@ -120,7 +122,7 @@ class Learner(Pacing):
         data: Choose what `prepare` returns. "seed" gives all data in this learner's own order,
             "shard" gives its part, and "none" changes nothing.
         skip_to: After a restart, this function is called with the number of batches that the
-            learner has already drawn.
+            learner has already drawn. A stream needs it to go on where it was.
         batch_size: Give the samples in a rank's batch, so that `skip_to` finds the right place even
             if that size changes.
         prefix: This is put before the names of the model's tensors. Use it to share a run with
@@ -169,6 +171,8 @@ class Learner(Pacing):
         self._hooks: list[RemovableHandle] = []
         self._observers: list[Callable[[], None]] = []
         self._is_plain = adapter is None
+        # A script's own loop shows only with its first batch where a restart has put its data.
+        self._has_batches_to_count = not self.adapter.draws_batches
         self._cannot_join = ""  # the reason, in a copy or in a learner that was replaced
         self._generation = 0  # of its connection, at the last step
         self._inner: InnerState | None = None  # from `start` on
@@ -335,7 +339,8 @@ class Learner(Pacing):
 
     def prepare(self, loader: Any) -> Any:
         """Return the training loader to iterate over: under `data="shard"` this learner's part of
-        it, under `data="seed"` the loader itself, with an order of this learner's own."""
+        it, under `data="seed"` the loader itself, with an order of this learner's own. After a
+        restart, a `DataLoader` with a length goes on behind the last batch that was trained on."""
         if self.adapter.options.data == "shard" and self.welcome.config["learners"] != 1:
             loader = self._slot.shard(loader)
         self.reseed(loader)
@@ -358,7 +363,14 @@ class Learner(Pacing):
         state = self.position()
         if self.session is not None and self.counter is not None:
             self.session.checkpointed()
-        return state if self.adapter.is_group else state | {"rng": checkpoints.rng_states()}
+        if self.adapter.is_group:
+            return state
+        return state | {"rng": checkpoints.rng_states()} | self.order_state()
+
+    def order_state(self) -> dict[str, Any]:
+        """Return the entry of a checkpoint from which the present pass's order is drawn again."""
+        mark = self.data_position.mark
+        return {} if mark is None else {checkpoints.ORDER: mark}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a checkpoint. Call it before the first step, ideally before the `with` block.
@@ -468,13 +480,13 @@ class Learner(Pacing):
         Places.of(options).joined(self.welcome.run_id)
         self._place(session, earlier)
         self._batch_size = joining.batch_size
-        session.data_position = self._data.place(session.data_position, self.welcome.data_position)
         name = options.identity.learner
         steps = self.first_step - self.start_step, session.steps - self.start_step
         is_first = self._slot.index == 0 and (name == "0" or session.config.learners == 1)
         self._data.streams = RandomStreams.of_learner(
             name, is_first, steps, "rng" in self.restored, options.own_randomness
         )
+        self._place_data(session)
         if self._is_plain:
             self.data_report.watch(self.model, self.start)
 
@@ -512,13 +524,30 @@ class Learner(Pacing):
         self.first_step = session.steps
         if self.own_steps:
             self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
-        is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
-        was_here_before = welcome.generation > 1 and not welcome.is_new_id
-        if is_new and was_here_before and welcome.initialized:
-            tell(
-                f"this learner was in run {welcome.run_id} before, and takes over that run's "
-                "weights. To train a new model from its own weights, start a new run"
-            )
+
+    def _place_data(self, session: Session) -> None:
+        """Set the position at which this learner's data goes on."""
+        loader = self._saved_notes().get("loader")
+        if loader is None:  # a checkpoint before version 6, or none
+            loader = {"salted_at": self.first_step - self.start_step if self.own_steps else 0}
+        is_new_process = self._earlier is None and not self.was_interrupted
+        earlier = Earlier(is_new_process, self.has_checkpoint, self.restored, loader)
+        reported = self.welcome.data_position
+        session.data_position = self._data.place(session.data_position, reported, earlier)
+
+    def skip_batches(self, batches: int) -> None:
+        """Count batches that a restart has skipped as steps, if the loop ends by its own count.
+
+        Its schedule then still ends with its data. Any other learner follows the run's step.
+        """
+        size = self.data_position.loader.batches_per_step
+        if self.bound == BY_STEPS or batches <= 0 or not size:
+            return
+        session = self._joined
+        for syncer in session.syncers:
+            syncer.start_step += batches // size
+        if self.group is not None and not self.group.leads:
+            session.steps += batches // size  # type: ignore[misc]
 
     @quiet_on_sigterm()
     def show_global_weights(self) -> bool:
@@ -591,7 +620,6 @@ class Learner(Pacing):
             optimizers,
             self._scaler,
             automatic=adapter.needs_loss,
-            batches=session.data_position,
         )
         self._hook_into(optimizers)
         self._begin_schedules(optimizers)
@@ -603,10 +631,9 @@ class Learner(Pacing):
         """Say how this learner has begun. Only after a step has every loop shown its loader."""
         self.announcement.is_made = True
         options = self.adapter.options
-        if self._data.begins_anew and self._earlier is None and not self.was_interrupted:
-            remark = self._data.repetition_remark(self.has_checkpoint)
-            if remark is not None:
-                self._remark(remark)
+        remark = self._data.repetition_remark()
+        if remark is not None:
+            self._remark(remark)
         data = self._data.description(self._slot)
         files = Places.of(options).used
         for line in self.announcement.lines(options.identity.learner, data, files):
@@ -632,7 +659,8 @@ class Learner(Pacing):
         if self.counter.in_the_middle and not self.counter.step_is_open:
             self._step_watch.look_for_optimizer(self.optimizers)
         self.counter.saw(batch, output, tokens)
-        self._joined.data_position = self.counter.batches
+        self.data_position.saw()
+        self._joined.data_position = self.data_position.position
         self.data_report.saw(batch)
 
     def before_step(self, closure: Closure | None = None) -> Closure | None:
@@ -642,6 +670,9 @@ class Learner(Pacing):
             The closure that the step is to use.
         """
         self._joined.copies.settle()
+        if self._has_batches_to_count:
+            self._has_batches_to_count = False
+            self.skip_batches(self.data_position.skipped_batches())
         return self._watch.before_step(closure)
 
     @torch.compiler.disable
@@ -683,6 +714,7 @@ class Learner(Pacing):
         tokens, loss = counter.take(wait=is_last or session.cut_is_ordered)
         self._watch.after_step()  # while the weights are still the optimizer's own result
         self.own_steps += 1
+        self.data_position.stepped()
         session.rate = self.rates.rate
         for syncer in session.syncers:
             syncer.core.rate_factor = self.rates.factor
@@ -830,6 +862,17 @@ class Learner(Pacing):
     def data_report(self) -> DataReport:
         """What the loop has shown of its data."""
         return self._data.report
+
+    @property
+    def data_position(self) -> DataPosition:
+        """How far the training loader is read."""
+        return self._data.position
+
+    def _notes(self) -> dict[str, Any]:
+        return super()._notes() | {"loader": self.data_position.state()}
+
+    def _steps_of_a_pass(self) -> int:
+        return self.data_position.steps_of_a_pass()
 
     @property
     def has_own_part(self) -> bool | None:

@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from dd_lightning.algorithm import MuonWithAdamW, canonical_name
-from dd_lightning.learner.shards import is_dtensor, is_encoded
+from dd_lightning.learner.shards import is_dtensor, is_encoded, local_part
 
 # entries that Adam, SGD, Muon, RMSprop, Adagrad, Adafactor and their relatives begin at zero
 BEGIN_AT_ZERO = frozenset(
@@ -69,6 +69,17 @@ def share_muon(
 def as_number(rate: Any) -> float | None:
     """Return a learning rate, or None where reading it would wait for an accelerator."""
     return None if rate is None or (isinstance(rate, Tensor) and not rate.is_cpu) else float(rate)
+
+
+def has_finite_state(optimizer: Optimizer) -> bool:
+    """Return whether this rank's part of an optimizer's state has no NaN and no infinity."""
+    local = getattr(optimizer, "optim", None)  # of ZeroRedundancyOptimizer
+    if isinstance(local, Optimizer) and not has_finite_state(local):
+        return False
+    states = (state for state in optimizer.state.values() if isinstance(state, dict))
+    values = (value for state in states for value in state.values())
+    tensors = (local_part(value) for value in values if isinstance(value, Tensor))
+    return all(tensor.isfinite().all() for tensor in tensors if type(tensor) is Tensor)
 
 
 @torch.no_grad()

@@ -118,6 +118,18 @@ PATCHES = (
         "learner/data/randomness.py",
     ),
     Patch(
+        "the class of a `DataLoader` with a length",
+        "while a learner trains",
+        "A restarted learner goes on at its next batch.",
+        "learner/data/watched.py",
+    ),
+    Patch(
+        "the counters of epochs and batches",
+        OBJECT,
+        "A restarted Trainer goes on at its next batch.",
+        "learner/loops/trainer_place.py",
+    ),
+    Patch(
         "the stages of a webdataset",
         OBJECT,
         "Learners read different shards.",
@@ -136,7 +148,7 @@ PATCHES = (
         "learner/loops/fabric.py",
     ),
     Patch(
-        "Hugging Face's `train` and `get_train_dataloader`",
+        "Hugging Face's `train`, `get_train_dataloader` and `ignore_data_skip`",
         OBJECT,
         "The learner gets its own checkpoint and data.",
         "learner/loops/huggingface.py",

@@ -20,12 +20,16 @@ from dd_lightning.learner.clock.schedulers import Schedule, WatchedSchedule
 from dd_lightning.learner.clock.schedules import Schedules
 from dd_lightning.learner.exchange.joining import Session
 from dd_lightning.learner.group import Group
-from dd_lightning.learner.optimizers import reset_state
+from dd_lightning.learner.optimizers import has_finite_state, reset_state
 from dd_lightning.protocol.messages import BY_ITSELF, BY_STEPS, Message, Remark
 
 UNNAMED_START = (
     "its {name} has made {at} steps already, but the learner counts from 0. To continue a "
     "training, name its step: `Learner(start_step=N)`, or `fabric.strategy.start_step = N`."
+)
+SPOILT_STATE = (
+    "the optimizer's state in its checkpoint is not finite, so it begins with an empty one and "
+    "warms its learning rate up."
 )
 
 
@@ -143,14 +147,24 @@ class Pacing:
         schedules.has_strayed |= self.was_interrupted and self.max_steps is not None
         self._rates = StepRates(optimizers, schedules, self._counts)
         self._rates.peak = float(self.restored.get("peak_rate", 0.0))
-        self._given = json.loads(self.restored.get("schedules") or "{}").get("given", {})
+        self._given = self._saved_notes().get("given", {})
         if self.adapter.options.settings is None:  # a task's changed settings always win
             self._rates.before_first_step = self._compare_options
         self.follow_schedules()
+        if self.has_checkpoint and not self._has_finite_state(optimizers):
+            self._warn(SPOILT_STATE)
+            session.reset_inner = True
         self._reset_after_reload()
         is_newcomer = session.steps > 0 and not self.has_checkpoint
         if is_newcomer and not any(optimizer.state for optimizer in optimizers):
             self._warm_up()
+
+    def _has_finite_state(self, optimizers: Sequence[Optimizer]) -> bool:
+        """Return whether the optimizers' state is finite on all ranks, each of which calls this."""
+        is_finite = guarded("the optimizer's state", True, all, map(has_finite_state, optimizers))
+        if self.group is None:
+            return is_finite
+        return all(row[0] for row in self.group.all_gather([is_finite]))
 
     def _compare_options(self) -> None:
         """Warn if the checkpoint has undone a change. The script's own hooks have run by now."""
@@ -172,7 +186,7 @@ class Pacing:
             if isinstance(scheduler, Schedule)
         }
         return [
-            made.get(id(scheduler)) or WatchedSchedule(scheduler, ranks)
+            made.get(id(scheduler)) or WatchedSchedule(scheduler, ranks, self._steps_of_a_pass)
             for scheduler in self.schedulers
         ]
 
@@ -199,10 +213,22 @@ class Pacing:
         """Return the entries of a checkpoint that let the schedulers follow the run after it."""
         saved = self._rates.schedules.state() if self._rates else self.restored.get("schedules", "")
         if self._rates:  # not under a key of its own, which torch's DCP would miss in older files
-            saved = json.dumps(json.loads(saved) | {"given": self._given})
+            saved = json.dumps(json.loads(saved) | self._notes())
         peak = self._rates.peak if self._rates else self.restored.get("peak_rate", 0.0)
         state = {"first_step": self.first_step, "schedules": saved, "peak_rate": peak}
         return state | {"continued_at": self.start_step} if self.start_step else state
+
+    def _notes(self) -> dict[str, Any]:
+        """Return the plain values that a checkpoint keeps beside the schedulers' state."""
+        return {"given": self._given}
+
+    def _saved_notes(self) -> dict[str, Any]:
+        notes: dict[str, Any] = json.loads(self.restored.get("schedules") or "{}")
+        return notes
+
+    def _steps_of_a_pass(self) -> int:
+        """Return the optimizer steps in one pass over a restarted learner's data, or 0."""
+        return 0
 
     @property
     def _joined(self) -> Session:

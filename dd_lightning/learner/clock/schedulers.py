@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -22,9 +22,8 @@ NOT_BY_STEP = (
     "the loop has shown how often it steps it; until then its rate may differ from the others'."
 )
 UNEVEN = (
-    "its scheduler {name} was stepped after {before} optimizer steps, and then after {now}, as "
-    "when a loop begins an interrupted epoch again. Its rate may differ from the others' for the "
-    "rest of the run. Use a schedule by steps."
+    "its scheduler {name} was stepped after {before} optimizer steps, and then after {now}. Its "
+    "rate may differ from the others' for the rest of the run. Use a schedule by steps."
 )
 REPEATS = 3  # a loop must step a scheduler equally often so many times before that is its habit
 Attributes = list[dict[str, Any]]
@@ -40,6 +39,7 @@ class Schedule:
         doubt: a warning that the learning rates may still be wrong; usually empty.
         has_surprised: whether the loop has omitted a scheduler step or made it early, which slower
             learners cannot know yet.
+        has_slipped: whether a restart has moved the loop's calls to other steps than they are due.
     """
 
     is_stepped_by_script = False  # then the script's steps of it may have to be undone
@@ -56,6 +56,7 @@ class Schedule:
         self.most: float = self.scheduler.total_steps if is_one_cycle else math.inf
         self.obstacle = self.doubt = ""
         self.has_surprised = False
+        self.has_slipped = False
 
     def begin(self, made: int, origin: int) -> None:
         """Start tracking the scheduler after the learner has made `made` optimizer steps.
@@ -163,15 +164,24 @@ class WatchedSchedule(Schedule):
     """A scheduler that the script steps itself.
 
     The class observes how often the script steps the scheduler, and extrapolates from that.
+    An interval between two of the script's calls teaches nothing if a restart lies within it: the
+    loop may have skipped batches there, or have begun its epoch again.
 
     Args:
         ranks: the learner's number of ranks. accelerate steps a scheduler once for each.
+        steps_of_a_pass: returns the optimizer steps in one pass over a restarted learner's data, or
+            0. That is taken for the period until the loop has shown a whole interval.
     """
 
     is_stepped_by_script = True
 
-    def __init__(self, scheduler: Any, ranks: int = 1) -> None:
+    def __init__(
+        self, scheduler: Any, ranks: int = 1, steps_of_a_pass: Callable[[], int] = lambda: 0
+    ) -> None:
         super().__init__(scheduler)
+        self._steps_of_a_pass = steps_of_a_pass
+        self._restarted_at: int | None = None  # the learner's own steps then
+        self._assumed_from: list[int] | None = None  # a count and its position
         by_rank = getattr(scheduler, "step_with_optimizer", False) and not scheduler.split_batches
         self._habit = _Habit(ranks if by_rank else 1)
         self._sizes: list[int] = []
@@ -194,9 +204,14 @@ class WatchedSchedule(Schedule):
             self.at = min(self.at, saved["at"]) if self._counter else saved["at"]
             self.obstacle = saved["obstacle"]
             self.doubt = saved["doubt"]
+            self._restarted_at = saved.get("restarted_at")
+            self._assumed_from = saved.get("assumed_from")
             if self.at < saved["at"] and made - self._habit.called_at == self._habit.period:
                 self._learn(made, self._habit.size)  # the loop's last call went to the old one
             self.look(made)
+            self._restarted_at = made
+            if self._habit.period is not None and self.doubt == self._not_by_step:
+                self.doubt = ""
             return
         size = self._habit.size
         self._lacks_past = True
@@ -208,7 +223,8 @@ class WatchedSchedule(Schedule):
 
     def state(self) -> dict[str, Any]:
         said = {"obstacle": self.obstacle, "doubt": self.doubt}
-        return {"at": self.at, "habit": asdict(self._habit), **said}
+        restart = {"restarted_at": self._restarted_at, "assumed_from": self._assumed_from}
+        return {"at": self.at, "habit": asdict(self._habit), **said, **restart}
 
     def look(self, made: int) -> bool:
         habit = self._habit
@@ -231,11 +247,48 @@ class WatchedSchedule(Schedule):
         if size:
             self._learn(made, int(size))
         elif is_due:
-            self.has_surprised |= habit.was_called
-            habit.period = None
-            self.doubt = NOT_BY_STEP.format(name=self.name)
+            self._miss(made)
+        if habit.period is None:
+            self._assume_one_call_a_pass(made)
         self._signs = self._read_signs()
         return bool(size)
+
+    @property
+    def _not_by_step(self) -> str:
+        return NOT_BY_STEP.format(name=self.name)
+
+    @property
+    def _is_disturbed(self) -> bool:
+        """Whether a restart has come since the loop's last call."""
+        return self._restarted_at is not None and self._habit.called_at <= self._restarted_at
+
+    def _miss(self, made: int) -> None:
+        """Note that the loop has not made a call that was due."""
+        habit = self._habit
+        if self._is_disturbed and made < (self._restarted_at or 0) + (habit.period or 0):
+            self.has_slipped = True
+            return
+        self.has_surprised |= habit.was_called
+        habit.period = None
+        self.doubt = self._not_by_step
+
+    def _assume_one_call_a_pass(self, made: int) -> None:
+        """Give a period to a restarted learner's scheduler, of which it knows no interval yet."""
+        habit = self._habit
+        period = self._steps_of_a_pass()
+        # On an empty disk, a call after the very first step may have been the end of a pass.
+        has_one_early_call = habit.was_called and habit.called_at == 1
+        has_interval = habit.was_called and not has_one_early_call
+        if self._assumed_from or has_interval or not 1 < period > made - habit.called_at:
+            return
+        if has_one_early_call:
+            habit.calls -= habit.size
+            habit.shift -= 1
+        self._assumed_from = [habit.calls, habit.shift + habit.called_at]
+        self._restarted_at = made
+        habit.period = period
+        self.has_surprised = False
+        self.doubt = ""
 
     def _learn(self, made: int, size: int) -> None:
         """Update the estimate of how often the training loop steps the scheduler.
@@ -245,6 +298,19 @@ class WatchedSchedule(Schedule):
         occur when a gradient scaler skips optimizer steps.
         """
         habit = self._habit
+        if self._is_disturbed and habit.period is not None:
+            early_by = habit.called_at + habit.period - made
+            self.has_slipped |= early_by != 0
+            habit.shift += early_by  # so that every position keeps its count
+            habit.calls += habit.size
+            habit.called_at = made
+            habit.was_called = True
+            return
+        if self._assumed_from is not None and made > habit.called_at:
+            habit.period = made - habit.called_at
+            habit.calls, origin = self._assumed_from
+            habit.shift = origin - habit.called_at
+            self._assumed_from = None
         before = (habit.size, habit.period)
         is_early = habit.was_called and 0 < made - habit.called_at < (habit.period or 0)
         habit.calls += habit.size
@@ -263,7 +329,7 @@ class WatchedSchedule(Schedule):
             self.has_surprised = True
             self.doubt = UNEVEN.format(name=self.name, before=before[1], now=habit.period)
         elif (habit.size, habit.period) != before:
-            self.doubt = NOT_BY_STEP.format(name=self.name)
+            self.doubt = self._not_by_step
 
     def _read_signs(self) -> Any:
         numbers = [one for one in vars(self.scheduler).values() if isinstance(one, int | float)]

@@ -194,6 +194,7 @@ class Schedules:
         """Set the learning rates for `position`, after the learner's `made` optimizer steps."""
         by_script = self.observe(made)
         self.has_strayed |= self.start_step + made != position
+        self.has_strayed |= any(schedule.has_slipped for schedule in self.all)
         self.has_gone_back |= position < self._position
         if self.has_strayed:
             self._move(position)

@@ -2,21 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 from dd_lightning.learner import checkpoints
 from dd_lightning.learner.adapter import Adapter
 from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.data.position import DataPosition, Restart
 from dd_lightning.learner.data.randomness import RandomStreams, has_own_seed
 from dd_lightning.learner.data.report import DataReport
 from dd_lightning.learner.data.sharding import DataSlot, is_shard, shuffles
+from dd_lightning.learner.data.watched import can_watch
 from dd_lightning.learner.loaders import length_of
 from dd_lightning.protocol import (
     Message,
     Remark,
     SyncerConfig,
 )
+
+
+class Earlier(NamedTuple):
+    """What a learner has of its earlier training.
+
+    Attributes:
+        has_ended: that training was another process's. This one still has its own loaders.
+        restored: the learner's part of its checkpoint.
+        loader: `DataPosition.state()` of that checkpoint.
+    """
+
+    has_ended: bool
+    has_checkpoint: bool
+    restored: Mapping[str, Any]
+    loader: Mapping[str, Any]
 
 
 class LearnerData:
@@ -28,20 +45,48 @@ class LearnerData:
         self.streams = RandomStreams()
         self.report = DataReport(adapter)
         self.has_own_part: bool | None = None  # None: no training loader was seen
-        self.begins_anew = False  # it has drawn batches before, and cannot skip them
+        self.position = DataPosition(adapter.draws_batches, self._inputs)
+        self._is_restarted = False  # it has drawn batches before, and has no `skip_to`
 
-    def place(self, saved_batches: int, reported_batches: int) -> int:
-        """Return the batch at which the data goes on, from the checkpoint's and the run's count."""
+    def _inputs(self) -> int:
+        return self.report.inputs
+
+    def place(self, saved: int, reported: int, earlier: Earlier) -> int:
+        """Return the position from which the data counts. Call it once `streams` are set.
+
+        Args:
+            saved: the position in the learner's checkpoint, or 0.
+            reported: the furthest position that the syncer has heard of.
+        """
         options = self._adapter.options
-        position = checkpoints.position_of(options, saved_batches, reported_batches)
-        has_drawn = bool(position or reported_batches)
-        self.begins_anew = has_drawn and not checkpoints.can_skip(options)
+        position = checkpoints.position_of(options, saved, reported)
+        has_drawn = bool(saved or reported)
+        self._is_restarted = has_drawn and earlier.has_ended and not checkpoints.can_skip(options)
+        restored = earlier.restored
+        restart = None
+        if self._is_restarted:
+            restart = Restart(
+                saved=saved,
+                position=max(saved, reported),
+                has_checkpoint=earlier.has_checkpoint,
+                has_random_states="rng" in restored,
+                is_in_todays_batches=bool(options.batch_size and restored.get("batch_size")),
+                mark=restored.get(checkpoints.ORDER),
+                restore_first_process=self.streams.restore_first_process,
+            )
+        self.position.begin(position, earlier.loader, restart)
+        if self._adapter.restores_data and earlier.has_checkpoint:
+            self.position.leave_to_script()
         return position
 
     def take_loader(self, loader: Any, slot: DataSlot, learners: int, ranks: int) -> None:
         """Record a loader, and under `data="seed"` give it an order of this learner's own."""
         mode = self._adapter.options.data
         self.streams.make_own()
+        if not checkpoints.can_skip(self._adapter.options):
+            self.position.take(loader, ranks)
+            if can_watch(loader):
+                self.streams.salt_loaders_at(self.position.loader.salted_at)
         if length_of(loader) > length_of(self.report.training):  # others are for validation
             self.report.training = loader
         self.has_own_part = self.has_own_part or guarded("the loader", False, is_shard, loader)
@@ -62,20 +107,22 @@ class LearnerData:
         """Return how this learner's data differs from the others'."""
         return self.report.order.description(slot, bool(self.has_own_part))
 
-    def repetition_remark(self, has_checkpoint: bool) -> Remark | None:
-        """Return the warning that the data begins anew, or None if the loader draws a new order.
-
-        It is only a note if a Trainer's checkpoint has the loader's place.
-        """
+    def repetition_remark(self) -> Remark | None:
+        """Return the warning that a restarted learner's data begins anew, if it does."""
+        position = self.position
+        if not self._is_restarted or position.has_gone_on or position.is_left_to_script:
+            return None
         loader = self.report.training
+        if can_watch(loader) and not position.was_read:  # the script reads a copy of it
+            return None
         sampler = getattr(loader, "sampler", None)
         is_unseeded = shuffles(sampler) and not has_own_seed(loader)
         if is_unseeded or self.streams.shuffles_anew(sampler):
             return None
-        is_restored = has_checkpoint and self._adapter.restores_data
-        return Remark(0, checkpoints.DATA_BEGINS_ANEW, is_note=is_restored)
+        return Remark(0, checkpoints.DATA_BEGINS_ANEW)
 
     def close(self) -> None:
         """Take the hook off the model, and let go of the loaders."""
+        self.position.close()
         self.report.close()
         self.report = DataReport(self._adapter)

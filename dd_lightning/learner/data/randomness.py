@@ -17,13 +17,24 @@ import numpy as np
 import torch
 from torch.utils.data import DistributedSampler, dataset
 
-from dd_lightning.learner.checkpoints import restore_rng, rng_states
+from dd_lightning.learner.checkpoints import host_rng_states, restore_rng, rng_states
 from dd_lightning.learner.loaders import parts_of
 
 
 def mixed(seed: int, salt: str) -> int:
     """Derive a 32-bit seed from a seed and a salt, deterministically."""
     return int.from_bytes(hashlib.sha256(f"{seed} {salt}".encode()).digest()[:4])
+
+
+def mix_host_seeds(salt: str) -> None:
+    """Seed the CPU's generators of torch, numpy and Python anew, from their seeds and a salt."""
+    torch.default_generator.manual_seed(mixed(torch.initial_seed(), salt))
+    random.seed(mixed(random.getrandbits(32), salt))
+    np.random.seed(mixed(int(np.random.randint(2**31)), salt))
+
+
+def _salt_of(name: str, is_first: bool, first_step: int) -> str:
+    return "" if is_first and not first_step else f"{name} {first_step}"
 
 
 class RandomStreams:
@@ -45,6 +56,10 @@ class RandomStreams:
         self._common_seed: int | None = None
         self._kept_seed: int | None = None
         self._has_new_salt = False  # no earlier process of this learner had this `loader_salt`
+        self._name = ""
+        self._is_first = False  # of the run's learners
+        self._at_join: dict[str, Any] | None = None  # the global generators, unless restored
+        self._has_own_numbers = False
         self._salted: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._reseeded: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
@@ -64,12 +79,36 @@ class RandomStreams:
             is_own: whether the global generators are to differ between learners.
         """
         first, now = steps
-        salt = again = "" if is_first and not first else f"{name} {first}"
+        salt = again = _salt_of(name, is_first, first)
         if not is_restored and now > first:
             again = f"{name} {first} {now}"  # not the numbers of step 0 again
         streams = cls(again if is_own else "", salt, torch.initial_seed() if is_restored else None)
         streams._has_new_salt = 0 < first == now
+        streams._name = name
+        streams._is_first = is_first
+        streams._has_own_numbers = is_own
+        streams._at_join = None if is_restored else host_rng_states()
         return streams
+
+    def salt_loaders_at(self, step: int) -> None:
+        """Seed loaders as if the learner had first begun at this step.
+
+        A loader that goes on after a restart needs the same seed in every process of the learner,
+        and one that has lost its disk does not know when it first began.
+        """
+        self._loader_salt = _salt_of(self._name, self._is_first, step)
+        self._has_new_salt = False
+
+    def restore_first_process(self) -> None:
+        """Set the CPU's generators as a process of this learner that began at step 0 had them."""
+        if self._at_join is None:  # a checkpoint has replaced them, and only their seed is left
+            torch.default_generator.manual_seed(torch.initial_seed())
+            return
+        common = self._other or self._at_join
+        restore_rng({name: common[name] for name in self._at_join})
+        salt = _salt_of(self._name, self._is_first, 0)
+        if salt and self._has_own_numbers:
+            mix_host_seeds(salt)
 
     def shuffles_anew(self, sampler: Any) -> bool:
         """Return whether a `DistributedSampler` has another order than before a restart."""
@@ -91,10 +130,9 @@ class RandomStreams:
             return
         if self.seed is None:
             self._other = rng_states()
-        self.seed = mixed(seed, self._salt)
-        torch.manual_seed(self.seed)
-        random.seed(mixed(random.getrandbits(32), self._salt))
-        np.random.seed(mixed(int(np.random.randint(2**31)), self._salt))
+        mix_host_seeds(self._salt)
+        self.seed = torch.initial_seed()
+        torch.manual_seed(self.seed)  # for the accelerators too
 
     def keep(self, seed: int | None) -> None:
         """Mark a restored torch seed as this learner's own, so that it is not mixed again."""

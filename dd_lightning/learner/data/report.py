@@ -36,6 +36,7 @@ class DataReport:
         steps: the length of a training that ends after a number of epochs; otherwise 0.
         training: the training loader, if one was seen.
         order: what was done to the loaders.
+        inputs: the model's forward passes with gradients, while the first batches are watched.
     """
 
     def __init__(self, adapter: Adapter) -> None:
@@ -44,7 +45,8 @@ class DataReport:
         self._held_out: Any = None
         self.order = DataOrder(adapter.options)
         self._knows_training_loaders = adapter.sees_every_batch
-        self._has_seen_batch = self._has_seen_input = False
+        self.inputs = 0
+        self._has_seen_batch = False
         self._whole: Sketch = ()
         self._digest = BatchDigest()
         self._drawn = DrawnSamples()
@@ -63,7 +65,7 @@ class DataReport:
         def before(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             if not torch.compiler.is_compiling() and module is model and torch.is_grad_enabled():
                 before_training()
-                self._has_seen_input = True
+                self.inputs += 1
                 self._add(batch_of(args, kwargs))
 
         if self._hook is None:
@@ -72,7 +74,7 @@ class DataReport:
 
     def saw(self, batch: Any) -> None:
         """Record a training batch."""
-        if not self._has_seen_input and batch is not None:
+        if not self.inputs and batch is not None:
             self._add(batch)
 
     def _add(self, batch: Any) -> None:

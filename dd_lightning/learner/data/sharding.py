@@ -258,13 +258,19 @@ class ShardSampler(Sampler[Any]):
         """Whether it divides what another sampler draws, and not all indices of the data set."""
         return self._drawn is not None
 
+    @property
+    def epoch(self) -> int:
+        """The number of the next pass."""
+        told_source: int = getattr(self._source, "epoch", 0)
+        return self._epoch if told_source == self._sources_epoch else told_source
+
     def set_epoch(self, epoch: int) -> None:
         """Choose the order of the next pass."""
         self._epoch = epoch
+        self._sources_epoch = getattr(self._source, "epoch", 0)
 
     def __iter__(self) -> Iterator[Any]:
-        if getattr(self._source, "epoch", 0) != self._sources_epoch:
-            self._epoch = self._source.epoch
+        self._epoch = self.epoch
         self._places.set_epoch(self._epoch)
         order = None if self._drawn is None else self._common_order()
         self._epoch, self._sources_epoch = self._epoch + 1, getattr(self._source, "epoch", 0)

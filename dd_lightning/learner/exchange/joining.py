@@ -22,7 +22,7 @@ from dd_lightning.learner.attachment import Attachment
 from dd_lightning.learner.checks.ranks import require_same_tensors
 from dd_lightning.learner.comm import Runtime, SocketRuntime
 from dd_lightning.learner.data.slots import check_promise, wanted_slot
-from dd_lightning.learner.errors import CannotTakePart
+from dd_lightning.learner.errors import CannotTakePart, CheckpointRefused
 from dd_lightning.learner.exchange import saved_weights
 from dd_lightning.learner.exchange.meaning import meaning_of, tokenizer_of
 from dd_lightning.learner.group import Group
@@ -81,7 +81,7 @@ class Joining:
             session.close(f"{type(error).__name__} while joining")
             run_id = self.restored.get("run_id")
             if isinstance(error, ConnectionError) and run_id and run_id in str(error):
-                raise CannotTakePart(
+                raise CheckpointRefused(
                     f"{error}. Its checkpoint is of run {run_id}: to take part in another one, "
                     "move the old checkpoints away, or load the weights alone (without ckpt_path, "
                     "resume_from_checkpoint or load_state_dict of the learner). To continue a run "
@@ -218,7 +218,7 @@ class Joining:
             wants_state=self.wants_state,
             data_position=self._data_position,
             batch_size=self.batch_size,
-            skips=options.skip_to is not None,
+            skips=True,
             data_slot=wanted_slot(options),
             meaning=meaning_of(self.module, options),
             settings=_checksums(options.settings),

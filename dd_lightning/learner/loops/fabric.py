@@ -283,7 +283,10 @@ class FabricStrategy:
         def iterate(loader: Any) -> Iterator[Any]:
             if self._trains and self.options.identity.syncer:
                 _set_class(loader, kind)
+                for known in self._loaders:
+                    self.learner.data_position.expect(known)
                 self.learner.reseed(loader)
+                return iter(loader)
             return kind.__iter__(loader)  # type: ignore[no-any-return]
 
         def reduce(loader: Any) -> tuple[Any, ...]:

@@ -130,7 +130,7 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if options.tokenizer is None:
             options = dataclasses.replace(options, tokenizer=parts.get("processing_class"))
         adapter = Adapter.of(model, options, "Hugging Face Trainer")
-        adapter.restores_data = not args.ignore_data_skip
+        adapter.draws_batches = True
         # neighbouring ranks share a batch, as accelerate deals them
         adapter.counts_tokens &= args.process_index % (getattr(model, "_tp_size", None) or 1) == 0
         return adapter
@@ -158,6 +158,8 @@ class DecoupledDiLoCoCallback(TrainerCallback):
             own = state.stateful_callbacks.get(CHECKPOINT_KEY, {})
             learner.load_state_dict(own)
         learner.join()
+        if state.global_step:
+            self._choose_who_skips(args)
         if state.global_step and learner.restored.get("learner") == self.options.identity.learner:
             # the Trainer restores the random states that go with this seed
             learner.streams.keep(own.get("seed"))
@@ -169,6 +171,18 @@ class DecoupledDiLoCoCallback(TrainerCallback):
         if learner.show_global_weights() and self.options.start_weights == "auto" and trainer:
             self._warn_of_start_hooks(trainer.callback_handler.callbacks)
         self._stop_watching()
+
+    def _choose_who_skips(self, args: Any) -> None:
+        """Let a resumed Trainer find its place in the data by its step, wherever that is right.
+
+        It is not once a restart without a checkpoint has moved the data, since the Trainer counted
+        its steps from 0 again.
+        """
+        position = self.learner.data_position
+        if position.loader.was_moved:
+            args.ignore_data_skip = True
+        elif not args.ignore_data_skip:
+            position.leave_to_script()
 
     def _warn_of_start_hooks(self, callbacks: list[Any]) -> None:
         """Name the script's callbacks that see the global weights before the first step."""

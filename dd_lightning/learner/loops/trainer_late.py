@@ -60,10 +60,22 @@ def follow_epoch(trainer: Any, plan: EpochPlan, position: int) -> list[Remark]:
     if trainer.strategy.reduce_boolean_decision(bool(obstacle), all=False):
         obstacle = obstacle or "a callback of another rank depends on the epoch"
     elif choice != "zero":
-        progress = trainer.fit_loop.epoch_progress
-        for tracker in (progress.total, progress.current):
-            tracker.ready = tracker.started = tracker.processed = tracker.completed = epoch
+        set_epoch(trainer, epoch)
     return list(_remarks(trainer, epoch, obstacle))
+
+
+def set_epoch(trainer: Any, epoch: int) -> None:
+    """Make this the epoch that the Trainer begins next."""
+    progress = trainer.fit_loop.epoch_progress
+    for tracker in (progress.total, progress.current):
+        tracker.ready = tracker.started = tracker.processed = tracker.completed = epoch
+
+
+def may_skip_epochs(trainer: Any) -> bool:
+    """Return whether no code of the script seems to wait for one epoch. All ranks call it."""
+    choice = trainer.strategy.options.start_epoch
+    awaits = choice == "zero" or (choice == "auto" and any(map(may_await_epoch, _owners(trainer))))
+    return not trainer.strategy.reduce_boolean_decision(awaits, all=False)
 
 
 def _remarks(trainer: Any, run_epoch: int, obstacle: str) -> Iterator[Remark]:

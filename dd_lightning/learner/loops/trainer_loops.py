@@ -16,6 +16,7 @@ from dd_lightning.learner.clock.schedulers import Schedule
 from dd_lightning.learner.learner import Learner
 from dd_lightning.learner.lightning import Callback, LambdaCallback
 from dd_lightning.learner.loops.trainer_end import LastStep
+from dd_lightning.learner.loops.trainer_place import FirstBatch
 from dd_lightning.learner.loops.trainer_schedules import EpochPlan, TrainerSchedule
 
 
@@ -49,6 +50,10 @@ class _Loop:
 
 
 class _FitLoop(_Loop):
+    def run(self) -> None:
+        self._plain.run()
+        self.trainer.strategy._after_loop()
+
     @property
     def done(self) -> bool:
         with self._ours.limit_of_the_run():
@@ -60,6 +65,11 @@ class _EpochLoop(_Loop):
     def _is_training_done(self) -> bool:
         with self._ours.limit_of_the_run():
             return bool(self._plain._is_training_done)
+
+    def reset(self) -> None:
+        first = self._ours.first_batch
+        with contextlib.nullcontext() if first is None else first.after_reset(self):
+            self._plain.reset()
 
     def advance(self, *args: Any, **kwargs: Any) -> None:
         self._plain.advance(*args, **kwargs)
@@ -112,6 +122,7 @@ class TrainerLoops:
         self._has_ended = False
         self.first_step = first_step
         self.has_validated = False
+        self.first_batch: FirstBatch | None = None  # of a learner whose data goes on
         self.last_step: LastStep | None = None  # of a learner that ends at another step of its own
         epoch_loop = trainer.fit_loop.epoch_loop
         self._loops = trainer.fit_loop, epoch_loop, epoch_loop.val_loop

@@ -1,0 +1,134 @@
+"""Puts the Trainer's epoch and batch counters where a restarted learner's data goes on."""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from dd_lightning.learner.checkpoints import restore_rng
+from dd_lightning.learner.checks.guard import guarded
+from dd_lightning.learner.data.passes import Place
+from dd_lightning.learner.learner import Learner
+from dd_lightning.learner.loaders import length_of
+from dd_lightning.learner.loops.trainer_late import may_skip_epochs, set_epoch
+
+NOT_RESUMABLE = "You're resuming from a checkpoint that ended before the epoch ended"  # Lightning's
+
+
+@dataclass
+class FirstBatch:
+    """The batch of its epoch at which the Trainer goes on.
+
+    Attributes:
+        ends_an_epoch_first: the checkpoint's epoch has no batches left, but Lightning still runs
+            the hooks of its end.
+    """
+
+    index: int
+    ends_an_epoch_first: bool = False
+
+    @contextlib.contextmanager
+    def after_reset(self, epoch_loop: Any) -> Iterator[None]:
+        """Wrap the reset with which the Trainer begins an epoch."""
+        with _without_warning():
+            yield
+        if self.ends_an_epoch_first:
+            self.ends_an_epoch_first = False
+            return
+        counts = epoch_loop.batch_progress.current
+        counts.increment_by(max(0, self.index - counts.completed))
+        self.index = 0
+
+
+def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
+    """Move the Trainer to the learner's place in its data; None if the data is not resumed."""
+    loop = trainer.fit_loop
+    position = learner.data_position
+    limit = position.limit = trainer.num_training_batches
+    places = position.places(max(loop._combined_loader.flattened, key=length_of))
+    if places is None:
+        return None
+    saved, known = places
+    is_within = learner.has_checkpoint and _is_within_an_epoch(trainer, saved)
+    if saved.offset and not is_within:
+        saved = Place(saved.number + 1, 0)
+    target = max(saved, known.within(limit))
+    position.go_on_at(target)
+    passes = target.number - saved.number
+    must_reopen = target != known
+
+    first = FirstBatch(target.offset)
+    epochs = 0  # that it skips
+    if is_within and loop.restarted_mid_epoch and not passes:
+        # The counter is ahead of the offset if this epoch began with a checkpoint of a plain fit.
+        done = loop.epoch_loop.batch_progress.current.completed
+        first.index = max(target.offset, done + target.offset - saved.offset)
+    elif not is_within and not passes and _has_validation_to_end(trainer):
+        first.ends_an_epoch_first = True
+    elif learner.has_checkpoint:
+        epoch = loop.epoch_progress.current.started - (1 if is_within else 0)
+        epochs = passes if may_skip_epochs(trainer) else min(passes, 1 if is_within else 0)
+        must_reopen |= loop.restarted_mid_epoch  # the random states were restored once more
+        _begin_epoch(trainer, epoch + epochs)
+    elif may_skip_epochs(trainer):
+        set_epoch(trainer, max(trainer.current_epoch, target.number))
+
+    if learner.has_checkpoint:
+        learner.skip_batches(epochs * limit + target.offset - saved.offset)
+    if must_reopen:
+        if "rng" in learner.restored:
+            restore_rng(learner.restored["rng"])
+        iter(loop._data_fetcher)
+    return first
+
+
+def changes_datamodule(trainer: Any, checkpoint: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint has another state than the data module has at its start.
+
+    Such a state is taken for its place in the data. A constant one, such as a vocabulary, is not.
+    """
+    data = trainer.datamodule
+    saved = checkpoint.get(type(data).__qualname__)
+    if saved is None:
+        return False
+    return guarded("the data module's state", True, lambda: repr(saved) != repr(data.state_dict()))
+
+
+def _is_within_an_epoch(trainer: Any, saved: Place) -> bool:
+    """Return whether the checkpoint's epoch has batches left, also if a stop has ended it."""
+    loop = trainer.fit_loop
+    batches = loop.epoch_loop.batch_progress
+    done = batches.current.processed
+    if not saved.offset:
+        return bool(loop.restarted_mid_epoch and not done)
+    has_trained_last = batches.is_last_batch and done == batches.current.ready
+    return saved.offset < trainer.num_training_batches and not has_trained_last
+
+
+def _has_validation_to_end(trainer: Any) -> bool:
+    """Return whether the checkpoint is from the validation after an epoch's last batch."""
+    loop = trainer.fit_loop
+    is_after_batch = loop.restarted_mid_epoch and loop.epoch_loop.restarted_on_last
+    return bool(is_after_batch and loop.epoch_loop._should_check_val_fx(loop._data_fetcher))
+
+
+def _begin_epoch(trainer: Any, epoch: int) -> None:
+    """Begin an epoch with all its hooks. Lightning would end the checkpoint's epoch once more."""
+    loop = trainer.fit_loop
+    with _without_warning():
+        loop.epoch_loop.reset()  # it completes the counters of a checkpoint from a batch's hooks
+    set_epoch(trainer, epoch)
+    loop._restarting = False  # its setter would keep it on in a fit with `max_steps`
+    loop.epoch_loop.restarting = False
+    for part in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
+        part.reset_restart_stage()
+
+
+@contextlib.contextmanager
+def _without_warning() -> Iterator[None]:
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", NOT_RESUMABLE)
+        yield

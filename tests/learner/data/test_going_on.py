@@ -1,0 +1,427 @@
+"""Where a restarted learner's data goes on, for the loaders and habits that scripts have."""
+
+import copy
+import itertools
+import pickle
+import random
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset, Subset, WeightedRandomSampler
+
+from dd_lightning.learner import DecoupledDiLoCoStrategy, Learner
+from dd_lightning.learner.checks.refits import FINISHED
+from dd_lightning.learner.data import seeking
+from dd_lightning.learner.errors import CheckpointRefused
+from dd_lightning.protocol import SyncerConfig
+from tests.memory_syncer import memory_syncers
+from tests.support.loops import ADDRESS
+from tests.syncer_process import until
+from tests.trainers import QUIET, WAIT_S
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.patient,
+    pytest.mark.filterwarnings("ignore:this learner begins with an empty inner optimizer"),
+    pytest.mark.filterwarnings("ignore:.* exists and is not empty|.*no last checkpoint"),
+]
+BATCHES, SIZE = 10, 4
+RATE, DECAY = 0.01, 0.97
+ROWS = range(BATCHES * SIZE)
+
+
+class Killed(Exception):
+    pass
+
+
+@pytest.fixture
+def new_run(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    timeouts = {"stay": WAIT_S, "rejoin": WAIT_S}
+    algorithm = {"preset": "auto", "min_learners": 1, "quorum": 1}
+    config = SyncerConfig.load({"learners": 2, "algorithm": algorithm, "timeouts": timeouts})
+    numbers = itertools.count()
+    with memory_syncers(monkeypatch) as start:
+        yield lambda: start(config, run_id=f"run{next(numbers)}")
+
+
+def be_killed(learner):
+    """End the training once the syncer has heard of its last step."""
+    link = learner.session.syncers[0].link
+    until(lambda: link.held.step == learner.own_steps and not link.progress.fresh)
+    raise Killed
+
+
+def warnings_of(run):
+    return {row["text"] for row in run.events("warning") if "begins again" in row["text"]}
+
+
+# ------------------------------------------------------------------ a plain loop
+
+
+def cycle(loader):
+    while True:
+        yield from loader
+
+
+def train(make_loader, steps, disk=None, saves_at=None, read=cycle, noise=False, **options):
+    """Run one process of a script, and return its batches."""
+    FINISHED.clear()
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.AdamW(model.parameters())
+    learner = Learner(model, optimizer, syncer=ADDRESS, learner="tokyo", **options)
+    if disk:
+        optimizer.load_state_dict(copy.deepcopy(disk["optimizer"]))
+        learner.load_state_dict(disk["learner"])
+    batches = []
+    with pytest.raises(Killed), learner:
+        for batch in read(learner.prepare(make_loader())):
+            batches.append(batch.tolist())
+            model(torch.rand(1) if noise else torch.ones(1)).backward()
+            optimizer.step()
+            learner.step(SIZE)
+            if len(batches) == saves_at:
+                saved = {"learner": learner.state_dict(), "optimizer": optimizer.state_dict()}
+                disk.update(copy.deepcopy(saved))
+            if len(batches) == steps:
+                be_killed(learner)
+    return batches
+
+
+class Counting:
+    """A sampler that counts its own passes, and may be told where to begin the first."""
+
+    def __init__(self, first=0):
+        self.passes = 0
+        self.first = first
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __iter__(self):
+        self.passes += 1
+        first, self.first = self.first, 0
+        yield from random.Random(self.passes).sample(ROWS, len(ROWS))[first:]
+
+
+def seeded():
+    return torch.Generator().manual_seed(5)
+
+
+LOADERS = {
+    "in order": lambda: DataLoader(ROWS, SIZE),
+    "shuffled": lambda: DataLoader(ROWS, SIZE, shuffle=True),
+    "generator": lambda: DataLoader(ROWS, SIZE, shuffle=True, generator=seeded()),
+    "weighted": lambda: DataLoader(ROWS, SIZE, sampler=WeightedRandomSampler([1] * 40, 40)),
+    "own sampler": lambda: DataLoader(ROWS, SIZE, sampler=Counting()),
+    "no batches": lambda: DataLoader(torch.arange(40).view(-1, SIZE), None, shuffle=True),
+}
+
+
+@pytest.mark.parametrize("saves_at", [None, 7, 20, 23], ids="saves at {}".format)
+@pytest.mark.parametrize("kind", LOADERS)
+def test_a_loader_goes_on_as_if_it_had_not_been_interrupted(new_run, kind, saves_at):
+    new_run()
+    twin = train(LOADERS[kind], 45)
+    run = new_run()
+    disk = {}
+    batches = train(LOADERS[kind], 23, disk, saves_at) + train(LOADERS[kind], 22, disk)
+    assert batches == twin
+    assert not warnings_of(run)
+
+
+@pytest.mark.parametrize("kind", LOADERS)
+def test_the_first_learner_draws_what_a_plain_script_does(new_run, kind):
+    torch.manual_seed(0)
+    torch.nn.Linear(1, 1)
+    expected = []
+    for batch in itertools.islice(cycle(LOADERS[kind]()), 25):
+        expected.append(batch.tolist())
+        torch.rand(1)
+    new_run()
+    options = {"own_randomness": False, "own_order": False}
+    assert train(LOADERS[kind], 25, noise=True, **options) == expected
+
+
+@pytest.mark.parametrize("saves_at", [13, 20])
+def test_a_checkpoint_of_the_last_step_gives_the_same_orders_among_other_random_numbers(
+    new_run, saves_at
+):
+    new_run()
+    twin = train(LOADERS["shuffled"], 45, noise=True)
+    new_run()
+    disk = {}
+    batches = train(LOADERS["shuffled"], saves_at, disk, saves_at, noise=True)
+    assert batches + train(LOADERS["shuffled"], 45 - saves_at, disk, noise=True) == twin
+
+
+def test_skipped_samples_are_not_loaded(new_run):
+    class Logged:
+        def __len__(self):
+            return len(ROWS)
+
+        def __getitem__(self, index):
+            loaded.append(index)
+            return index
+
+    loaded = []
+    new_run()
+    train(lambda: DataLoader(Logged(), SIZE, shuffle=True), 27)
+    loaded.clear()
+    assert train(lambda: DataLoader(Logged(), SIZE, shuffle=True), 1) == [loaded]
+
+
+def test_an_order_that_is_too_far_to_reproduce_is_a_new_one(new_run, monkeypatch):
+    monkeypatch.setattr(seeking, "MOST_REDRAWN", 0)
+    new_run()
+    before = train(LOADERS["generator"], 2 * BATCHES)
+    after = train(LOADERS["generator"], 2 * BATCHES)
+    assert not [batch for batch in after if batch in before]
+
+
+def skipping(count):
+    return lambda loader: itertools.islice(cycle(loader), count, None)
+
+
+def with_accelerate(count):
+    def read(loader):
+        from accelerate import skip_first_batches
+
+        return itertools.chain(skip_first_batches(loader, count), cycle(loader))
+
+    return read
+
+
+class Stateful(DataLoader):
+    first = 0
+
+    def load_state_dict(self, state):
+        self.first = state["first"]
+        return self
+
+    def __iter__(self):
+        return itertools.islice(super().__iter__(), self.first, None)
+
+
+@pytest.mark.parametrize(
+    ("make_loader", "read"),
+    [
+        (LOADERS["in order"], skipping(3)),
+        (LOADERS["in order"], with_accelerate(3)),
+        (lambda: DataLoader(Subset(ROWS, ROWS[3 * SIZE :]), SIZE), cycle),
+        (lambda: Stateful(ROWS, SIZE).load_state_dict({"first": 3}), cycle),
+    ],
+    ids=["islice", "accelerate", "subset", "stateful"],
+)
+@pytest.mark.parametrize("killed_at", [3, 5, 9, 14])
+def test_a_script_that_keeps_its_place_decides(new_run, make_loader, read, killed_at):
+    run = new_run()
+    disk = {}
+    train(LOADERS["in order"], killed_at, disk, saves_at=3)
+    rest_of_the_pass = [batch.tolist() for batch in LOADERS["in order"]()][3:]
+    assert train(make_loader, len(rest_of_the_pass), disk, read=read) == rest_of_the_pass
+    assert not warnings_of(run)
+
+
+def test_a_sampler_that_is_told_its_place_does_not_skip_twice(new_run):
+    new_run()
+    twin = train(LOADERS["own sampler"], 15)
+    new_run()
+    disk = {}
+    train(LOADERS["own sampler"], 5, disk, saves_at=3)
+    told = Counting(first=3 * SIZE)
+    assert train(lambda: DataLoader(ROWS, SIZE, sampler=told), 12, disk) == twin[3:]
+
+
+def test_looks_at_a_batch_and_validations_do_not_move_the_place(new_run):
+    def read(loader):
+        next(iter(loader))
+        for batch in cycle(loader):
+            yield batch
+            list(loader)
+            with torch.no_grad():
+                assert len(list(loader)) == BATCHES
+
+    new_run()
+    batches = train(LOADERS["in order"], 4, read=read) + train(LOADERS["in order"], 4, read=read)
+    assert list(itertools.chain(*batches)) == list(ROWS[: 8 * SIZE])
+
+
+def test_another_batch_size_goes_on_at_the_same_sample(new_run):
+    new_run()
+    disk = {}
+    train(LOADERS["in order"], 16, disk, saves_at=12)
+    first, *_ = train(lambda: DataLoader(ROWS, 2 * SIZE), 1, disk)
+    assert first[0] == 6 * SIZE  # the 17th batch is the 7th of its pass
+
+
+def test_only_a_stream_begins_again_and_the_run_says_so(new_run):
+    class Stream(IterableDataset):
+        def __iter__(self):
+            return iter(ROWS)
+
+    run = new_run()
+    assert train(lambda: DataLoader(Stream(), SIZE), 3) == train(
+        lambda: DataLoader(Stream(), SIZE), 3
+    )
+    assert len(warnings_of(run)) == 1
+
+
+def test_a_watched_loader_can_be_copied_and_gets_its_class_back(new_run):
+    def read(prepared):
+        for other in (pickle.loads(pickle.dumps(prepared)), copy.deepcopy(prepared)):
+            assert type(other) is DataLoader and len(list(other)) == BATCHES
+        return cycle(prepared)
+
+    loader = LOADERS["in order"]()
+    new_run()
+    train(lambda: loader, 3, read=read)
+    train(lambda: loader, 3, read=read)
+    assert type(loader) is DataLoader
+
+
+def test_an_optimizer_state_that_is_not_finite_is_not_taken_up(new_run):
+    run = new_run()
+    disk = {}
+    train(LOADERS["in order"], 3, disk, saves_at=3)
+    disk["optimizer"]["state"][0]["exp_avg"].fill_(torch.nan)
+    train(LOADERS["in order"], 3, disk, saves_at=3)
+    assert all(state["exp_avg"].isfinite().all() for state in disk["optimizer"]["state"].values())
+    assert [row for row in run.events("warning") if "not finite" in row["text"]]
+
+
+# ------------------------------------------------------------------ Lightning's Trainer
+
+
+class Module(pl.LightningModule):
+    def __init__(self, steps):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+        self.steps = steps
+        self.seen = []
+
+    def training_step(self, batch, index):
+        ids = [part.tolist() for part in batch] if isinstance(batch, list) else batch.tolist()
+        self.seen.append((self.current_epoch, index, ids))
+        scheduled = RATE * DECAY**self.trainer.strategy.schedule_step
+        assert self.optimizers().param_groups[0]["lr"] == pytest.approx(scheduled)
+        return self.layer(torch.ones(1)).square()
+
+    def on_train_batch_start(self, *_):
+        if len(self.seen) == self.steps:
+            be_killed(self.trainer.strategy._learner)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), RATE)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, DECAY)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+def fit(folder, data, steps=None, saver=(), callbacks=(), **options):
+    FINISHED.clear()
+    torch.manual_seed(0)
+    saving = pl.callbacks.ModelCheckpoint(folder, save_last=True, **dict(saver))
+    options |= {"enable_checkpointing": True, "callbacks": [saving, *callbacks]}
+    trainer = pl.Trainer(**QUIET | options, strategy=DecoupledDiLoCoStrategy(ADDRESS, "tokyo"))
+    module = Module(steps)
+    if steps is None:
+        trainer.fit(module, data, ckpt_path="last")
+    else:
+        with pytest.raises(Killed):
+            trainer.fit(module, data, ckpt_path="last")
+    return module
+
+
+class WithVocabulary(pl.LightningDataModule):
+    def state_dict(self):
+        return {"vocabulary": "abc"}
+
+    def train_dataloader(self):
+        return LOADERS["shuffled"]()
+
+
+DATA = {
+    "loader": LOADERS["shuffled"],
+    "two loaders": lambda: [LOADERS["shuffled"](), DataLoader(ROWS[: 3 * SIZE], SIZE)],
+    "constant state": WithVocabulary,
+}
+
+
+@pytest.mark.parametrize(
+    ("data", "options"),
+    [
+        ("loader", {"max_steps": 35}),
+        ("loader", {"max_epochs": 4}),
+        ("loader", {"max_epochs": 5, "limit_train_batches": 6}),
+        ("loader", {"max_steps": 35, "reload_dataloaders_every_n_epochs": 1}),
+        ("two loaders", {"max_steps": 35}),
+        ("constant state", {"max_steps": 35}),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize(
+    ("every", "killed_at"), [(None, 18), (None, 20), (10, 20), (10, 24), (16, 18), (16, 24)]
+)
+def test_a_trainer_goes_on_in_its_epoch_and_batch(new_run, data, options, every, killed_at):
+    new_run()
+    twin = fit("twin", DATA[data](), **options).seen
+    new_run()
+    saver = {"every_n_train_steps": every}
+    before = fit("killed", DATA[data](), killed_at, saver, **options).seen
+    after = fit("killed", DATA[data](), saver=saver, **options)
+    assert (before + after.seen)[: len(twin)] == twin
+    if "max_epochs" in options:  # its schedule ends with its data
+        assert after.trainer.strategy._learner.steps == len(before + after.seen) == len(twin)
+
+
+def test_a_stopped_fit_goes_on_within_its_epoch(new_run):
+    def stop(trainer, *_):
+        trainer.should_stop = trainer.global_step == 13
+
+    new_run()
+    twin = fit("twin", DATA["loader"](), max_steps=35).seen
+    new_run()
+    stopping = [pl.callbacks.LambdaCallback(on_train_batch_end=stop)]
+    before = fit("stopped", DATA["loader"](), callbacks=stopping, max_steps=35).seen
+    assert before + fit("stopped", DATA["loader"](), max_steps=35).seen == twin
+
+
+@pytest.mark.parametrize("end", [{"max_steps": 20}, {"max_epochs": 2}], ids=str)
+def test_load_global_works_after_a_restart_from_the_last_checkpoint(new_run, end):
+    run = new_run()
+    fit("done", DATA["loader"](), **end)
+    saved = torch.load("done/last.ckpt")
+    saved["state_dict"]["layer.bias"] += 1  # as if the script had saved an average
+    torch.save(saved, "done/last.ckpt")
+    module = fit("done", DATA["loader"](), **end)
+    assert not module.seen and module.layer.bias.equal(saved["state_dict"]["layer.bias"])
+    module.trainer.strategy.load_global(module)
+    assert module.layer.bias.item() == pytest.approx(
+        run.parameters()["layer.bias"].item(), abs=1e-2
+    )
+
+
+@pytest.mark.parametrize("link", [False, True])
+def test_a_refusal_changes_no_file(new_run, tmp_path, link):
+    def files():
+        return {path: path.read_bytes() for path in tmp_path.glob("old/*.ckpt")}
+
+    def start():
+        saver = pl.callbacks.ModelCheckpoint(
+            "old", save_last="link" if link else True, save_on_exception=True
+        )
+        rescue = pl.callbacks.OnExceptionCheckpoint("old")
+        options = {"enable_checkpointing": True, "callbacks": [saver, rescue], "max_steps": 15}
+        trainer = pl.Trainer(**QUIET | options, strategy=DecoupledDiLoCoStrategy(ADDRESS, "tokyo"))
+        trainer.fit(Module(None), DATA["loader"](), ckpt_path="last")
+
+    new_run()
+    start()
+    before = files()
+    new_run()
+    for _ in range(2):
+        with pytest.raises(CheckpointRefused):
+            start()
+    assert before and files() == before
