@@ -78,6 +78,7 @@ class Run:
         cut: restore the whole run from this one.
         resume: go on from the syncer's newest checkpoint.
         callbacks: made for each learner by `callbacks(run, index)`.
+        data: makes a learner's loader from its index.
         options: more of its Trainer.
     """
 
@@ -92,10 +93,12 @@ class Run:
         resume=False,
         callbacks=None,
         learners=None,
+        data=Batches,
         **options,
     ) -> None:
         self.folder, self.config, self.steps, self.modules = folder, config, steps, modules
         self.cut, self.resume, self.options = cut, resume or cut is not None, options
+        self.data = data
         self.errors: list[BaseException] = []
         self.trainers: list[pl.Trainer] = []
         self.learners = range(len(modules)) if learners is None else learners
@@ -148,7 +151,7 @@ class Run:
         )  # fmt: skip
         self.trainers.append(trainer)
         file = self.manifest["learners"][name]["file"] if self.manifest else None
-        trainer.fit(self.modules[index], Batches(index), ckpt_path=file)
+        trainer.fit(self.modules[index], self.data(index), ckpt_path=file)
 
 
 def cut_and_throw_away(

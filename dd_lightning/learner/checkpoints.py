@@ -42,7 +42,7 @@ RNG_OF_RANKS = "rng_of_ranks"  # random states of the ranks after the first
 STATE_VERSION = 6
 ORDER = "order"  # the random states from which the order of the present pass was drawn
 DATA_BEGINS_ANEW = (
-    "after a restart, its data begins again at the first batch, unless the script itself restores "
+    "after a restart, its data begins again at the first batch, unless your own code restores "
     "its place. Only a `DataLoader` with a length goes on by itself (in a plain loop, after "
     "`learner.prepare`). For a stream, give the LightningDataModule `skip_to(batches)`, or other "
     "loops `skip_to=`."
@@ -325,20 +325,6 @@ def go_on(state: Mapping[str, Any], trainer: Any) -> None:
     # in the middle of an epoch an undisturbed run draws no new order, as this process just did
     if trainer.fit_loop.restarted_mid_epoch and "rng" in state:
         restore_rng(state["rng"])
-
-
-def begin_next_epoch(trainer: Any) -> None:
-    """Go on with the next epoch if the checkpoint was taken at the last batch of one.
-
-    Lightning would skip `on_train_epoch_start`, or repeat an epoch of `limit_train_batches`.
-    """
-    loop = trainer.fit_loop
-    batches = loop.epoch_loop.batch_progress
-    if loop.restarted_mid_epoch and batches.current.processed >= trainer.num_training_batches:
-        if loop.epoch_progress.total.processed < loop.epoch_progress.total.started:
-            loop.epoch_progress.increment_processed()
-            loop.epoch_progress.increment_completed()
-        loop.reset_restart_stage()
 
 
 def can_skip(datamodule: Any) -> bool:

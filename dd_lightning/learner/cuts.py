@@ -185,14 +185,21 @@ class CutRecorder(UncopiedCallback):
         boundary: under manual optimization, the step boundary, which would come with the next
             batch; None under automatic optimization.
         shards: where every rank writes its own; None: rank 0 writes all.
+        is_last_step: returns whether the fit ends without another step.
     """
 
     def __init__(
-        self, learner: Learner, boundary: Callable[[], None] | None, shards: ShardFiles | None
+        self,
+        learner: Learner,
+        boundary: Callable[[], None] | None,
+        shards: ShardFiles | None,
+        is_last_step: Callable[[], bool] = lambda: True,
     ) -> None:
         assert learner.session is not None  # it has joined
         self._learner, self._session = learner, learner.session
         self._boundary, self._shards = boundary, shards
+        self._is_last_step = is_last_step
+        self._waits_in: Path | None = None  # the root, while a part waits for the epoch's end
         self._writer: threading.Thread | None = None
 
     def on_train_batch_end(
@@ -213,12 +220,19 @@ class CutRecorder(UncopiedCallback):
         if self._boundary is not None:
             self._boundary()
         is_counted = not (counter.in_the_middle or counter.is_behind)
-        # Going back to an epoch's last batch would skip the hooks of its end: the next batch does.
-        has_next = not self._learner.is_done_at(session.steps) and batch_idx > 0
-        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        waits = trainer.is_last_batch and has_next and not is_last_epoch
-        if is_counted and session.cut_is_due and not waits:
-            self._record(trainer, pl_module, root.absolute())
+        if is_counted and session.cut_is_due:
+            # Going back to an epoch's last batch would skip the hooks of that epoch's end.
+            if trainer.is_last_batch and not self._is_last_step():
+                self._waits_in = root.absolute()
+            else:
+                self._record(trainer, pl_module, root.absolute())
+
+    def after_epoch(self, trainer: Trainer) -> None:
+        """Record a part that has waited for the hooks of the epoch's end."""
+        root = self._waits_in
+        self._waits_in = None
+        if root is not None and self._session.cut_is_due and not self._learner.has_finished:
+            self._record(trainer, trainer.lightning_module, root)
 
     def _record(self, trainer: Trainer, module: LightningModule, root: Path) -> None:
         session, shards = self._session, self._shards

@@ -352,7 +352,8 @@ class LearnerHooks(Strategy):
         shards = None
         if learner.group is not None and self.restore_checkpoint_after_setup:
             shards = ShardFiles(learner.group, getattr(self, "state_in_place", None))
-        self._cuts = CutRecorder(learner, None if self._automatic else self._boundary, shards)
+        boundary = None if self._automatic else self._boundary
+        self._cuts = CutRecorder(learner, boundary, shards, lambda: self._is_last_step)
         trainer.callbacks = [self._first, *trainer.callbacks, self._cuts]
 
     @property
@@ -452,8 +453,6 @@ class LearnerHooks(Strategy):
                 log_remark(remark)
                 learner._say(remark)
         self._loops.first_batch = trainer_place.go_on(trainer, learner)
-        if self._loops.first_batch is None and "cut" in learner.restored:
-            checkpoints.begin_next_epoch(trainer)
         for text in self._shared_data.warnings:
             learner._warn(text)
         learner.announcement.epoch = trainer.current_epoch
@@ -608,6 +607,10 @@ class LearnerHooks(Strategy):
         self._hand_in()
         if self._loops.last_step is not None:
             self._loops.last_step.save(by_epochs=True)
+
+    def _after_epoch(self) -> None:
+        if self._cuts is not None and self._is_training:
+            self._cuts.after_epoch(self._trainer)
 
     def _after_loop(self) -> None:
         """Fetch the weights for `load_global` if the checkpoint has left this fit nothing to do.

@@ -70,8 +70,8 @@ class DecoupledDiLoCoStrategy(CombinedStrategy, OldStrategyMembers):
         trainer = pl.Trainer(strategy=strategy, devices=8, max_steps=100_000)
 
     While the syncer is offline, the learner keeps training, and uploads that work when the syncer
-    returns. A learner that is killed loses the work since its last upload. If the data module has
-    `skip_to(batches)`, a restarted learner continues its data at the last reported position.
+    returns. A learner that is killed loses the work since its last upload. After a restart it
+    goes on with its next batch. For a stream, that needs `skip_to(batches)` in the data module.
 
     `dd-lightning run` and `join` set `syncer`, `learner` and `key` through the environment.
 

@@ -10,8 +10,8 @@ import torch
 from dd_lightning.protocol import SyncerConfig
 from dd_lightning.syncer import complete_cuts, newest_checkpoint
 from dd_lightning.theta import read_checkpoint
-from tests.cut_runs import Model, Run, cut_and_throw_away
-from tests.trainers import WAIT_S, StartTogether, assert_equal, values
+from tests.cut_runs import Batches, Model, Run, cut_and_throw_away
+from tests.trainers import WAIT_S, StartTogether, assert_equal, loader, values
 
 pytestmark = [
     pytest.mark.integration,
@@ -102,6 +102,34 @@ def test_from_a_cut_on_the_run_is_bitwise_the_uninterrupted_one(
         assert_equal(theta_of(again), theta_of(whole))
     start = [event for event in again.tape() if event["event"] == "syncer_start"][-1]
     assert start["restored_from"] == "c1"
+
+
+@pytest.mark.parametrize("data", [Batches, lambda index: loader(index, shuffle=True)])
+def test_going_back_to_the_end_of_an_epoch_skips_no_hook(tmp_path, data) -> None:
+    class Counting(Model):
+        def __init__(self):
+            super().__init__(7)
+            self.hooks = []
+
+        def on_train_epoch_start(self):
+            self.hooks.append(("start", self.current_epoch, self.global_step))
+
+        def on_train_epoch_end(self):
+            self.hooks.append(("end", self.current_epoch, self.global_step))
+
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["hooks"] = list(self.hooks)
+
+        def on_load_checkpoint(self, checkpoint):
+            self.hooks = checkpoint["hooks"]
+
+    settings = config(2, wait="overlap", fragments=1, sync_every=5, overlap=0)
+    options = {"data": data, "limit_train_batches": 1}  # so every batch is its epoch's last
+    cut_and_throw_away(tmp_path, settings, 40, [Counting(), Counting()], at_step=11, **options)
+    restored = [Counting(), Counting()]
+    assert Run(tmp_path, settings, 40, restored, cut="c1", **options).execute() == "finished"
+    expected = [hook for at in range(40) for hook in (("start", at, at), ("end", at, at + 1))]
+    assert [module.hooks for module in restored] == [expected, expected]
 
 
 def test_without_waiting_the_restored_run_ends_with_an_exact_ledger(tmp_path) -> None:

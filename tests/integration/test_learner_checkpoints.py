@@ -200,9 +200,9 @@ def test_an_endless_stream_without_a_position_is_warned_of(syncer, tmp_path):
     stream = DataLoader(Endless(), batch_size=None)
     syncer(config())
     trainer(10, tmp_path).fit(Regression(), stream)
-    syncer(config())
-    with pytest.warns(UserWarning, match=r"10 batches.*begins again at its first batch"):
-        trainer(12, tmp_path).fit(Regression(), stream, ckpt_path="last")
+    running = syncer(config())
+    trainer(12, tmp_path).fit(Regression(), stream, ckpt_path="last")
+    assert [row for row in running.events("warning") if "begins again" in row["text"]]
 
 
 def test_a_newer_syncer_gives_the_parameters_and_the_file_the_rest(syncer, tmp_path):

@@ -98,6 +98,10 @@ class DataPosition:
         self._current: Pass | None = None  # that of the last trained batch
         self._step_began: int | None = None
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy watches no loader: the weak references to them cannot be pickled."""
+        return type(self), (), {"position": self.position, "loader": self.loader}
+
     def begin(self, position: int, saved: Mapping[str, Any], restart: Restart | None) -> None:
         """Begin at a position. `saved` is `state()` of the learner's checkpoint."""
         self.position = position

@@ -48,8 +48,9 @@ def can_watch(loader: Any) -> bool:
 
 def watch(loader: Any, watcher: Watcher) -> None:
     """Have the watcher take part in the loader's passes."""
-    if not hasattr(type(loader), "_unwatched_class"):
-        _set_class(loader, _subclass(type(loader)))
+    kind: Any = type(loader)
+    if not hasattr(kind, "_unwatched_class"):
+        _set_class(loader, _subclass(kind))
     _WATCHERS[loader] = watcher
 
 

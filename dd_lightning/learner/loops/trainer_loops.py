@@ -54,6 +54,10 @@ class _FitLoop(_Loop):
         self._plain.run()
         self.trainer.strategy._after_loop()
 
+    def on_advance_end(self) -> None:
+        self._plain.on_advance_end()
+        self.trainer.strategy._after_epoch()
+
     @property
     def done(self) -> bool:
         with self._ours.limit_of_the_run():

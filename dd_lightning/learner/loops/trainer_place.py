@@ -50,6 +50,8 @@ def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
     limit = position.limit = trainer.num_training_batches
     places = position.places(max(loop._combined_loader.flattened, key=length_of))
     if places is None:
+        if "cut" in learner.restored and _has_trained_last_batch(trainer):
+            _begin_epoch(trainer, loop.epoch_progress.current.started)
         return None
     saved, known = places
     is_within = learner.has_checkpoint and _is_within_an_epoch(trainer, saved)
@@ -100,12 +102,17 @@ def changes_datamodule(trainer: Any, checkpoint: Mapping[str, Any]) -> bool:
 def _is_within_an_epoch(trainer: Any, saved: Place) -> bool:
     """Return whether the checkpoint's epoch has batches left, also if a stop has ended it."""
     loop = trainer.fit_loop
-    batches = loop.epoch_loop.batch_progress
-    done = batches.current.processed
     if not saved.offset:
-        return bool(loop.restarted_mid_epoch and not done)
-    has_trained_last = batches.is_last_batch and done == batches.current.ready
-    return saved.offset < trainer.num_training_batches and not has_trained_last
+        has_begun_only = not loop.epoch_loop.batch_progress.current.processed
+        return bool(loop.restarted_mid_epoch and has_begun_only)
+    return saved.offset < trainer.num_training_batches and not _has_trained_last_batch(trainer)
+
+
+def _has_trained_last_batch(trainer: Any) -> bool:
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    done = batches.current.processed
+    is_last = batches.is_last_batch and done == batches.current.ready
+    return bool(is_last or done >= trainer.num_training_batches)
 
 
 def _has_validation_to_end(trainer: Any) -> bool:

@@ -9,7 +9,6 @@ import zipfile
 import pytest
 
 from dd_lightning.cli import main
-from dd_lightning.learner.clock.schedulers import NOT_BY_STEP, UNEVEN
 from dd_lightning.syncer.history import checkpoint_at, read_history
 from tests.draws import each_seed
 from tests.support.drawn_scripts import BATCHES, SECOND_PHASE, STEPS, Script, training_of
@@ -75,8 +74,6 @@ def wrong_rates(run, alone, excuses=()):
             named = set(excuses if has_strayed else ())
             if "told_epoch" in named or ("epoch" in named and step.epoch < shown_from):
                 continue
-            if "repeated_epoch" in named and shown_from > 1:
-                continue
             if is_later and named & {"new_optimizer", "shorter_epochs"}:
                 continue
             if "new_group" in named:
@@ -116,7 +113,6 @@ def check(run, alone):
     if not (by_epochs and run.events.rollback):
         assert max(row["step"] for row in merged if row["learner"] == "0") == len(run.rates(0))
     named = [habit for habit, words in script.excuses.items() if words in str(run.warnings)]
-    named += ["repeated_epoch"] * ("begins an interrupted epoch again" in str(run.warnings))
     assert wrong_rates(run, alone, named) == []
     check_last_hooks(run, alone)
     if not script.excuses:
@@ -154,16 +150,12 @@ def test_common_scripts_have_exactly_their_plain_rates(play, name):
     assert wrong_rates(run, plain) == []
 
 
-def test_a_scheduler_that_lags_after_an_interrupt_within_an_epoch_is_warned_of(play):
+@pytest.mark.parametrize("events", [Events(interrupt_at=35), Events(restart_at=35)], ids=str)
+def test_a_scheduler_keeps_its_rates_although_an_epoch_begins_again(play, events):
     script = Script("manual", "halving", "epoch")
-    run, plain = play(script, Events(interrupt_at=35)), training_of(script).run()
-    warned = [text for text in run.warnings if "train on the same batches" not in text]
-    expected = NOT_BY_STEP.format(name="StepLR"), UNEVEN.format(name="StepLR", before=15, now=10)
-    assert warned == [f"learner 1: {text}" for text in expected]
-    # Lightning begins the epoch again, so the script steps its scheduler five steps later
-    wrong = [(learner, step.position, step.rates) for learner, step, _ in wrong_rates(run, plain)]
-    late = (*range(40, 45), *range(50, 55))
-    assert wrong == [(1, position, plain.rates[position - 5].rates) for position in late]
+    run, plain = play(script, events), training_of(script).run()
+    assert wrong_rates(run, plain) == []
+    assert not [text for text in run.warnings if "scheduler" in text]
 
 
 def test_two_schedulers_of_one_optimizer_are_stepped_in_the_scripts_order(play):

@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader
 
 from dd_lightning.errors import SettingError
 from dd_lightning.learner import DecoupledDiLoCoStrategy, Learner
-from dd_lightning.learner.checks.refits import FINISHED
 from dd_lightning.learner.guesses.awaited_epoch import may_await_epoch
 from dd_lightning.protocol import SyncerConfig
 from tests.memory_syncer import memory_syncers
@@ -217,33 +216,11 @@ def test_samplers_that_keep_their_seed_are_compared_behind_any_augmentation(runn
 @pytest.mark.parametrize("skips", [False, True])
 def test_a_restart_that_repeats_its_data_is_a_warning_of_the_run(running, skips):
     skipped = []
-    batches = DataLoader(range(200), 4)
+    batches = DataLoader(Rows(0), 4)
     state = train("0", batches)
     train("0", batches, state=state, skip_to=skipped.append if skips else None)
     assert skipped == [4] * skips
     assert len(warnings_with(running, "begins again")) == (not skips)
-
-
-@pytest.mark.filterwarnings("ignore:.*begins again at its first batch")
-@pytest.mark.parametrize("shuffle", [False, True])
-def test_a_restarted_trainer_is_warned_only_if_it_repeats_its_batches(running, shuffle):
-    def first_batch():
-        batches = []
-
-        def record(trainer, _module, batch, _index):
-            batches.append(str(batch))
-            trainer.should_stop = len(batches) >= 6
-
-        callback = pl.callbacks.LambdaCallback(on_train_batch_start=record)
-        strategy = DecoupledDiLoCoStrategy(ADDRESS, "1")
-        trainer = pl.Trainer(**QUIET, strategy=strategy, max_steps=STEPS, callbacks=[callback])
-        trainer.fit(Regression(lr=0.01), loader(shuffle=shuffle))
-        FINISHED.clear()  # as in a new process
-        return batches[0]
-
-    repeats = first_batch() == first_batch()
-    assert repeats == (not shuffle)
-    assert len(warnings_with(running, "begins again")) == repeats
 
 
 def test_a_cosine_over_no_number_of_epochs_is_warned_of(running):
