@@ -524,6 +524,15 @@ class Learner(Pacing):
         self.first_step = session.steps
         if self.own_steps:
             self.first_step = self.restored.get("first_step", self.restored.get("start_step", 0))
+        identity = self.adapter.options.identity
+        is_new = self._earlier is None and not self.has_checkpoint and not self.was_interrupted
+        was_here_before = interrupts.JOINED.runs.get(identity) == welcome.run_id
+        interrupts.JOINED.runs[identity] = welcome.run_id
+        if is_new and was_here_before and welcome.initialized:
+            tell(
+                f"this process has trained in run {welcome.run_id} before, and takes over that "
+                "run's weights. To train a new model from its own weights, start a new run"
+            )
 
     def _place_data(self, session: Session) -> None:
         """Set the position at which this learner's data goes on."""
@@ -660,7 +669,9 @@ class Learner(Pacing):
             self._step_watch.look_for_optimizer(self.optimizers)
         self.counter.saw(batch, output, tokens)
         self.data_position.saw()
-        self._joined.data_position = self.data_position.position
+        # A restart loses accumulated gradients, so a loader goes on behind the last whole step.
+        if self.counter.step_is_open or not self.data_position.was_read:
+            self._joined.data_position = self.data_position.position
         self.data_report.saw(batch)
 
     def before_step(self, closure: Closure | None = None) -> Closure | None:
@@ -715,6 +726,7 @@ class Learner(Pacing):
         self._watch.after_step()  # while the weights are still the optimizer's own result
         self.own_steps += 1
         self.data_position.stepped()
+        session.data_position = self.data_position.position
         session.rate = self.rates.rate
         for syncer in session.syncers:
             syncer.core.rate_factor = self.rates.factor

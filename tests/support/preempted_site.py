@@ -64,6 +64,12 @@ class Script:
         return optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, decay)
 
 
+def wait_for_report(learner):
+    """Wait until the report of the last step has left, which takes a few milliseconds."""
+    for link in (syncer.link for syncer in learner.session.syncers):
+        until(lambda link=link: link.held.step == learner.own_steps and not link.progress.fresh)
+
+
 class Diary:
     """Notes what each step has trained, and ends the process."""
 
@@ -79,8 +85,7 @@ class Diary:
 
     def forward(self, ids):
         if self.made == self._steps and not self._ids:
-            for syncer in self.learner().session.syncers:  # as if this step took a few milliseconds
-                until(lambda link=syncer.link: not link.progress.fresh)
+            wait_for_report(self.learner())
             if dist.is_initialized():
                 dist.barrier()
             os.kill(os.getpid(), self._signal)

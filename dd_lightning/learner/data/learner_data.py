@@ -84,7 +84,7 @@ class LearnerData:
         mode = self._adapter.options.data
         self.streams.make_own()
         if not checkpoints.can_skip(self._adapter.options):
-            self.position.take(loader, ranks)
+            guarded("the place in the loader", None, self.position.take, loader, ranks)
             if can_watch(loader):
                 self.streams.salt_loaders_at(self.position.loader.salted_at)
         if length_of(loader) > length_of(self.report.training):  # others are for validation

@@ -104,6 +104,10 @@ class Batches:
     def __len__(self) -> int:
         return self._pass.length
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of a Trainer has no iterator: Lightning drops torch's, which it recognizes."""
+        return type(None), ()
+
     def __getattr__(self, name: str) -> Any:
         if name == "_batches":
             raise AttributeError(name)

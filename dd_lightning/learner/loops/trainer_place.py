@@ -39,7 +39,7 @@ class FirstBatch:
             self.ends_an_epoch_first = False
             return
         counts = epoch_loop.batch_progress.current
-        counts.increment_by(max(0, self.index - counts.completed))
+        counts.ready = counts.started = counts.processed = counts.completed = self.index
         self.index = 0
 
 
@@ -65,9 +65,7 @@ def go_on(trainer: Any, learner: Learner) -> FirstBatch | None:
     first = FirstBatch(target.offset)
     epochs = 0  # that it skips
     if is_within and loop.restarted_mid_epoch and not passes:
-        # The counter is ahead of the offset if this epoch began with a checkpoint of a plain fit.
-        done = loop.epoch_loop.batch_progress.current.completed
-        first.index = max(target.offset, done + target.offset - saved.offset)
+        pass  # Lightning goes on in this epoch
     elif not is_within and not passes and _has_validation_to_end(trainer):
         first.ends_an_epoch_first = True
     elif learner.has_checkpoint:
@@ -102,10 +100,11 @@ def changes_datamodule(trainer: Any, checkpoint: Mapping[str, Any]) -> bool:
 def _is_within_an_epoch(trainer: Any, saved: Place) -> bool:
     """Return whether the checkpoint's epoch has batches left, also if a stop has ended it."""
     loop = trainer.fit_loop
-    if not saved.offset:
-        has_begun_only = not loop.epoch_loop.batch_progress.current.processed
-        return bool(loop.restarted_mid_epoch and has_begun_only)
-    return saved.offset < trainer.num_training_batches and not _has_trained_last_batch(trainer)
+    if _has_trained_last_batch(trainer) or saved.offset >= trainer.num_training_batches:
+        return False
+    done = loop.epoch_loop.batch_progress.current.processed
+    is_in_first_step = loop.restarted_mid_epoch and done < trainer.accumulate_grad_batches
+    return bool(saved.offset or is_in_first_step)
 
 
 def _has_trained_last_batch(trainer: Any) -> bool:

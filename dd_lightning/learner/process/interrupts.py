@@ -22,6 +22,7 @@ _STATES: weakref.WeakKeyDictionary[Optimizer, dict[str, Any]] = weakref.WeakKeyD
 class _Joined(threading.local):
     def __init__(self) -> None:
         self.learners: dict[Identity, Any] = {}
+        self.runs: dict[Identity, str] = {}  # the run that each has joined last
 
 
 JOINED = _Joined()  # Fabric and Hugging Face's Trainer do not tell their learner of an interrupt

@@ -17,7 +17,7 @@ from dd_lightning.learner.errors import CheckpointRefused
 from dd_lightning.protocol import SyncerConfig
 from tests.memory_syncer import memory_syncers
 from tests.support.loops import ADDRESS
-from tests.syncer_process import until
+from tests.support.preempted_site import wait_for_report
 from tests.trainers import QUIET, WAIT_S
 
 pytestmark = [
@@ -48,8 +48,7 @@ def new_run(monkeypatch, tmp_path):
 
 def be_killed(learner):
     """End the training once the syncer has heard of its last step."""
-    link = learner.session.syncers[0].link
-    until(lambda: link.held.step == learner.own_steps and not link.progress.fresh)
+    wait_for_report(learner)
     raise Killed
 
 

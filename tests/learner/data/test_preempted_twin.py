@@ -4,6 +4,7 @@ The sites and their syncers are real processes. Two steps may differ at each res
 
 - A kill may come before the report of the last step has left, so that step's batch is read again.
 - After the loss of a disk, the first step cannot know how often the script steps its scheduler.
+  If that step ends an epoch, the second cannot know it either.
 
 Hugging Face's Trainer keeps its own place, and so reads the batches since its checkpoint again.
 """
@@ -26,6 +27,7 @@ from tests.syncer_process import RUN_S, Syncer
 
 pytestmark = [pytest.mark.integration, pytest.mark.patient, pytest.mark.timeout(600)]
 SETTINGS = ("learners=2", "seed=3", "algorithm.min_learners=1", "algorithm.quorum=1")
+STEP_SCHEDULERS = ("plain", "fabric", "manual")  # loops in which the script does that itself
 
 
 class Life(NamedTuple):
@@ -95,9 +97,10 @@ def slow(*arguments, **options):
 @pytest.mark.parametrize(
     "script",
     [
-        Script("trainer", "shard", workers=1),
-        Script("manual"),
+        Script("trainer", "shard"),
         Script("plain", accumulated=2),
+        slow("trainer", "shard", workers=1),
+        slow("manual"),
         slow("trainer", interval="step", accumulated=2),
         slow("trainer", validates=True),
         slow("trainer", ranks=2),
@@ -136,19 +139,24 @@ def test_a_killed_site_trains_the_samples_and_rates_of_its_twin(script, tmp_path
         steps = steps_of(site, rank)
         assert sum(step["is_first"] for step in steps) == len(LIVES), (site / "log").read_text()
         most_repeated = SAVES_EVERY if script.loop == "hugging_face" else 1
+        is_stepped_by_epochs = script.interval == "epoch" and script.loop in STEP_SCHEDULERS
         lives = iter(LIVES)
         index = 0  # of the twin's next step
+        furthest = 0
+        unknown_until = 0  # the step from which it must know how its scheduler is stepped
         for number, step in enumerate(steps):
-            knows_scheduler = True
             if step["is_first"]:
-                knows_scheduler = next(lives).has_disk or script.interval == "step"
-                earliest = max(0, index - most_repeated)
-                assert step["ids"] in batches[earliest : index + 1], number
+                earliest = max(0, furthest - most_repeated)
+                assert step["ids"] in batches[earliest : furthest + 1], number
                 index = batches.index(step["ids"], earliest)
+                if not next(lives).has_disk and is_stepped_by_epochs:
+                    ends_an_epoch = (index + 1) % EPOCH_STEPS == 0
+                    unknown_until = number + (2 if ends_an_epoch else 1)
             assert step["ids"] == batches[index], number
-            if knows_scheduler or script.loop in ("trainer", "hugging_face"):
+            if number >= unknown_until:
                 assert step["rate"] == pytest.approx(rates[step["position"]]), number
             index += 1
+            furthest = max(furthest, index)
         assert steps[-1]["position"] > index + EPOCH_STEPS  # the run has gone on without it
 
     rows = read_tape(site.with_name("run") / "tape.jsonl")
