@@ -84,7 +84,7 @@ class LearnerData:
         mode = self._adapter.options.data
         self.streams.make_own()
         if not checkpoints.can_skip(self._adapter.options):
-            guarded("the place in the loader", None, self.position.take, loader, ranks)
+            guarded("the samplers of the loader", None, self.position.take, loader, ranks)
             if can_watch(loader):
                 self.streams.salt_loaders_at(self.position.loader.salted_at)
         if length_of(loader) > length_of(self.report.training):  # others are for validation
@@ -94,7 +94,7 @@ class LearnerData:
             self.has_own_part = self.has_own_part or None  # `prepare` may have been forgotten
         if mode == "seed":
             arguments = (loader, self.streams, slot, learners, ranks)
-            guarded("the seeds of the loader", None, self.report.order.apply, *arguments)
+            guarded("the samplers of the loader", None, self.report.order.apply, *arguments)
 
     def news(self, config: SyncerConfig, is_compared: bool) -> Iterator[Message]:
         """Yield what the syncer is to hear after a step."""
