@@ -11,7 +11,6 @@ from dd_lightning.lab.launch.clusters.job_memory import has_half_weights, with_m
 from dd_lightning.lab.launch.configuration.syncer_settings import value_at
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.protocol import AUTO, SyncerConfig
-from dd_lightning.syncer.machine import request_for
 
 EVALUATOR_BYTES_A_PARAMETER = 12  # its model, the checkpoint that it loads, and activations
 EVALUATOR_BYTES_IF_FROZEN = 8  # the checkpoint lacks a frozen parameter
@@ -37,6 +36,8 @@ def with_expected_merge(config: SyncerConfig, values: Mapping[str, Any]) -> Sync
 
 def syncer_options(settings: Settings, index: int = 0) -> dict[str, Any]:
     """Return `launcher.syncer`, with the model's cores and memory where the user names none."""
+    from dd_lightning.syncer.machine import request_for  # imports torch
+
     launcher, parameters = settings.launcher, settings.launcher.parameters or 0
     given = {str(name).replace("-", "_"): one for name, one in (launcher.syncer or {}).items()}
     config = with_expected_merge(settings.syncer_for(parameters), settings.values)
