@@ -31,7 +31,7 @@ FOLDERS = {
     ],
     "protocol.bandwidth": ["link_plan", "links", "participation", "head_start", "stalls"],
     "protocol.clock": ["sizes", "progress", "last_merge"],
-    "protocol.saving": ["checkpoint_interval", "checkpoints", "common_steps", "saved_steps"],
+    "protocol.saving": ["checkpoint_interval", "checkpoints", "saved_steps"],
     "protocol.recovery": ["lineage", "survivors", "shortfalls", "replacement", "rollback"],
     "protocol.delivery": [
         "downloads",

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,11 +21,15 @@ from torch import Tensor, nn
 from dd_lightning.algorithm import canonical_name, join_rows, split_name
 from dd_lightning.errors import SettingError
 from dd_lightning.protocol import Extra, Fate, Layout
+from dd_lightning.protocol.layout import interleaved
 from dd_lightning.transport import as_real, tensor_of
 
 STATE_KEY = "decoupled_diloco_syncer"  # in a checkpoint: what a restart needs
 # Of that state. 1 had no number, no output heads and no tensors outside the layout; 2 no progress.
-FORMAT = 8
+# From 9 on, the first of several syncers has the whole run's state, and names the others' parts.
+FORMAT = 9
+PARTS = "parts"  # in the first syncer's `syncer/`: the further syncers' parts of its checkpoints
+PART_NAME = r"\d+-\d+-[0-9a-f]+\.\d+\.ckpt"
 PARAMETERS = ("parameter", "embedding", "head")  # kinds of `TensorInfo`
 
 
@@ -111,37 +116,65 @@ def read_checkpoint(path: str | os.PathLike[str]) -> SyncerCheckpoint:
     )
 
 
+def part_files(checkpoint: Path, names: Iterable[str]) -> list[Path]:
+    """Return the paths of the parts that a checkpoint names. Raises ValueError for a wrong name.
+
+    The checkpoint may be in `syncer/` itself, or in a folder below it such as `cuts/`.
+    """
+    is_below = not (checkpoint.parent / PARTS).is_dir() and checkpoint.parent.name != "syncer"
+    folder = checkpoint.absolute().parents[1 if is_below else 0] / PARTS
+    names = list(names)
+    if not all(re.fullmatch(PART_NAME, name) for name in names):
+        raise SettingError(f"{checkpoint} is damaged: it names the parts {names}.")
+    return [folder / name for name in names]
+
+
 def put_together(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
     """Combine the checkpoints of syncers that share a model. A single one is returned as it is.
+
+    The first syncer's is enough where it names the others, as it does from release 0.9.0 on.
 
     Raises:
         ValueError: a part is missing, or of another run.
     """
+    first = parts[0]
+    if files := part_files(first.path, first.state.get("core", {}).get("parts", ())):
+        if missing := [file for file in files if not file.is_file()]:
+            raise SettingError(
+                f"{first.path} has a part of the model, and {missing[0]} is missing; allowed: all "
+                f"of it. Copy the first syncer's whole folder, with {PARTS}/ in it."
+            )
+        return _combined([first, *map(read_checkpoint, files)])
     shards = [part.shard for part in parts]
     count = int(shards[0].partition("/")[2])
     if shards != [f"{index}/{count}" for index in range(count)]:
         raise SettingError(
             f"{parts[0].path} has a part of the model ({shards[0]}); allowed: all of it. "
-            "`dd-lightning export FOLDER` makes one model of a folder that holds the parts of all "
-            f"syncers, shard-0-of-{count} and so on."
+            "`dd-lightning export FOLDER` makes one model of the run's folder."
         )
     if count == 1:
         return parts[0]
     runs = {part.state["core"].get("first_run") or part.state["run_id"] for part in parts}
     if len(runs) > 1:
         raise SettingError(f"the syncers' checkpoints are of different runs: {sorted(runs)}.")
+    return _combined(parts)
+
+
+def _combined(parts: Sequence[SyncerCheckpoint]) -> SyncerCheckpoint:
     parameters, buffers = {}, {}
     for part in parts:
         parameters |= part.parameters
         buffers |= part.buffers
-    return SyncerCheckpoint(parts[0].path, parameters, buffers, parts[0].state)
+    extra = interleaved([restored_extra(part.state) for part in parts])
+    state = parts[0].state | {"extra": stored_extra(extra)}
+    return SyncerCheckpoint(parts[0].path, parameters, buffers, state)
 
 
 def load_parameters(path: str | os.PathLike[str]) -> dict[str, Tensor]:
     """Return the global weights of a syncer's checkpoint by name, in float32, with the buffers.
 
     Raises:
-        ValueError: the file is not a syncer's checkpoint, or that of one of several syncers.
+        ValueError: the file is not a syncer's checkpoint, or a part of the model is missing.
     """
     return put_together([read_checkpoint(path)]).whole
 

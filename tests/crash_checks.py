@@ -10,7 +10,7 @@ from typing import Any
 
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
-from dd_lightning.theta import parameters_sha256, read_checkpoint
+from dd_lightning.theta import parameters_sha256, put_together, read_checkpoint
 
 Event = dict[str, Any]
 
@@ -31,7 +31,7 @@ def check_run(folder: Path, fired: list[str], run: str = "run") -> list[Event]:
     assert (end["event"], end["status"]) == ("run_end", "finished")
     newest = newest_checkpoint(folder / run / "syncer", verify=True)
     found = read_checkpoint(newest)
-    assert parameters_sha256(found.parameters) == end["parameters_sha256"]
+    assert parameters_sha256(put_together([found]).parameters) == end["parameters_sha256"]
     assert found.state["core"]["merges"] == len(merges)
     return events
 

@@ -44,6 +44,10 @@ SYNCER_POINTS: dict[str, str] = {
     "end.summary": "everything is closed, the summary is not written",
 }
 """Name to the state in which the syncer dies there."""
+SHARD_POINTS: dict[str, str] = {
+    "checkpoint.part_written": "a further syncer's part is on its disk, the first has not heard",
+    "checkpoint.part_collected": "the first syncer has that part, the checkpoint does not exist",
+}
 LEARNER_POINTS: dict[str, str] = {
     "learner.joining": "nothing was said to the syncer",
     "learner.admitted": "it has a generation and holds nothing of Θ",
@@ -61,7 +65,7 @@ LEARNER_POINTS: dict[str, str] = {
     "learner.released": "its work is merged and on the disk, it has not left",
 }
 """Name to the state in which the learner dies there."""
-POINTS: tuple[str, ...] = (*SYNCER_POINTS, *LEARNER_POINTS)
+POINTS: tuple[str, ...] = (*SYNCER_POINTS, *SHARD_POINTS, *LEARNER_POINTS)
 
 
 class Armed:

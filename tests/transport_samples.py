@@ -56,6 +56,7 @@ from dd_lightning.protocol import (
     checksum,
 )
 from dd_lightning.protocol.messages import (
+    Attach,
     Clock,
     ClockTaken,
     DataSummary,
@@ -63,8 +64,6 @@ from dd_lightning.protocol.messages import (
     FilesWanted,
     FragmentWanted,
     SlotGiven,
-    SnapshotTaken,
-    TakeSnapshot,
 )
 from dd_lightning.transport import (
     KeptPayloads,
@@ -140,7 +139,7 @@ def from_learner(data: bytes) -> list[tuple[Message, bytes | None]]:
         ),
         (Checkpointed(step=1, data_position=1, **generation), None),
         (Finish(step=1, odometer=1, **generation), None),
-        (TakeSnapshot(step=2, **generation), None),
+        (Attach(syncer=1, addresses=("tcp://a:1", "tcp://b:1"), most_bytes=9), None),
         (ClockTaken(step=2, clock=CLOCK, **generation), None),
         (Goodbye(reason="done", **generation), None),
         (FirstBatches(digest="d", **generation), None),
@@ -194,7 +193,6 @@ def from_syncer(data: bytes) -> list[tuple[Message, bytes | None]]:
         (FinishNow(reason="budget", **generation), None),
         (CLOCK, None),
         (Released(**generation), None),
-        (SnapshotTaken(step=2, **generation), None),
         (RoomUpTo(round=3, **generation), None),
         (SlotGiven(run_id="run", index=1, count=2, seed=0), None),
         (FilesWanted(offset=0, **generation), None),

@@ -23,18 +23,19 @@ from dd_lightning.commands.export_state import TrainedState
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.protocol import some_names
-from dd_lightning.protocol.saving.saved_steps import SavedStep, are_of_one_step, flaws, step_of
-from dd_lightning.syncer import cut_file, newest_checkpoint, read_manifest
+from dd_lightning.protocol.config import MOST_COUNT
+from dd_lightning.protocol.saving.saved_steps import flaws, step_of
+from dd_lightning.syncer import cut_file, read_manifest
 from dd_lightning.syncer.best import best_files
 from dd_lightning.syncer.history import checkpoint_at, read_history
-from dd_lightning.syncer.parts import common_files
+from dd_lightning.syncer.parts import common_files, newest_whole, syncer_folders
+from dd_lightning.syncer.shards.older_runs import disagreements, is_older
 from dd_lightning.theta import (
     SyncerCheckpoint,
     parameters_sha256,
     put_together,
     read_checkpoint,
 )
-from dd_lightning.transport import each_syncer, parts_in
 from dd_lightning.yaml_files import read_yaml
 
 NOT_EXPORTED = ("optimizer_states", "lr_schedulers", "callbacks", "decoupled_diloco")
@@ -52,49 +53,44 @@ _NEEDED = (
 def find_checkpoints(
     run: Path, cut: str | None = None, step: int | None = None, allow_mixed: bool = False
 ) -> list[Path]:
-    """Return each syncer's part of the newest common checkpoint or of that cut, or the file itself.
+    """Return the newest checkpoint of a run or that cut, or the file itself.
 
-    With `allow_mixed`, each syncer's newest is taken. Raises ValueError where there is none.
+    Of several syncers before release 0.9.0 it has a file of each, and with `allow_mixed` these are
+    each one's newest. Raises ValueError where there is none.
     """
-    if cut is None and not allow_mixed and parts_in(run) > 1:
-        return common_files(run, step)
-    if step is not None:
-        if cut is not None or not run.is_dir():
-            raise SettingError("--step needs the run's folder, and no --cut.")
-        return [checkpoint_at(Path(folder) / "syncer", step) for folder in each_syncer(str(run))]
-    if cut is not None:
-        if not run.is_dir():
-            raise SettingError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
-        folders = [Path(folder) / "syncer" for folder in each_syncer(str(run))]
-        for folder in folders:
-            read_manifest(folder, cut)  # it refuses what is not complete
-        return [folder / cut_file(cut) for folder in folders]
+    if step is not None and (cut is not None or not run.is_dir()):
+        raise SettingError("--step needs the run's folder, and no --cut.")
+    if cut is not None and not run.is_dir():
+        raise SettingError(f"run is {str(run)!r}; allowed with --cut: the run's folder.")
     if not run.is_dir():
         return [run]
-    found = []
-    for folder in map(Path, each_syncer(str(run))):
-        newest = newest_checkpoint(folder / "syncer") or newest_checkpoint(folder)
-        if newest is None:
-            raise SettingError(
-                f"{str(folder)!r} has no checkpoint of a syncer; allowed: a run's folder "
-                "(--run-dir of `dd-lightning syncer`) after its first checkpoint, or "
-                "RUN/syncer/step-*.ckpt itself."
-            )
-        found.append(newest)
+    if not (run / "syncer").is_dir() and step is None and (newest := newest_whole(run)):
+        return [newest]  # it is the run's `syncer/` itself
+    if cut is None and not allow_mixed:
+        return common_files(run, step)
+    first, *others = syncer_folders(run)
+    found = [_own_checkpoint(first, cut, step)]
+    if is_older(found[0]):
+        found += [_own_checkpoint(folder, cut, step) for folder in others]
     return found
 
 
+def _own_checkpoint(folder: Path, cut: str | None, step: int | None) -> Path:
+    if cut is not None:
+        read_manifest(folder, cut)  # it refuses what is not complete
+        return folder / cut_file(cut)
+    return checkpoint_at(folder, MOST_COUNT if step is None else step)
+
+
 def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[str]:
-    """Warnings, where the model looks ruined or several syncers' parts are of different steps."""
+    """Warnings, where the model looks ruined or its parts do not hold the same training."""
     ruined = parts[0].state.get("core", {}).get("loss_watch", {}).get("ruined")
     said = [f"{ruined}."] if ruined else []
     found = {one for part in parts for one in flaws(part.state.get("core", {}))}
     said += [f"the checkpoint is not of one step: {one}." for one in sorted(found)]
     if len(parts) == 1:
         return said
-    saved = [SavedStep.of(part.state["core"]) for part in parts]
-    if "cut" not in theta.state["core"] and not are_of_one_step(saved):
-        said.append(f"the syncers' parts are of different steps: {[one.step for one in saved]}.")
+    said += disagreements([part.state["core"] for part in parts])
     if lacking := {split_name(name)[0] for name in theta.values} - theta.whole.keys():
         said.append(
             f"left out, since only some of their rows were merged after they were unfrozen: "
@@ -104,14 +100,13 @@ def doubts(parts: Sequence[SyncerCheckpoint], theta: SyncerCheckpoint) -> list[s
 
 
 def _passed_over(parts: Sequence[SyncerCheckpoint]) -> list[str]:
-    """Return a warning if a syncer has a newer checkpoint than the common one."""
+    """Return a warning if a syncer before 0.9.0 has a newer checkpoint than the common one."""
     newest = [read_history(part.path.parent)[0] for part in parts]
     if [one.file for one in newest] == [part.path.name for part in parts]:
         return []
     return [
-        f"the model is of step {SavedStep.of(parts[0].state['core']).step}, the newest that all "
-        f"syncers have saved; their own newest are of the steps {[one.step for one in newest]}. If "
-        "a syncer is away, start it with --resume while the learners live."
+        f"the model is of step {step_of(parts[0].state['core'])}, the newest that all syncers "
+        f"have saved; their own newest are of the steps {[one.step for one in newest]}."
     ]
 
 

@@ -38,8 +38,7 @@ def make_parser() -> OneLineParser:
     add(
         "--allow-mixed",
         action="store_true",
-        help="With several syncers, take the newest checkpoint of each, even if their steps "
-        "differ.",
+        help="Of several syncers before 0.9.0, take each one's newest, even if their steps differ.",
     )
     add(
         "--format",

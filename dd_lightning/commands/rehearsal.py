@@ -27,13 +27,13 @@ from lightning.fabric.plugins.environments import (
 )
 
 from dd_lightning.commands import rehearsal_nodes as nodes
-from dd_lightning.commands.status import addresses_of
+from dd_lightning.commands.status import address_of
 from dd_lightning.errors import SettingError
 from dd_lightning.gpus import about_unusable_gpus
 from dd_lightning.learner.process.interfaces import gloo_group
 from dd_lightning.protocol import Query
 from dd_lightning.records import format_bytes
-from dd_lightning.transport import OperatorChannel, load_dial_keys, lookup
+from dd_lightning.transport import OperatorChannel, each_syncer, load_dial_keys, lookup
 
 SHARED_MEMORY = Path("/dev/shm")
 LEAST_SHARED_BYTES = 2**30  # with GPUs; a container has 64 MiB unless it is given more
@@ -217,7 +217,7 @@ def check_syncers(target: str | None, key: str | None, timeout_s: float) -> str:
     if not target:
         raise SettingError("DD_SYNCER is not set; give it or --syncer, as tcp://HOST:PORT.")
     keys = load_dial_keys(Path(key).expanduser()) if key else None
-    addresses, texts = addresses_of(target), []
+    addresses, texts = [address_of(where) for where in each_syncer(target)], []
     for address in addresses:
         share_s = timeout_s / len(addresses)
         found = lookup(address, share_s / 2)

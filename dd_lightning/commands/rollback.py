@@ -12,8 +12,8 @@ import shutil
 import sys
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -21,41 +21,12 @@ from dd_lightning.commands.parsing import OneLineParser
 from dd_lightning.commands.status import TIMEOUT_S, UNREACHABLE, Asker, add_arguments
 from dd_lightning.errors import OutageError, SettingError
 from dd_lightning.files import local_path
-from dd_lightning.protocol.saving.saved_steps import SavedStep, are_of_one_step
 from dd_lightning.syncer.folder import RunLock, RunLocked
-from dd_lightning.syncer.parts import choose_common
 from dd_lightning.transport import Declined, each_syncer
 
 WAIT_S = 3600.0  # for a syncer to write two checkpoints and read one
 LOOK_S = 0.5
 MOST_STEP = 2**62
-Rows = Sequence[Mapping[str, Any]]  # one for each syncer
-
-
-@dataclass(frozen=True, slots=True)
-class _Goal:
-    """Where the operator wants the run to go: a step, or the name of each syncer's checkpoint."""
-
-    to: int | list[str]
-    allows_mixed: bool
-
-    def plans(self, syncers: int, plan: Callable[[Sequence[int | str]], Rows]) -> Rows:
-        """Return each syncer's plan. Raises SettingError unless they lead to one step."""
-        plans = plan(_each(self.to, syncers))
-        if syncers == 1 or self.allows_mixed:
-            return plans
-        histories = [
-            {name: SavedStep(**saved) for name, saved in one["history"].items()} for one in plans
-        ]
-        if isinstance(self.to, int):
-            return plan(choose_common(histories, self.to))
-        if not are_of_one_step([histories[index][one["file"]] for index, one in enumerate(plans)]):
-            raise SettingError(
-                f"--to-checkpoint names parts of the steps {[one['step'] for one in plans]}, which "
-                "were not saved together; allowed: parts of one step, as --to-step finds them. To "
-                "combine these all the same, add --allow-mixed."
-            )
-        return plans
 
 
 def _parser() -> OneLineParser:
@@ -72,8 +43,7 @@ def _parser() -> OneLineParser:
         "--to-checkpoint",
         nargs="+",
         metavar="NAME",
-        help="Go to the checkpoint with this name, even if an earlier rollback has undone "
-        "it. Give one name for each syncer.",
+        help="Go to the checkpoint with this name, even if an earlier rollback has undone it.",
     )
     parser.add_argument(
         "--into",
@@ -84,7 +54,8 @@ def _parser() -> OneLineParser:
     parser.add_argument(
         "--allow-mixed",
         action="store_true",
-        help="With several syncers, accept checkpoints from different steps.",
+        help="Accept parts of different steps, which several syncers could save before "
+        "0.9.0. --to-checkpoint then takes one name for each syncer.",
     )
     return parser
 
@@ -95,89 +66,77 @@ def main(argv: list[str]) -> int:
     target, to = arguments.target, arguments.to_checkpoint or arguments.to_step
     if isinstance(to, int) and not 0 <= to <= MOST_STEP:
         raise SettingError(f"--to-step is {to}; allowed: a step of the run, from 0.")
-    goal = _Goal(to, arguments.allow_mixed)
     if arguments.into is not None:
-        _branch(target, goal, local_path("--into", arguments.into))
+        _branch(target, to, arguments.allow_mixed, local_path("--into", arguments.into))
         return 0
-    if "://" in target or any(map(_is_running, _folders(target))):
+    if "://" in target or _is_running(_first_folder(target)):
         with Asker(target, min(arguments.timeout, TIMEOUT_S), arguments.key) as asker:
             if asker.ask_or_tell("status") is None:
                 return UNREACHABLE
             try:
-                done = _of_live_run(asker, goal, arguments.timeout)
+                done = _of_live_run(asker, to if isinstance(to, int) else to[0], arguments.timeout)
             except OSError as error:
                 raise OutageError(str(error)) from error
         print("the run goes on from there; its learners reload")
     else:
-        done = _of_stopped_run(target, goal)
+        done = _of_stopped_run(_first_folder(target), to, arguments.allow_mixed)
         print(_how_to_resume(Path(target)))
     undo = ["dd-lightning", "rollback", target, *(["--key", arguments.key] * bool(arguments.key))]
-    if len({row["from_step"] for row in done}) > 1:
-        undo.append("--allow-mixed")
-    print("to undo it:", shlex.join([*undo, "--to-checkpoint", *(row["left"] for row in done)]))
+    print("to undo it:", shlex.join([*undo, "--to-checkpoint", done["left"]]))
     return 0
 
 
-def _of_live_run(asker: Asker, goal: _Goal, wait_s: float) -> Rows:
-    """Roll a live run back. No syncer gets the order before all have found their checkpoint."""
-    syncers = asker.count_syncers()
+def _of_live_run(asker: Asker, to: int | str, wait_s: float) -> dict[str, Any]:
     asker.timeout_s, until_s = wait_s, time.monotonic() + wait_s
-
-    def plan(wanted: Sequence[int | str]) -> Rows:
-        return asker.ask_each("rollback_plan", [{"to": one} for one in wanted])
-
-    plans = goal.plans(syncers, plan)
-    number, step = _announce(plans)
-    orders = [{"to": one["file"], "number": number, "step": step} for one in plans]
-    asker.ask_each("rollback", orders)
+    found = asker.ask("rollback_plan", {"to": to})
+    asker.ask("rollback", {"to": found["file"], "number": _announce(found)})
     asker.timeout_s = TIMEOUT_S
     while time.monotonic() < until_s:
         time.sleep(LOOK_S)
         try:
-            done = asker.ask_each("rollback_result", [{}] * len(plans))
+            if done := asker.ask("rollback_result"):
+                return done
         except Declined:
             raise
         except OSError:  # it is between two starts
             continue
-        if all(done):
-            return done
     raise TimeoutError(f"the syncer is not back within --timeout = {wait_s:g} s; see its log.")
 
 
-def _of_stopped_run(target: str, goal: _Goal) -> Rows:
-    from dd_lightning.syncer.rollback import roll_back
+def _of_stopped_run(folder: Path, to: int | list[str], allows_mixed: bool) -> dict[str, Any]:
+    from dd_lightning.syncer.rollback import plan, roll_back
 
-    plans = _plans(target, goal)
-    number, step = _announce(list(plans.values()))
-    return [roll_back(folder, one["file"], number, step) for folder, one in plans.items()]
+    found = plan(folder / "syncer", to, allows_mixed=allows_mixed)
+    return roll_back(folder, found, _announce(asdict(found)))
 
 
-def _branch(target: str, goal: _Goal, into: Path) -> None:
-    from dd_lightning.syncer.rollback import branch, separate_branch
+def _branch(target: str, to: int | list[str], allows_mixed: bool, into: Path) -> None:
+    from dd_lightning.syncer.rollback import branch, plan, separate_branch
 
     if into.exists() and not (into.is_dir() and not any(into.iterdir())):
         raise SettingError(f"--into is {str(into)!r}; allowed: a new or empty folder.")
-    plans, run = _plans(target, goal), local_path("target", target)
-    (number, step), first_run = _announce(list(plans.values())), ""
+    folder, run = _first_folder(target), local_path("target", target)
+    found = plan(folder / "syncer", to, allows_mixed=allows_mixed)
+    number = _announce(asdict(found))
+    run_id = uuid.uuid4().hex[:12]
     with contextlib.ExitStack() as on_error:
         on_error.callback(shutil.rmtree, into, ignore_errors=True)
-        for folder, one in plans.items():
-            ids = {"run_id": uuid.uuid4().hex[:12], "first_run": first_run}
-            branch(folder, one["file"], number, into / folder.relative_to(run), ids, step)
-            first_run = first_run or ids["run_id"]
-        said = separate_branch(run, into, first_run)
+        branch(folder, found, number, into / folder.relative_to(run), run_id)
+        for other in each_syncer(str(run))[1:]:
+            (into / Path(other).name / "syncer").mkdir(parents=True)
+        said = separate_branch(run, into, run_id)
         on_error.pop_all()
     print(*said, _how_to_resume(into), sep="\n")
 
 
-def _folders(target: str) -> list[Path]:
-    """Return the run folder of each syncer."""
+def _first_folder(target: str) -> Path:
+    """Return the folder of the run's first syncer, which holds all of its checkpoints."""
     found = [] if "://" in target else each_syncer(str(local_path("target", target)))
-    if not found or not all(Path(one, "syncer").is_dir() for one in found):
+    if not found or not Path(found[0], "syncer").is_dir():
         raise SettingError(
             f"target is {target!r}; allowed: a run's folder or, without --into, tcp://HOST:PORT."
         )
-    return list(map(Path, found))
+    return Path(found[0])
 
 
 def _is_running(folder: Path) -> bool:
@@ -188,37 +147,17 @@ def _is_running(folder: Path) -> bool:
     return False
 
 
-def _each(to: int | list[str], syncers: int) -> Sequence[int | str]:
-    if isinstance(to, list) and len(to) != syncers:
-        raise SettingError(f"--to-checkpoint has {len(to)} names; allowed: {syncers}, in order.")
-    return [to] * syncers if isinstance(to, int) else to
-
-
-def _plans(target: str, goal: _Goal) -> dict[Path, dict[str, Any]]:
-    from dd_lightning.syncer.rollback import plan
-
-    folders = _folders(target)
-
-    def plan_each(wanted: Sequence[int | str]) -> Rows:
-        pairs = zip(folders, wanted, strict=True)
-        return [asdict(plan(folder / "syncer", one)) for folder, one in pairs]
-
-    return dict(zip(folders, map(dict, goal.plans(len(folders), plan_each)), strict=True))
-
-
-def _announce(plans: Rows) -> tuple[int, int]:
-    """Print where each syncer goes. Return this rollback's number, and the run's step after it."""
-    for index, one in enumerate(plans):
-        who = f"syncer {index}: " if len(plans) > 1 else ""
-        print(f"{who}going back to step {one['step']} ({one['file']})", flush=True)
-    if unfrozen := [name for one in plans for name in one["unfrozen"]]:
+def _announce(plan: Mapping[str, Any]) -> int:
+    """Print where the run goes, and return this rollback's number."""
+    print(f"going back to step {plan['step']} ({plan['file']})", flush=True)
+    if unfrozen := plan["unfrozen"]:
         print(
             f"warning: {len(unfrozen)} tensors, such as {unfrozen[0]}, were still frozen then, so "
             "learners keep their own values of them. To take those back too, stop the run, roll "
             "its folder back, and start the learners without their checkpoints.",
             file=sys.stderr,
         )
-    return 1 + max(int(one["rollbacks"]) for one in plans), min(one["step"] for one in plans)
+    return 1 + int(plan["rollbacks"])
 
 
 def _how_to_resume(run: Path) -> str:

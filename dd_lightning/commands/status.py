@@ -16,7 +16,6 @@ import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Self
 
@@ -30,11 +29,9 @@ from dd_lightning.errors import ExitCode, SettingError
 from dd_lightning.files import local_path
 from dd_lightning.records import SUMMARY, clean, plain_line, render
 from dd_lightning.records.overview import ENDED, TimeLeft, overview
-from dd_lightning.records.whole_status import whole_status
 from dd_lightning.transport import (
     OPERATOR,
     Declined,
-    DialKeys,
     OperatorChannel,
     each_syncer,
     key_file,
@@ -53,15 +50,19 @@ TIMEOUT_S = 5.0
 CONNECT_S = 60.0  # at most, however long the answer may take
 EVERY_S = 1.0  # between two looks of --watch
 NARROWEST = 150  # columns where stdout is no terminal: a file wraps nothing
-Answer = dict[str, Any] | OSError
+NOT_THE_FIRST = "{0} is syncer {1} of {2}; give the address of number 0, or the run's folder"
+OLDER_SYNCERS = (
+    "the run has several syncers of a release before 0.9.0, of which none speaks for all. Use the "
+    "commands of that release until the syncers are updated"
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
     """What every command that asks a syncer takes."""
     parser.add_argument(
         "target",
-        help="Give the run's folder, or the syncer's address as tcp://HOST:PORT. Separate "
-        "the addresses of several syncers by commas.",
+        help="Give the run's folder, or the syncer's address as tcp://HOST:PORT. Of several "
+        "syncers, give the first.",
     )
     parser.add_argument(
         "--key",
@@ -77,64 +78,35 @@ def add_arguments(parser: argparse.ArgumentParser, timeout_s: float) -> None:
     )
 
 
-def addresses_of(target: str) -> list[str]:
-    """Of each syncer: those given, or of the run's folder.
+def address_of(where: str) -> str:
+    """Return a syncer's address: the one given, or that in its folder.
 
     Raises:
         ValueError: neither an address nor a folder in which a syncer has run.
     """
-    if "://" in target:
-        return [str(parse_address(one)) for one in target.split(",")]
-    folders = each_syncer(target)
-    for folder in folders:
-        has_listened = (Path(folder) / "syncer" / "ports.json").is_file()
-        if not has_listened and (Path(folder) / SUMMARY).is_file():
-            raise SettingError(
-                f"the run in {folder} has ended, so there is no syncer to ask. For its results: "
-                f"dd-lightning report {shlex.quote(str(folder))}"
-            )
-        if not has_listened:
-            raise SettingError(
-                f"target is {folder!r}, which holds no syncer/ports.json; allowed: tcp://HOST:PORT "
-                "as the syncer prints it, or the folder of a run, on this machine or shared."
-            )
+    if "://" in where:
+        return str(parse_address(where))
+    has_listened = (Path(where) / "syncer" / "ports.json").is_file()
+    if not has_listened and (Path(where) / SUMMARY).is_file():
+        raise SettingError(
+            f"the run in {where} has ended, so there is no syncer to ask. For its results: "
+            f"dd-lightning report {shlex.quote(str(where))}"
+        )
+    if not has_listened:
+        raise SettingError(
+            f"target is {where!r}, which holds no syncer/ports.json; allowed: tcp://HOST:PORT "
+            "as the syncer prints it, or the folder of a run, on this machine or shared."
+        )
     try:
-        return [str(locate(folder)) for folder in folders]
+        return str(locate(where))
     except FileNotFoundError as error:
         raise SettingError(f"{error}. Give tcp://HOST:PORT, as the syncer printed it.") from error
 
 
-class _Line:
-    """To one syncer; connects when needed, and anew after a failure."""
-
-    def __init__(self, address: str, keys: DialKeys | None) -> None:
-        self.address, self._keys = address, keys
-        self._channel: OperatorChannel | None = None
-
-    def ask(
-        self, what: str, timeout_s: float, cut: int = 0, body: dict[str, Any] | None = None
-    ) -> dict[str, Any] | OSError:
-        """The answer's body, connecting included; or why there is none."""
-        deadline = time.monotonic() + timeout_s
-        try:
-            if self._channel is None:
-                found = lookup(self.address, min(timeout_s, CONNECT_S))
-                left_s = min(max(0.01, deadline - time.monotonic()), CONNECT_S)
-                self._channel = OperatorChannel(found, connect_timeout_s=left_s, keys=self._keys)
-            return self._channel.ask(what, max(0.01, deadline - time.monotonic()), cut, body)
-        except OSError as error:
-            if not isinstance(error, Declined):  # after that the connection still works
-                self.close()
-            return error
-
-    def close(self) -> None:
-        if self._channel is not None:
-            self._channel.close()
-            self._channel = None
-
-
 class Asker:
-    """Asks the syncer of a run, or all of several at once. Used in a `with` block.
+    """Asks the (first) syncer of a run. Used in a `with` block.
+
+    It connects when needed, and anew after a failure.
 
     Args:
         target, timeout_s, key: as `add_arguments` has them.
@@ -145,121 +117,70 @@ class Asker:
             raise SettingError(f"--timeout is {timeout_s:g}; allowed: seconds above 0.")
         self.timeout_s = timeout_s
         self.target = target
-        addresses = addresses_of(target)
+        self._address = address_of(each_syncer(target)[0])
         key = None if key is None else local_path("--key", key)
         if key is None:  # what the launcher made in a run folder
             made = key_file(Path(target) / KEYS_FOLDER, OPERATOR, OPERATOR)
             key = made if made.is_file() else None
         self._keys = load_dial_keys(key) if key is not None else None
-        self._lines = [_Line(address, self._keys) for address in addresses]
-        self._last_statuses: list[Answer] = []
+        self._channel: OperatorChannel | None = None
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for line in self._lines:
-            line.close()
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None
 
-    def ask(self, what: str) -> dict[str, Any]:
-        """The answer's body; each question has the timeout, connecting included. Of several syncers
-        the status is that of those that answer, with a warning about the others.
+    def ask(self, what: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
+        """The answer's body; each question has the timeout, connecting included.
 
         Raises:
-            Declined: the syncer says why it does not, or the address of one is not known.
+            Declined: the syncer says why it does not, or it does not speak for the whole run.
             OSError: it cannot be reached, or did not answer.
         """
-        answers = self._statuses()
-        bodies, errors = _apart(answers)
-        count, lacking = len(self._lines), self._lacking(bodies[0])
-        if what == "status":
-            said = [_one_line(one) if isinstance(one, OSError) else one for one in answers]
-            status = bodies[0] if count == 1 else whole_status(said)
-            status["warnings"] += [f"this is a part of the run: {lacking}"] if lacking else []
-            return status
-        if lacking:
-            raise Declined(lacking)
-        if what == "checkpoint" and len(self._lines) > 1:
-            cut = 1 + max(one["number"] for one in self._of_all("last_cut"))
-            return _one_cut(self._of_all(what, cut))
-        bodies, errors = _apart(self._of_each(what))
-        if not bodies:
-            raise errors[0]
-        if errors:  # of several syncers only a stop is left
-            raise Declined(
-                f"the run ends, but only {len(bodies)} of its {count} syncers were told "
-                f"({_one_line(errors[0])}). The others' parts stay at their last checkpoints; "
-                "where one still runs, end it there."
-            )
-        return bodies[0]
+        deadline = time.monotonic() + self.timeout_s
+        try:
+            channel = self._channel or self._connect(deadline)
+            answer = channel.ask(what, max(0.01, deadline - time.monotonic()), body=body)
+        except Declined:  # the connection still works
+            raise
+        except OSError:
+            self.__exit__()
+            raise
+        if answer.get("shard") not in (None, "0/1") and "syncers" not in answer:
+            raise Declined(OLDER_SYNCERS)
+        return answer
 
     def count_syncers(self) -> int:
-        """How many the run has. Raises as `ask`, unless all of them answer."""
-        bodies, errors = _apart(self._statuses())
-        if errors:
-            raise errors[0]
-        if lacking := self._lacking(bodies[0]):
-            raise Declined(lacking)
-        return len(bodies)
+        """Return how many syncers the run has. Raises as `ask`."""
+        return int((self.ask("status")["shard"] or "0/1").partition("/")[2])
 
     def ask_each(self, what: str, fields: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-        """Ask one syncer after the other, each with a `Query.body` of its own. Raises as `ask`."""
-        bodies = []
-        for line, own in zip(self._lines, fields, strict=True):
-            if isinstance(answer := line.ask(what, self.timeout_s, body=dict(own)), OSError):
-                raise answer
-            bodies.append(answer)
-        return bodies
+        """As `ask` with the first of `fields`. It is kept for code written before 0.9.0."""
+        return [self.ask(what, dict(fields[0]))]
 
-    def ask_all(self, what: str, body: dict[str, Any], timeout_s: float) -> list[Answer]:
-        """Ask all syncers that gave the last status at once. Return each answer or error."""
-        statuses = self._last_statuses
-        for status in _apart(statuses)[0]:
-            if lacking := self._lacking(status):
-                return [Declined(lacking)]
+    def ask_all(
+        self, what: str, body: dict[str, Any], timeout_s: float
+    ) -> list[dict[str, Any] | OSError]:
+        """As `ask`, but return an error. It is kept for code written before 0.9.0."""
+        usual_s = self.timeout_s
+        self.timeout_s = timeout_s
+        try:
+            return [self.ask(what, body)]
+        except OSError as error:
+            return [error]
+        finally:
+            self.timeout_s = usual_s
 
-        def ask(line: _Line, status: Answer) -> Answer:
-            return status if isinstance(status, OSError) else line.ask(what, timeout_s, body=body)
-
-        with ThreadPoolExecutor(len(self._lines)) as threads:
-            each = map if len(self._lines) == 1 else threads.map
-            return list(each(ask, self._lines, statuses))
-
-    def _lacking(self, status: Mapping[str, Any]) -> str:
-        """What to say if the run has syncers whose addresses are not known."""
-        count = int((status["shard"] or "0/1").partition("/")[2])
-        if count <= len(self._lines):
-            return ""
-        return (
-            f"the run has {count} syncers; give all addresses, or its folder (given: {self._where})"
-        )
-
-    @property
-    def _where(self) -> str:
-        return ", ".join(line.address for line in self._lines)
-
-    def _statuses(self) -> list[Answer]:
-        """Of at least one. Number 0 alone stands for all whose addresses it knows."""
-        answers = self._last_statuses = self._of_each("status")
-        bodies, errors = _apart(answers)
-        if not bodies:
-            raise errors[0]
-        first = bodies[0]
-        if len(self._lines) == 1 and first.get("other_shards") and first["shard"].startswith("0/"):
-            self._lines += [_Line(address, self._keys) for address in first["other_shards"]]
-            return self._statuses()
-        return answers
-
-    def _of_all(self, what: str, cut: int = 0) -> list[dict[str, Any]]:
-        bodies, errors = _apart(self._of_each(what, cut))
-        if errors:  # where one refuses a cut, the others only see that nobody records
-            raise type(errors[0])("; ".join(map(_one_line, errors)))
-        return bodies
-
-    def _of_each(self, what: str, cut: int = 0) -> list[Answer]:
-        with ThreadPoolExecutor(len(self._lines)) as threads:
-            each = map if len(self._lines) == 1 else threads.map  # Ctrl-C ends a plain call at once
-            return list(each(lambda line: line.ask(what, self.timeout_s, cut), self._lines))
+    def _connect(self, deadline: float) -> OperatorChannel:
+        found = lookup(self._address, min(self.timeout_s, CONNECT_S))
+        if found.part[0]:
+            raise Declined(NOT_THE_FIRST.format(self._address, *found.part))
+        left_s = min(max(0.01, deadline - time.monotonic()), CONNECT_S)
+        self._channel = OperatorChannel(found, connect_timeout_s=left_s, keys=self._keys)
+        return self._channel
 
     def ask_or_tell(self, what: str) -> dict[str, Any] | None:
         """As `ask`; None where there is no answer, once stderr says why in one line."""
@@ -267,13 +188,8 @@ class Asker:
             return self.ask(what)
         except OSError as error:
             ending = "" if isinstance(error, Declined) else _ending(self.target)
-            print(ending or _unreachable(self._where, error), file=sys.stderr)
+            print(ending or _unreachable(self._address, error), file=sys.stderr)
             return None
-
-
-def _apart(answers: Sequence[Answer]) -> tuple[list[dict[str, Any]], list[OSError]]:
-    bodies = [answer for answer in answers if isinstance(answer, dict)]
-    return bodies, [answer for answer in answers if isinstance(answer, OSError)]
 
 
 def _ending(target: str) -> str:
@@ -313,12 +229,6 @@ def _unreachable(address: str, error: OSError) -> str:
 
 def _one_line(error: OSError) -> str:
     return " ".join(str(error).split())
-
-
-def _one_cut(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """The first syncer's manifest, with the files of all; and each one's own."""
-    files = dict.fromkeys(file for part in parts for file in part["files"])
-    return {**parts[0], "files": list(files), "syncers": parts}
 
 
 # --- The command ----------------------------------------------------------------------------------

@@ -1,7 +1,6 @@
-"""A learner's dealings with one syncer, as its training thread sees them.
+"""A learner's dealings with the syncer, as its training thread sees them.
 
-A run may have several syncers. Each has some of the model's fragments, with rounds and an account
-of its own; to a learner every one of them is an `Attachment`, and they know nothing of each other.
+Several syncers look like one from here: only the channel knows of them (`transport/bundle.py`).
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ class Attachment:
 
     Args:
         states: the plug-in of the link for donated optimizer state.
-        values: of the module, for this syncer alone.
+        values: of the module.
         part: the part of a consistent cut that this process was restored from.
     """
 
@@ -100,7 +99,7 @@ class Attachment:
         self._has_resumed = False
         self._has_compared = False
         self._has_given_up = False  # the module has other weights than those that were trained
-        self.other_state: OtherState | None = None  # of the first syncer, from the load on
+        self.other_state: OtherState | None = None  # from the load on
         self._extra_sent: dict[int, tuple[RoundKey, Snapshot]] = {}  # by fragment
         self._extra_came: dict[int, tuple[Extra, ...]] = {}  # with fragments that are not applied
 
@@ -144,7 +143,6 @@ class Attachment:
                 config.algorithm,
                 config.timeouts.round,
                 deltas=self.comm.codec.sends_deltas,
-                falls_back=config.part[1] > 1,
                 buffers=self.values.buffers,
                 step=self.join.step,
             )

@@ -9,6 +9,7 @@ and logging to workers. A simulation has a `Comm` in virtual time.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import os
@@ -58,6 +59,7 @@ from dd_lightning.protocol import (
     Welcome,
     as_cut,
 )
+from dd_lightning.protocol.messages import Attach
 from dd_lightning.protocol.safeguards.merge_watch import MergeWatch
 from dd_lightning.transport import (
     WIDEST_BYTES,
@@ -69,10 +71,13 @@ from dd_lightning.transport import (
     ProtocolMismatch,
     ReceivedVersions,
     Rendezvous,
+    each_syncer,
     load_dial_keys,
     locate,
     lookup,
 )
+from dd_lightning.transport.bundle import ChannelBundle
+from dd_lightning.transport.learner_channel import KeyRefused
 from dd_lightning.transport.own_weights import with_own_bytes
 
 log = logging.getLogger(__name__)
@@ -86,6 +91,14 @@ GENEROUS_EVERY = 30  # attempts without an answer: one is as patient as the firs
 MOST_PATIENCE_S = 10.0
 MOST_WAITING = 2  # payloads behind the one that is decoded; further ones stay in the network
 PACE = "DD_PACE"  # "true": `Pace` holds uploads below the link's rate
+GIVE_ALL = (
+    "give it those of all, number 0 first (DD_SYNCER=tcp://A:29400,tcp://B:29400), or the run's "
+    "folder"
+)
+OLDER_SYNCERS = (
+    "the run has several syncers of dd-lightning {release}, and this learner is newer. Install "
+    "its version at the syncers too, and resume them"
+)
 
 
 class Channel(Protocol):
@@ -315,6 +328,9 @@ class Comm(ABC):
     def _hand_over(self, message: Message, payload: Any) -> None:
         if isinstance(message, Welcome):
             config: SyncerConfig = payload
+            if config.part[1] > 1 and isinstance(self.channel, LearnerChannel):
+                self.failed = OLDER_SYNCERS.format(release=message.release or "before 0.9.0")
+                return
             names = [name for fragment in message.fragments for name in fragment]
             frozen = set(message.frozen)
             tensors = [one.of_run(frozen) for one in as_cut(self._tensors, names)]
@@ -654,8 +670,11 @@ class Dialer:
     """Call it for a channel. It tries where the syncer was, else where the rendezvous says it is
     now, and raises OSError where there is none (a TimeoutError where nothing answered).
 
+    Of several syncers it dials all, and returns their channels as one.
+
     Args:
-        address: of the rendezvous, or a run's folder that names it.
+        address: of the rendezvous, or a run's folder that names it. Those of several syncers have
+            commas between them.
         tensors: of the module; no message is larger than all of them together, or a chunk of state.
         key: path of this learner's key file; "" for a plain channel.
         timeouts: the run's, as far as they are known.
@@ -669,7 +688,10 @@ class Dialer:
         timeouts: Callable[[], Timeouts],
     ) -> None:
         self.attempts = Attempts(timeouts)
-        self._address = address
+        self._given = address
+        self._address = address.partition(",")[0] if "://" in address else address
+        self._make_other = partial(Dialer, tensors=tensors, key=key, timeouts=timeouts)
+        self._others: dict[str, Dialer] = {}  # by address
         self._keys = load_dial_keys(Path(key)) if key else None
         elements = sum(math.prod(tensor.shape) for tensor in tensors)
         self._most_bytes = max(WIDEST_BYTES * elements, CHUNK_BYTES)
@@ -678,14 +700,71 @@ class Dialer:
         self._known: Rendezvous | None = None  # of the last channel
         self._was_at: Any = None  # the rendezvous's address then
 
-    def __call__(self) -> LearnerChannel:
+    def __call__(self) -> LearnerChannel | ChannelBundle:
+        with contextlib.ExitStack() as on_error:
+            channels = [self._dial()]
+            on_error.callback(channels[0].close)
+            addresses = self._addresses()
+            self._require(0, len(addresses))
+            for index, address in enumerate(addresses[1:], 1):
+                channels.append(self._dial_other(address, channels[0].session))
+                on_error.callback(channels[-1].close)
+                self._others[address]._require(index, len(addresses))
+            on_error.pop_all()
+        if len(channels) == 1:
+            return channels[0]
+        dialers = [self, *(self._others[address] for address in addresses[1:])]
+        reached = tuple(str(dialer._was_at) for dialer in dialers)
+        for index, channel in enumerate(channels):
+            channel.send(Attach(syncer=index, addresses=reached, most_bytes=self._most_bytes))
+        return ChannelBundle(channels)
+
+    def _addresses(self) -> list[str]:
+        """Return an address or a folder for each syncer, once the first has told their number."""
+        assert self._known is not None  # it was just dialled
+        count = self._known.part[1]
+        if count == 1:
+            return [self._address]
+        addresses = each_syncer(self._given, count)
+        if len(addresses) == 1:
+            addresses += self._known.other_shards
+        if len(addresses) != count:
+            self._known = None
+            raise ProtocolMismatch(
+                f"the run has {count} syncers, this learner was given the addresses of "
+                f"{len(addresses)} ({self._given}); {GIVE_ALL}"
+            )
+        return addresses
+
+    def _require(self, index: int, count: int) -> None:
+        """Raise ProtocolMismatch unless the syncer that was just dialled has this place."""
+        assert self._known is not None
+        found = self._known.part
+        if found != (index, count):
+            self._known = None  # the right one may come to this address
+            raise ProtocolMismatch(
+                f"the syncer at {self._was_at} is number {found[0]} of {found[1]}, counted from 0, "
+                f"but this learner takes it for number {index} of {count}; {GIVE_ALL}"
+            )
+
+    def _dial_other(self, address: str, session: str) -> LearnerChannel:
+        if "://" not in address and not Path(address).is_dir():
+            raise ConnectionError(f"{address} is missing: that syncer has not started yet")
+        if address not in self._others:
+            self._others[address] = self._make_other(address)
         try:
-            return self._attempt()
+            return self._others[address]._dial(session)
+        except KeyRefused as error:  # it gets the allow-list from the first, which has let us in
+            raise ConnectionError(str(error)) from error
+
+    def _dial(self, session: str = "") -> LearnerChannel:
+        try:
+            return self._attempt(session)
         except OSError as error:
             self.attempts.failed(error)
             raise
 
-    def _attempt(self) -> LearnerChannel:
+    def _attempt(self, session: str) -> LearnerChannel:
         try:
             where = locate(self._address)
         except ValueError as error:
@@ -694,17 +773,17 @@ class Dialer:
             raise ConnectionError(f"the run's folder is away for now: {error}") from error
         if self._known is not None and where == self._was_at and not self.attempts.is_generous:
             try:
-                return self._open(self._known)
+                return self._open(self._known, session)
             except (TimeoutError, PermissionError):
                 raise
             except OSError:
                 log.debug("nobody is where the syncer was; asking the rendezvous", exc_info=True)
         found = lookup(str(where), self.attempts.timeouts().store)
-        channel = self._open(found)
+        channel = self._open(found, session)
         self._known, self._was_at = found, where
         return channel
 
-    def _open(self, found: Rendezvous) -> LearnerChannel:
+    def _open(self, found: Rendezvous, session: str) -> LearnerChannel:
         began_s = time.monotonic()
         bounds = self.attempts.bounds(known=self._known is not None)
         channel = LearnerChannel(
@@ -716,6 +795,7 @@ class Dialer:
             dial_timeout_s=bounds.dial_s,
             connect_timeout_s=bounds.whole_s,
             pace=Pace() if self._paces else None,
+            session=session,
         )
         self.attempts.succeeded(channel, time.monotonic() - began_s)
         return channel

@@ -31,13 +31,8 @@ class LeadingSession(LearnerSession):
     """Of rank 0: as that of one process. Whatever touches the module's values happens in a section
     of the group, in which the other ranks do the same."""
 
-    def __init__(
-        self,
-        first: Attachment,
-        others: Callable[[Attachment], list[Attachment]],
-        group: Group,
-    ) -> None:
-        super().__init__(first, others, told_to_stop=lambda: group.stop.told)
+    def __init__(self, syncer: Attachment, group: Group) -> None:
+        super().__init__(syncer, told_to_stop=lambda: group.stop.told)
         self._group = group
         self._cut_is_ordered = self._cut_is_due = False  # as every rank knows it
         self._quiet = False  # nothing is due: the others do not listen, so nothing is taken in
@@ -79,7 +74,7 @@ class LeadingSession(LearnerSession):
             with self._group.section(self._result):
                 super().poll(tokens)
         else:
-            self._count(tokens)
+            self.core.counted(tokens)
 
     def pause(self) -> None:
         with self._group.section(self._result):
@@ -115,18 +110,18 @@ class LeadingSession(LearnerSession):
     @property
     def _something_is_due(self) -> bool:
         gives = self._inner is not None and self._inner.has_work
-        skips = self._first.shift_after(self.core.step + 1) != self._first.start_step
+        skips = self._syncer.shift_after(self.core.step + 1) != self._syncer.start_step
         asked = gives or skips or super().cut_is_ordered
-        return asked or any(s.comm.has_news or s.core.has_something_due for s in self.syncers)
+        return asked or self._syncer.comm.has_news or self.core.has_something_due
 
-    def _welcomed(self, syncer: Attachment, welcome: Welcome, config: SyncerConfig) -> None:
-        if syncer is self._first and not syncer.is_admitted:
+    def _welcomed(self, welcome: Welcome, config: SyncerConfig) -> None:
+        if not self._syncer.is_admitted:
             self._group.order(Op.WELCOME, data=msgspec.msgpack.encode(welcome))
-        super()._welcomed(syncer, welcome, config)
+        super()._welcomed(welcome, config)
 
-    def _next(self, syncer: Attachment, timeout_s: float) -> Delivery | None:
+    def _next(self, timeout_s: float) -> Delivery | None:
         self._group.still_waits()
-        return super()._next(syncer, timeout_s)
+        return super()._next(timeout_s)
 
     def _take_deliveries(self) -> None:
         if not self._quiet:

@@ -35,11 +35,6 @@ OTHERS = "(others)"  # all further ids together
 REVOKED = "its key was revoked"  # cause of a generation's end
 MENDED_BY_A_RESTART = ("meaning", "length", "short", "ran ahead", "initial")  # kinds of warnings
 MOST_EPOCHS = 1 << 40
-PART_MISSING = (
-    "this syncer has no checkpoint of its part of the model, and the first syncer's part is "
-    "trained. Put its folder back, or start it with --resume and the run's --mirror, or with "
-    "--resume --from-learners while a learner of the run lives"
-)
 BEGUN_WITHOUT = (
     "it continues a training at step {step}, but the run has begun at step 0 with another "
     "learner's weights, which would replace its own. Start a new run, and let this learner join "
@@ -80,11 +75,6 @@ class Admission:
         if reason is not None:
             self._refuse(session, message, reason, now)
             return None
-        if message.first_has_merged and not (message.continues or self._has_its_part):
-            # a learner that holds this part may still come, and then this one is let in
-            wait_s = self.run.config.timeouts.reanchor * self.run.resumed
-            self._refuse(session, message, PART_MISSING, now, retry_s=wait_s)
-            return None
         if holder is not None and holder.live and not same_process and not message.takeover:
             reason = (
                 f"its id is held by a live learner on host {holder.join.host or '?'}, pid "
@@ -105,12 +95,6 @@ class Admission:
             self.end(holder, LOST, "re-attached" if same_process else "taken over", now)
         forget_replaced(self.run, self.rounds.lost_work)
         return self._admit(session, message, now, peer_address, same_process)
-
-    @property
-    def _has_its_part(self) -> bool:
-        """Whether this one of several syncers has weights, or gets them from those who had them."""
-        run = self.run
-        return run.initialized or run.initial_from is not None or bool(run.start.weights_from)
 
     def _answer_again(self, holder: Member, session: str, now: float) -> None:
         """The answer to this join was lost: the same generation, on the new connection."""
@@ -175,8 +159,6 @@ class Admission:
             return "its dd_lightning 0.7.0 lacks algorithm.codec=auto_int2: install 0.8.0 or newer"
         if message.run_id and message.run_id != run.run_id:
             return self._other_run(message)
-        if objection := self._wrong_part(message):
-            return objection
         if why := run.health.kept_out(message):
             return f"it is {why}"
         if was_forgotten(run, message):
@@ -193,13 +175,15 @@ class Admission:
                 "is lost. Start it anew, with takeover=true, if it is to replace that one"
             )
         is_from_scratch = (run.initialized or run.initial_from) and not run.first_step
-        is_new = message.learner not in run.generations and not message.first_run
+        is_new = message.learner not in run.generations
         if is_from_scratch and is_new and message.continued_at > run.progress:
             return BEGUN_WITHOUT.format(step=message.continued_at)
         if run.layout is None:
             try:
                 algorithm = run.config.for_join(message).algorithm
-                self._layout = build_layout(message.tensors, algorithm, run.config.part)
+                self._layout = build_layout(message.tensors, algorithm)
+                if run.config.part[1] > 1:  # it refuses a model of which a syncer would get nothing
+                    build_layout(message.tensors, algorithm, run.config.part)
             except ValueError as error:
                 return str(error)
         elif not same_process:
@@ -207,23 +191,6 @@ class Admission:
             if difference is not None:
                 return f"its model is not the run's: {difference}"
         return run.meaning.objection(message)
-
-    def _wrong_part(self, message: Join) -> str | None:
-        """Of several syncers: whether the learner takes this one for another. It joins the first
-        before the others, and tells them that one's run."""
-        run = self.run
-        index, count = run.config.part
-        if bool(index) != bool(message.first_run):
-            return (
-                f"this syncer is number {index} of {count}, from 0; give learners the addresses of "
-                "all, number 0 first (DD_SYNCER=tcp://A:29400,tcp://B:29400)"
-            )
-        if run.first_run and message.first_run != run.first_run:
-            return (
-                f"its first syncer is that of run {message.first_run}, this one merges a part of "
-                f"run {run.first_run}"
-            )
-        return None
 
     def _is_superseded(self, message: Join) -> bool:
         """Whether another process has joined under the id after this one was admitted last. Its
@@ -270,7 +237,6 @@ class Admission:
                 run.note(chosen)
             assert self._layout is not None  # there was no objection
             run.set_layout(self._layout)
-        run.first_run = message.first_run
         for kind in () if same_process else MENDED_BY_A_RESTART:
             run.withdraw(f"{kind} {learner}")
         if allowed := run.meaning.admit(message):

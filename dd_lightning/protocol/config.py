@@ -362,7 +362,7 @@ class SyncerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     run_id: str = ""  # the run's name; empty: a random one
     proxied: bool = False  # learners must come through the launcher's proxy
     shard: str | None = None  # "1/3": of three syncers the second; None: there is one
-    other_shards: tuple[str, ...] = ()  # their addresses, for learners that know only the first
+    other_shards: tuple[str, ...] = ()  # their addresses, for the first syncer and for learners
     undecided: tuple[str, ...] = ()  # `auto` in `algorithm`: chosen when the first learner joins
     max_message_mib: int | None = None  # deprecated, without effect: any size travels
     planned: tuple[str, ...] = ()  # names of the planned learners, to say who is missing

@@ -8,11 +8,6 @@ to a version that the syncer's lacks. What was on its way is in the learners' re
 
 Under `wait: overlap` a learner inside a boundary may wait for rounds that are kept open. There, all
 record at one common schedule clock, which nobody has passed yet.
-
-Several syncers are each asked for a cut of the same number, and each takes it as if it were alone.
-A learner records once for all of them, when all have told it to.
-
-A cut is without a learner that is gone by then or joins meanwhile; the manifest says who, and why.
 """
 
 from __future__ import annotations
@@ -250,7 +245,7 @@ class Cuts(SyncerPlugin):
         """Begin a cut; its id. `CutDone` or `CutFailed` follows.
 
         Args:
-            number: that all syncers of the run are given; 0: this one alone is asked.
+            number: that it is to have; 0: the next.
 
         Raises:
             ValueError: none can be taken now, and why.
@@ -286,8 +281,6 @@ class Cuts(SyncerPlugin):
 
     def _objection(self, number: int) -> str:
         run = self.run
-        if run.config.part[1] > 1 and not number:
-            return f"the run has {run.config.part[1]} syncers; give all addresses, or its folder"
         if self.in_progress is not None:
             return f"{self.in_progress.cut} is under way"
         if 0 < number <= self.number:

@@ -526,11 +526,10 @@ class Donations(SyncerPlugin):
     def _takes_long(self, receiver: Member, donors: list[Member]) -> bool:
         """Whether, under `peer_state=auto`, the transfer would outlast a warm-up of H steps."""
         run, links, algorithm = self.run, self.run.links, self.run.config.algorithm
-        _, syncers = run.config.part
         may_warm_up = algorithm.peer_state == AUTO and algorithm.shares_clock
-        if not may_warm_up or syncers * sum(run.elements) <= SMALL_MODEL:
+        if not may_warm_up or sum(run.elements) <= SMALL_MODEL:
             return False
-        size = MOMENTS * cost(WHOLE_BITS) * len(run.elements) * syncers
+        size = MOMENTS * cost(WHOLE_BITS) * len(run.elements)
         up_s = min((links.of(one).up.seconds(size) for one in donors), default=0.0)
         return max(up_s, links.of(receiver).down.seconds(size)) > links.cycle_s
 

@@ -12,6 +12,7 @@ import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 import msgspec
 
@@ -30,6 +31,7 @@ from dd_lightning.protocol.config import AlgorithmConfig
 from dd_lightning.protocol.messages import TensorInfo
 from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
 
+Row = TypeVar("Row")
 LEAST_RATE = 50e6 / 8  # bytes a second, that a link is expected to have for the first values
 THINNEST_RATE = 2e6 / 8  # bytes a second, below which a learner gives up on its first weights
 SMALL_MODEL = 16_000_000  # elements that take 10 s at `LEAST_RATE`: a joiner simply waits for them
@@ -50,6 +52,23 @@ def first_fragment_wait_s(elements: int, fragments: int) -> float:
     return max(first_transfer_s(elements), 4 * elements / fragments / THINNEST_RATE)
 
 
+def syncer_of(fragment: int, syncers: int) -> int:
+    """Return the number of the syncer that stores a fragment."""
+    return fragment % syncers
+
+
+def fragments_of(part: tuple[int, int], fragments: int) -> range:
+    """Return the fragments that number K of N syncers stores, where `part` is (K, N)."""
+    index, count = part
+    return range(index, fragments, count)
+
+
+def interleaved(parts: Sequence[Sequence[Row]]) -> list[Row]:
+    """Return a table by fragment, given each syncer's table of the fragments that it stores."""
+    longest = max(map(len, parts))
+    return [part[index] for index in range(longest) for part in parts if index < len(part)]
+
+
 @dataclass(frozen=True, slots=True)
 class Layout:
     """`fragments[p]`: names of its parameters in name order, then of its buffers, then of what was
@@ -57,9 +76,7 @@ class Layout:
     trained it.
 
     Large tensors are cut by rows. Their parts are tensors of their own here, and so they are to
-    everybody but a learner's module, and whoever puts Θ into one.
-
-    Of several syncers each has some of the fragments; `tensors` are those of the whole model."""
+    everybody but a learner's module, and whoever puts Θ into one."""
 
     tensors: tuple[TensorInfo, ...]
     fragments: tuple[tuple[str, ...], ...]
@@ -154,11 +171,9 @@ def as_cut(tensors: Iterable[TensorInfo], names: Iterable[str]) -> list[TensorIn
     return [part for name, one in by_name.items() for part in parts.get(name, [one])]
 
 
-def restored_layout(
-    tensors: Sequence[TensorInfo], algorithm: AlgorithmConfig, part: tuple[int, int] = (0, 1)
-) -> Layout:
+def restored_layout(tensors: Sequence[TensorInfo], algorithm: AlgorithmConfig) -> Layout:
     """Of a checkpoint's tensors. They stay as they are cut there, or whole."""
-    return build_layout(tensors, algorithm, part, cuts=False)
+    return build_layout(tensors, algorithm, cuts=False)
 
 
 def build_layout(
@@ -173,7 +188,7 @@ def build_layout(
     `tensors` come in module order, which the `layer` and `strided` fragmentations read.
 
     Args:
-        part: (k, n): every n-th fragment from the k-th on, as the k-th of n syncers has them.
+        part: (k, n): every n-th fragment from the k-th on, which the k-th of n syncers stores.
         cuts: `balanced` fragments may have parts of large tensors; the others never do. False:
             the tensors are taken as they are, parts too.
 

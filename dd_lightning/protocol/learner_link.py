@@ -46,7 +46,6 @@ from dd_lightning.protocol.messages import (
     RoomUpTo,
     RoundKey,
     SendInitial,
-    SnapshotTaken,
     Stay,
     Verdict,
     Version,
@@ -369,9 +368,7 @@ class LearnerLink:
             self._drop_closed(message.fragment, message.key)
         elif isinstance(message, Released):
             self._drop(ENDED)
-        elif not isinstance(
-            message, SendInitial | Clock | FinishNow | RoomUpTo | Stay | SnapshotTaken
-        ):
+        elif not isinstance(message, SendInitial | Clock | FinishNow | RoomUpTo | Stay):
             plugins = [one for one in self._plugins if isinstance(message, one.messages)]
             return any([plugin.receive(message) for plugin in plugins])
         return True

@@ -221,7 +221,7 @@ class Join(Message):
     number: Count
     protocol: int = PROTOCOL_VERSION
     run_id: str = ""
-    first_run: OptionalName = ""  # to all but the first of several syncers: the run id of the first
+    first_run: OptionalName = ""  # unused since 0.9.0
     generation: Count = 0  # the last one this process held, 0: none
     continues: bool = False
     takeover: bool = False
@@ -261,7 +261,7 @@ class Join(Message):
     state_epoch: Count = 0  # in which its checkpoint was written
     can_compare: bool = False  # it answers `Welcome.compare`
     rollbacks: Count | None = None  # as in its last welcome
-    first_has_merged: bool = False  # to a later one of several syncers: the first's `has_merged`
+    first_has_merged: bool = False  # unused since 0.9.0
     gpu_memory_gb: float | None = None  # of its GPU; `algorithm.fragments=auto` asks
     batch_size: Count = 0  # samples in a micro-batch of all its ranks together; 0: unknown
     # Of `versions`, as each `Fragment` said. Without versions: of the saved weights that this
@@ -531,7 +531,7 @@ class Welcome(Message):
     cut: str = ""  # admitted as part of the run restored from this cut, with all that it holds
     reload: bool = False  # it lived on beside a restored run: take Θ as it is
     frozen: tuple[str, ...] = ()  # names that travel once a learner has trained them
-    initialized: bool = False  # the first weights are there: other syncers may be joined at once
+    initialized: bool = False  # the first weights are there
     waits_for_room: bool = False  # it sends nothing unasked before `RoomUpTo` allows it
     buffers: tuple[TensorInfo, ...] = ()  # of the run, that it lacks or has in another shape
     release: OptionalName = ""  # of dd_lightning
@@ -540,17 +540,16 @@ class Welcome(Message):
     pace: int = 1  # as in `Pull`, until one comes
     rollbacks: int | None = None  # that the run has had; None: the syncer has lost its records
     compare: bool = False  # its first download waits for `Progress.digests`
-    # of one of several syncers: the `SavedStep` that it was resumed from, until training goes on
-    resumed_from: tuple[int, int, bool, str] | None = None
+    resumed_from: tuple[int, int, bool, str] | None = None  # unused since 0.9.0
     is_new_id: bool = False  # the run knows of no earlier join under this id
-    reached: int = 0  # of one of several syncers that sends no `resumed_from`: the run's step
+    reached: int = 0  # unused since 0.9.0
     # Only in replays of releases before 0.5.0. Across a restart of the syncer, their learners kept
     # the rounding error of a merge that they first heard of in this message.
     keeps_owed: bool = False
     # Only in replays of releases before 0.7.0, whose late learners began in epoch 0, and showed
     # their own weights to the start hooks.
     as_first: bool = False
-    has_merged: bool = False  # of one of several syncers: its part of the model is trained
+    has_merged: bool = False  # unused since 0.9.0
     resumes: bool = False  # it goes on from the weights of `Join.saved`, and loads none
     rolled_back_to: Contents | None = None  # the model right after the run's last rollback
 
@@ -667,18 +666,6 @@ class ClockTaken(OfGeneration):
 
     step: Count
     clock: Clock
-
-
-class SnapshotTaken(OfGeneration):
-    """The first of several syncers keeps a snapshot of this step, which may be still to come."""
-
-    step: Count
-
-
-class TakeSnapshot(OfGeneration):
-    """Learner to the other syncers: it passes `SnapshotTaken` on."""
-
-    step: Count
 
 
 class RoomUpTo(OfGeneration):
@@ -847,7 +834,7 @@ class Query(Message):
 
     number: Count
     what: Annotated[str, msgspec.Meta(max_length=40)]
-    cut: Count = 0  # of "checkpoint": the number that several syncers are to give it; 0: the next
+    cut: Count = 0  # of "checkpoint": the number to give it; 0: the next
     padding: bytes = b""  # ignored: `dd-lightning doctor --learner` measures the upload rate by it
     body: dict[str, Any] = {}  # of a site's "report" (`records/site_reports.py`), or a rollback
 
@@ -858,6 +845,28 @@ class Answer(Message):
     number: int
     body: dict[str, Any] = msgspec.field(default_factory=dict)
     error: str = ""
+
+
+# --------------------------------------------------------------------- several syncers
+
+
+class Attach(Message):
+    """A learner's first word to each of several syncers, before its `Join`. They know it by its
+    session, which is the same at all."""
+
+    syncer: Count  # the number of the one that it is meant for
+    addresses: Annotated[tuple[Text, ...], msgspec.Meta(max_length=10_000)]  # as it reaches them
+    most_bytes: Count  # of its payloads
+
+
+class BetweenSyncers(Message):
+    """An order of the first syncer, or another one's report (`syncer/shards/messages.py`)."""
+
+    body: bytes
+
+
+OF_A_FRAGMENT = Initial | ContributionHeader | Contributed
+"""What a learner sends to the syncer that stores the fragment. All else goes to the first one."""
 
 
 # --------------------------------------------------------------------- headers as bytes
@@ -878,7 +887,7 @@ TO_SYNCER = (
     | UnsavedBuffers
     | DataSummary
     | FragmentWanted
-    | TakeSnapshot
+    | Attach
     | ClockTaken
     | Finish
     | Inner
@@ -903,7 +912,6 @@ TO_LEARNER = (
     | Closed
     | Clock
     | FinishNow
-    | SnapshotTaken
     | RoomUpTo
     | Stay
     | Released
@@ -917,9 +925,10 @@ TO_LEARNER = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-_at_syncer = msgspec.msgpack.Decoder(TO_SYNCER | Query)
+_at_syncer = msgspec.msgpack.Decoder(TO_SYNCER | Query | BetweenSyncers)
 _at_learner = msgspec.msgpack.Decoder(TO_LEARNER)
 _at_operator = msgspec.msgpack.Decoder(Answer)
+_at_first_syncer = msgspec.msgpack.Decoder(BetweenSyncers)
 
 
 def encode(message: Message) -> bytes:
@@ -945,3 +954,8 @@ def decode_at_learner(header: bytes | memoryview) -> Message:
 def decode_at_operator(header: bytes | memoryview) -> Message:
     """What the syncer answered to an operator. Raises as `decode_at_syncer`."""
     return _at_operator.decode(header_bytes.unpack(header))
+
+
+def decode_at_first_syncer(header: bytes | memoryview) -> Message:
+    """What a further syncer sent to the first one. Raises as `decode_at_syncer`."""
+    return _at_first_syncer.decode(header_bytes.unpack(header))

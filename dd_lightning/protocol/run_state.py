@@ -378,7 +378,6 @@ class RunState:
         self.config = config
         self.start = start or Start()
         self.run_id = run_id
-        self.first_run = ""  # of several syncers: the run id of the first, from the first join on
         self.epoch = epoch
         self.plugins: list[SyncerPlugin] = []
         self.actions: deque[Action] = deque()  # what the driver is to do
@@ -466,10 +465,7 @@ class RunState:
 
     def _prepare_rounds(self) -> None:
         algorithm = self.config.algorithm
-        index, count = self.config.part
-        # of several syncers each begins its rounds a little later than the one before
-        first = algorithm.sync_every * index // count
-        self.book = RoundBook(algorithm.fragments, algorithm.sync_every, offset=first)
+        self.book = RoundBook(algorithm.fragments, algorithm.sync_every)
         self.grace = GraceEstimator(
             algorithm.grace_rule,
             algorithm.grace_safety,
@@ -711,8 +707,8 @@ class RunState:
 
     @property
     def whole_state_s(self) -> float:
-        """How long a checkpoint of the whole model may take; all syncers have equal parts."""
-        return whole_state_s(sum(self.elements) * self.config.part[1])
+        """How long a checkpoint of the whole model may take."""
+        return whole_state_s(sum(self.elements))
 
     def _lengthen_timeouts(self, which: tuple[str, ...], least_s: float) -> None:
         timeouts = self.config.timeouts
@@ -730,7 +726,6 @@ class RunState:
             "package_version": __version__,
             "epoch": self.epoch,
             "run_id": self.run_id,
-            "first_run": self.first_run,
             "config": self.config.to_dict(),
             "tensors": [
                 [t.name, list(t.shape), t.kind, t.module]
@@ -785,7 +780,6 @@ class RunState:
                 f"{layout.fingerprint}: resume with the fragments and fragmentation of the run"
             )
         self.set_layout(layout)
-        self.first_run = state.get("first_run", "")  # absent in older ones
         self.initialized = True
         self.versions = [(self.epoch, n) for _, n in state["versions"]]
         self.made_by = [(self.epoch, 0)] * layout.num_fragments

@@ -284,7 +284,7 @@ def run_status(
         "run_id": run.run_id,
         "shard": run.config.shard,
         "other_shards": list(run.config.other_shards),
-        "first_run": run.first_run,
+        "first_run": "",  # unused since 0.9.0
         "epoch": run.epoch,
         "run_clock": run.clock.value,
         "progress": run.progress,

@@ -49,7 +49,6 @@ from dd_lightning.protocol.messages import (
     Received,
     Rejoin,
     Stay,
-    TakeSnapshot,
     TensorInfo,
 )
 from dd_lightning.protocol.model.fates import FateReport
@@ -61,7 +60,6 @@ from dd_lightning.protocol.rounds import PATIENCE, Rounds
 from dd_lightning.protocol.run_state import RunState, Start, SyncerPlugin
 from dd_lightning.protocol.safeguards.health import ALL_KEPT_OUT, KEPT_OUT
 from dd_lightning.protocol.saving.checkpoints import Checkpoints
-from dd_lightning.protocol.saving.common_steps import CommonSteps
 from dd_lightning.protocol.schedule import Schedule
 from dd_lightning.protocol.status import Advice, learner_stats, run_status
 
@@ -99,15 +97,14 @@ class SyncerCore:
         self.run.resumed = resumed or restored is not None
         if restored is not None:
             tensors = [TensorInfo(n, tuple(s), k, m) for n, s, k, m in restored["tensors"]]
-            self.run.restore(restored, restored_layout(tensors, config.algorithm, config.part))
+            self.run.restore(restored, restored_layout(tensors, config.algorithm))
         self.rounds = Rounds(self.run)
         self.intake = Intake(self.run, self.rounds)
         self.results = Results(self.run, self.rounds, self.intake)
         self.progress = RunProgress(self.run)
         self.admission = Admission(self.run, self.rounds, self.progress)
         self.schedule = Schedule(self.run, self.rounds)
-        common = [CommonSteps(self.run, restored)] if config.part[1] > 1 else []
-        self.checkpoints = Checkpoints(self.run, self.rounds, *common)
+        self.checkpoints = Checkpoints(self.run, self.rounds)
         self.ending = RunEnding(
             self.run, self.rounds, self.schedule, self.checkpoints, self.progress
         )
@@ -125,7 +122,6 @@ class SyncerCore:
             Checkpointed: self._checkpointed,
             FirstBatches: self._first_batches,
             Finish: self._finish,
-            TakeSnapshot: lambda *_: None,  # only one of several syncers follows it
             ClockTaken: self.progress.corrections.taken,
             Goodbye: lambda member, message, _, now: self._leave(member, GONE, message.reason, now),
         }
@@ -141,7 +137,7 @@ class SyncerCore:
             LastDownloads(),
             Replacement(self.run, self.checkpoints),
         )
-        for plugin in (*plugins, *own, *common):
+        for plugin in (*plugins, *own):
             self.run.plugins.append(plugin)
             plugin.attach(self)
             self._handlers |= plugin.handlers
@@ -456,7 +452,6 @@ class SyncerCore:
                 sizes=run.sizes.largest,
             )
             run.say(member.session, pong)
-            self.checkpoints.repeat_snapshot(member)
             # not at each report, since it is answered by one
             if self.ending.is_to_stay(member, now):
                 run.say(member.session, Stay(generation=member.generation))

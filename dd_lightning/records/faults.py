@@ -29,7 +29,7 @@ class Fault(NamedTuple):
 def describe_fault(event: Event) -> str:
     """`kill, learner 1`; where the fault did not happen also what was planned, and why not."""
     target = event["target"]
-    whom = target if target == "syncer" else f"learner {target}"
+    whom = target if target.startswith(SYNCER) else f"learner {target}"
     text = f"{event.get('action') or event['kind']}, {whom}"
     if event["fired"] is not None:
         return text
@@ -70,6 +70,8 @@ class Faults(Observer):
 
     def _followed(self, target: str, at_s: float) -> builtins.list[str]:
         """The first sign of each kind until the target's next fault."""
+        # The loss of a further syncer ends the start of the first.
+        target = SYNCER if target.startswith(SYNCER) else target
         signs = self._signs.get(target, [])
         is_before_signs = not signs or at_s - SKEW_S < signs[0][0]
         if target != SYNCER and is_before_signs and at_s - SKEW_S <= self._dropped_s:

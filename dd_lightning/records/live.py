@@ -134,11 +134,9 @@ LINK = {
 }
 SYNCERS = {
     "state": "{state}",
-    "step": "{progress:,.0f}",
-    "learners": "{connected:.0f}",
+    "fragments": "{fragments:.0f}",
     "merges": "{merges:,.0f}",
-    "checkpoint": "{checkpoint.age_s:.0f| s ago}",
-    "mirror": "{mirror.age_s:.0f| s ago}",
+    "address": "{address}",
 }
 TITLE = "{t_s:.0f| s} {state}"
 RUN = ", run {run_id}, syncer start {epoch:.0f}, up {uptime_s:.0f| s}"

@@ -1,4 +1,7 @@
-"""Adds the traffic and the rounds of a launched run's other syncers to the first one's summary."""
+"""Adds the traffic and the rounds of a run's other syncers to the first one's summary.
+
+Only several syncers before release 0.9.0 had an event log each. Now the first one's has all.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,14 @@ def other_syncers(run: Path) -> list[Path]:
     return sorted(tape.parent for tape in run.glob(f"shard-*-of-*/{TAPE}"))
 
 
-def whole_summary(first: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def is_one_syncer(run: Path) -> bool:
+    """Return whether the run's first syncer speaks for all, as it has since its last start."""
+    return (run / "syncer" / "parts").is_dir() or not other_syncers(run)
+
+
+def whole_summary(
+    first: Mapping[str, Any], others: Sequence[Mapping[str, Any]], is_resumed_as_one: bool = False
+) -> dict[str, Any]:
     """Return the summary of a run, given that of each syncer.
 
     Every syncer sees all steps and tokens, so those stay as the first has counted them.
@@ -23,7 +33,8 @@ def whole_summary(first: Mapping[str, Any], others: Sequence[Mapping[str, Any]])
     whole = copy.deepcopy(dict(first))
     for other in others:
         whole["rounds"] += other["rounds"]
-        whole["parameters_sha256"] = None  # each knows only that of its part
+        if not is_resumed_as_one:
+            whole["parameters_sha256"] = None  # each knows only that of its part
         for way, count in other["bytes"].items():
             whole["bytes"][way] += count
             for name in whole["per_learner"].keys() & other["per_learner"].keys():

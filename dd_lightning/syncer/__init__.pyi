@@ -16,6 +16,7 @@ from .folder import Started as Started
 from .folder import list_checkpoints as list_checkpoints
 from .folder import newest_checkpoint as newest_checkpoint
 from .folder import read_started as read_started
+from .fragments import SendQueue as SendQueue
 from .module import Bell as Bell
 from .module import Merged as Merged
 from .module import Merger as Merger
@@ -26,7 +27,6 @@ from .run import SyncerRun as SyncerRun
 from .run import make_trainer as make_trainer
 from .runtime import Listening as Listening
 from .runtime import SyncerRuntime as SyncerRuntime
-from .server import SendQueue as SendQueue
 from .server import SyncerServer as SyncerServer
 from .settings import SyncerSettings as SyncerSettings
 from .settings import load_config as load_config

@@ -1,6 +1,7 @@
 """Keeps the checkpoint with a task's lowest validation loss, which the syncer would prune.
 
-Each syncer's part is a hard link in `syncer/best/`, under the name that the evaluation records.
+It is a hard link in `syncer/best/`, under the name that the evaluation records. Several syncers
+before release 0.9.0 each had such a folder for their part.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing
 from dd_lightning.records import read_evaluations
 from dd_lightning.records.tape import finite
+from dd_lightning.syncer.history import part_names
 from dd_lightning.syncer.parts import syncer_folders
+from dd_lightning.syncer.shards.older_runs import is_older
 
 log = logging.getLogger(__name__)
 BEST = "best"
@@ -30,7 +33,7 @@ def kept_if_best(run: Path, files: Sequence[Path]) -> Iterator[None]:
     They are held first, because the syncer can prune them during a long evaluation.
     """
     try:
-        for folder, file in zip(syncer_folders(run), files, strict=True):
+        for folder, file in zip(syncer_folders(run), files, strict=False):
             _hold(file, folder / BEST / files[0].name)
     except FileNotFoundError:
         pass  # it is pruned already, as the block will find
@@ -57,7 +60,8 @@ def best_files(run: Path) -> tuple[list[Path], list[str]]:
     for row in ranked:
         files = _held_parts(run, row["file"])
         unpruned = run / "syncer" / row["file"]
-        if not files and len(syncer_folders(run)) == 1 and unpruned.is_file():
+        is_alone = len(syncer_folders(run)) == 1
+        if not files and unpruned.is_file() and (is_alone or not is_older(unpruned)):
             files = [unpruned]
         if files:
             lowest = ranked[0]["loss"]
@@ -79,6 +83,8 @@ def _ranked(run: Path) -> list[Any]:
 
 def _held_parts(run: Path, name: str) -> list[Path]:
     files = [folder / BEST / name for folder in syncer_folders(run)]
+    if part_names(files[0]):
+        return files[:1]
     return files if all(map(Path.is_file, files)) else []
 
 

@@ -388,6 +388,10 @@ def write_manifest(folder: Path, done: CutDone) -> dict[str, Any]:
 # --------------------------------------------------------------------- what the core asks for
 
 
+class PartError(OSError):
+    """A further syncer's part of a checkpoint is missing; `strerror` says why."""
+
+
 @dataclass(frozen=True, slots=True)
 class Saved:
     """A checkpoint is on disk under `file` (its name in the folder); or `error` says why not, and
@@ -412,6 +416,8 @@ class Saved:
         if self.error is None:
             return ""
         said = getattr(self.error, "strerror", None) or str(self.error)
+        if isinstance(self.error, PartError):
+            return f"a part of the model is missing, since {said.rstrip('.')}."
         if isinstance(self.error, FileNotFoundError) or self.free_bytes is None:
             return f"{self.file} cannot be written ({said}). Bring the run's folder back."
         return (
@@ -468,10 +474,13 @@ class CheckpointWriter(Callback):
             self._written(batch, file, error, 0)
             return
         trainer.save_checkpoint(
-            self._folder / file,
+            self._path(batch, file),
             weights_only=False,
             storage_options=partial(self._written, batch, file),
         )
+
+    def _path(self, job: WriteCheckpoint, file: str) -> Path:
+        return self._folder / file
 
     def _written(
         self, job: WriteCheckpoint, file: str, error: BaseException | None, num_bytes: int

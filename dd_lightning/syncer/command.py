@@ -31,6 +31,7 @@ from dd_lightning.syncer.rebuilding import ask_learners
 from dd_lightning.syncer.rollback import LiveRollback
 from dd_lightning.syncer.run import SyncerRun
 from dd_lightning.syncer.settings import SyncerSettings, parse
+from dd_lightning.syncer.shards.further import FurtherSyncer
 from dd_lightning.transport import Address, is_loopback, parse_address
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ def main(argv: list[str] | None = None) -> int:
         try:
             settings = parse(sys.argv[1:] if argv is None else argv)
             process = _Process(settings, close)
+            if settings.config.part[0]:
+                return EXIT_CODES[process.serve_the_first(settings, close)]
             status = process.serve()
         except OSError as error:  # a full disk, or a port that another process still holds
             return report_error(OutageError(error))
@@ -67,8 +70,8 @@ def main(argv: list[str] | None = None) -> int:
 
 
 class _Process:
-    """The syncer's starts in this process: one, and one more after each rollback or where learners
-    turn out to be in a later epoch."""
+    """The syncer's starts in this process: one, and one more after each rollback, where learners
+    turn out to be in a later epoch, or where a further syncer has gone."""
 
     def __init__(self, settings: SyncerSettings, close: contextlib.ExitStack) -> None:
         self._next: SyncerSettings | None = settings
@@ -96,6 +99,13 @@ class _Process:
             if self._next is not None:
                 gc.collect()  # the model is not in memory twice
         return status
+
+    def serve_the_first(self, settings: SyncerSettings, close: contextlib.ExitStack) -> str:
+        """Be a syncer after the first, and return how it has ended."""
+        syncer = FurtherSyncer(_on_this_machine(settings), close)
+        outcome = syncer.execute(lambda: self._announce(syncer.address))
+        log.info("%s: %s", outcome.status, outcome.reason)
+        return outcome.status
 
     def _start(self, settings: SyncerSettings) -> str:
         with contextlib.ExitStack() as close:

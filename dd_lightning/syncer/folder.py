@@ -74,14 +74,16 @@ def newest_checkpoint(folder: Path, verify: bool = False) -> Path | None:
     Args:
         verify: check the checksum of every byte too, as a restart does; reads the whole file.
     """
-    for path in list_checkpoints(folder):
-        try:
-            with zipfile.ZipFile(path) as archive:
-                if not verify or archive.testzip() is None:
-                    return path
-        except (zipfile.BadZipFile, FileNotFoundError):
-            continue  # torn, or removed since it was listed
-    return None
+    return next((path for path in list_checkpoints(folder) if is_whole(path, verify)), None)
+
+
+def is_whole(file: Path, verify: bool = False) -> bool:
+    """Return whether a checkpoint's file is there and not torn; see `newest_checkpoint`."""
+    try:
+        with zipfile.ZipFile(file) as archive:
+            return not verify or archive.testzip() is None
+    except (zipfile.BadZipFile, FileNotFoundError):
+        return False
 
 
 def number_of(path: Path) -> tuple[int, int]:

@@ -79,6 +79,20 @@ def _describe(path: Path, _identity: tuple[int, ...]) -> CheckpointInfo:
     return CheckpointInfo(path.name, step, tokens, core.get("loss"), *marks)
 
 
+def part_names(checkpoint: Path) -> tuple[str, ...]:
+    """Return the names of the further syncers' parts of a checkpoint; none if it is unreadable."""
+    try:
+        stat = checkpoint.stat()
+        return _part_names(checkpoint, (stat.st_ino, stat.st_mtime_ns, stat.st_size))
+    except (ValueError, FileNotFoundError):
+        return ()
+
+
+@functools.lru_cache(maxsize=4096)
+def _part_names(checkpoint: Path, _identity: tuple[int, ...]) -> tuple[str, ...]:
+    return tuple(read_core(checkpoint).get("parts", ()))
+
+
 def checkpoint_at(folder: Path, step: int) -> Path:
     """Return the newest checkpoint at or before a step. Raises SettingError."""
     history = read_history(folder)
@@ -113,8 +127,7 @@ def _ancestors(ordered: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
 def _at_marks(line: Sequence[CheckpointInfo]) -> list[CheckpointInfo]:
     """Return the checkpoints that a Tower of Hanoi rotation keeps, the most valuable first.
 
-    Level k keeps the first checkpoint since the latest step that is an odd multiple of 2**k. These
-    marks depend on the step alone, so the syncers of one run keep parts that fit together. Where
+    Level k keeps the first checkpoint since the latest step that is an odd multiple of 2**k. Where
     not all levels have room, every second one goes first, and the rest still spans the run.
     """
     step = line[-1].step if line else 0

@@ -39,7 +39,8 @@ from dd_lightning.syncer.history import UNDONE, CheckpointInfo, read_core, read_
 from dd_lightning.syncer.mirror_claims import Contents, Copy, lacking, note_successor
 from dd_lightning.syncer.mirror_seal import code_in, seal
 from dd_lightning.syncer.mirror_store import Store, blocks_of
-from dd_lightning.theta import STATE_KEY
+from dd_lightning.syncer.parts import with_parts
+from dd_lightning.theta import PART_NAME, PARTS, STATE_KEY
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -107,7 +108,7 @@ class Mirror:
 
     Args:
         url: an fsspec URL, or the path of a folder.
-        below: this syncer's subfolder, if the run has several syncers.
+        below: the first syncer's subfolder, if the run has several syncers.
 
     Attributes:
         trusted: the code that fetched settings may name, as `code_in` returns it.
@@ -119,6 +120,7 @@ class Mirror:
 
     def __init__(self, url: str, below: str = "") -> None:
         self._store = Store(url, below)
+        self._whole_url = url
         self.url = self._store.url
         self.trusted: set[str] = set()
         self.accepted = ""
@@ -134,6 +136,12 @@ class Mirror:
             starts = self._read_all(STARTS, Started).values()
             own = (start for start in starts if not copies or start.run_id == copies[0].run_id)
             return Contents(next(own, None), copies)
+
+    def beside(self, below: str) -> Mirror:
+        """Return the mirror in another subfolder, as each syncer had one before 0.9.0."""
+        other = Mirror(self._whole_url, below)
+        other.trusted = self.trusted
+        return other
 
     def count_syncers(self) -> int:
         """Return how many syncers have subfolders in the mirror, or 1. Raises MirrorError."""
@@ -248,14 +256,20 @@ class Mirror:
 
         def upload(path: Path, opened: IO[bytes] | None = None) -> None:
             parts = files[path.relative_to(run_dir).as_posix()] = []
-            with opened or open(path, "rb") as file:  # from here on it may be removed
-                for identity, name, begin, end in _spans(file, path.name):
-                    if identity not in self._digests:
-                        self._digests[identity] = _digest(blocks_of(file, begin, end))
-                    used.add(identity)
-                    parts.append(f"{self._digests[identity]}-{name}")
-                    if parts[-1] not in there:
-                        self._store.upload(FILES, parts[-1], file, begin, end)
+            paths = with_parts(path) if path.suffix == ".ckpt" else [path]  # all in one list
+            with contextlib.ExitStack() as stack:  # once they are open, they may be removed
+                each = [stack.enter_context(opened or part.open("rb")) for part in paths]
+                for part, file in zip(paths, each, strict=True):
+                    add(part, file, parts)
+
+        def add(path: Path, file: IO[bytes], parts: list[str]) -> None:
+            for identity, name, begin, end in _spans(file, path.name):
+                if identity not in self._digests:
+                    self._digests[identity] = _digest(blocks_of(file, begin, end))
+                used.add(identity)
+                parts.append(f"{self._digests[identity]}-{name}")
+                if parts[-1] not in there:
+                    self._store.upload(FILES, parts[-1], file, begin, end)
 
         others += [run_dir / STATE, run_dir / EVALUATIONS]
         for path in [*map(folder.joinpath, new), *filter(Path.exists, others)]:
@@ -354,7 +368,15 @@ class Mirror:
                 self._fetch_file(copy, path, run_dir)
 
     def _fetch_file(self, copy: Copy, path: str, run_dir: Path) -> None:
-        (part,) = copy.files[path]
+        own, *of_further_syncers = copy.files[path]
+        for part in of_further_syncers:  # first, so that the checkpoint exists only with them
+            name = part.partition("-")[2]
+            if not re.fullmatch(PART_NAME, name):
+                raise _Damaged(f"{path} in {self.url} has a part with a wrong name")
+            self._download(part, f"syncer/{PARTS}/{name}", run_dir)
+        self._download(own, path, run_dir)
+
+    def _download(self, part: str, path: str, run_dir: Path) -> None:
         (run_dir / path).parent.mkdir(parents=True, exist_ok=True)
         with replacing(run_dir / path, fsync=True) as file, self._missing(part):
             self._store.download(FILES, part, file.name)
@@ -452,7 +474,7 @@ def _set_later_aside(checkpoint: Path) -> None:
 def _code_of(checkpoint: Path) -> set[str]:
     try:
         state = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)[STATE_KEY]
-        return code_in([state.get("config"), state["core"]["config"]])
+        return code_in([state.get("config"), state["core"].get("config")])
     except OSError:
         raise
     except Exception as error:  # of whatever was in it

@@ -10,7 +10,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
@@ -56,6 +56,7 @@ from dd_lightning.protocol import (
     WriteCheckpoint,
 )
 from dd_lightning.protocol.defaults.merge_choice import rule_of
+from dd_lightning.protocol.layout import fragments_of
 from dd_lightning.protocol.recovery.lineage import MOST_LAG
 from dd_lightning.protocol.safeguards.guard import Guard
 from dd_lightning.syncer.candidates import Candidate, screen, size_of
@@ -132,6 +133,7 @@ class Merged:
     job: Merge
     result: MergeResult
     published: Published
+    guard: dict[int, dict[str, Any]] = field(default_factory=dict)  # for the other syncers' guards
 
 
 class Merger:
@@ -151,6 +153,8 @@ class Merger:
         extra: the records of tensors outside the layout, by fragment, as a checkpoint has them.
         timer: seconds, to measure merges by.
         threads: that merge; the result is the same with any number.
+        part: which of how many syncers this is. `theta` and `extra` have only its fragments.
+        heard: where another thread puts what the other syncers' guards have learnt.
     """
 
     def __init__(
@@ -164,6 +168,8 @@ class Merger:
         held: Mapping[str, Tensor] | None = None,
         published: Mapping[int, Published] | None = None,
         extra: Sequence[Sequence[Extra]] = (),
+        part: tuple[int, int] = (0, 1),
+        heard: deque[Mapping[int, Any]] | None = None,
     ) -> None:
         self.theta = theta
         self._timer = timer
@@ -177,20 +183,29 @@ class Merger:
         self._keeps_length = algorithm.shares_clock and algorithm.weights != "uniform"
         self._steps_in_pieces = "_target_" not in algorithm.outer
         self._threads = threads
+        self._is_one_of_several = part[1] > 1
+        self._heard = deque() if heard is None else heard
         layout = theta.layout
         self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
         self._codec.warm_up()
         self.published = dict(sorted((published or {}).items()))
-        for index, version in enumerate(versions):
+        own = fragments_of(part, len(versions))
+        for index in own:
             if index in self.published:
                 continue
+            version = versions[index]
             values = theta.fragment(index)
             if held is not None:
                 values = {name: held[name] for name in values}
             whole, floor = encode_values(values), max(0, version[1] - MOST_LAG)
             self.published[index] = Published(self._codec, index, version, whole, floor=floor)
-        for index, records in enumerate(extra):
+        for index, records in zip(own, extra, strict=False):
             self.published[index].extra = {one.name: one for one in records}
+
+    def update_guard(self) -> None:
+        """Let the guard know the other syncers' fragments too, so that the run has one guard."""
+        while self._heard:
+            self.guard.load_state_dict(self._heard.popleft())
 
     def held(self) -> dict[str, Tensor] | None:
         """What learners hold by name; None: Θ itself."""
@@ -208,6 +223,7 @@ class Merger:
         counts merges.
         """
         started = self._timer()
+        self.update_guard()
         if self._is_auto and job.rule:
             self._rule = rule_of(job)
         before, theta = self.published[job.fragment], self.theta.fragment(job.fragment)
@@ -275,7 +291,8 @@ class Merger:
             evidence=tuple((learner, one.evidence) for learner, one in findings.items()),
             logged=tuple(context.means().items()),
         )
-        return Merged(job, result, published)
+        learnt = self.guard.state_of(job.fragment) if self._is_one_of_several else {}
+        return Merged(job, result, published, learnt)
 
     def _most_older(self) -> int:
         """How many versions before the newest may be kept."""
@@ -572,6 +589,7 @@ class SyncerModule(LightningModule):
         """Add what a restart needs, as plain values, to a checkpoint that the core asked for."""
         if self._core_state is None:  # a user's own callback saves: Θ only, nothing to resume from
             return
+        self.merger.update_guard()
         checkpoint[STATE_KEY] = {
             "format": FORMAT,
             "core": self._core_state,
@@ -588,7 +606,8 @@ class SyncerModule(LightningModule):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """The guard goes on with its history; checkpoints before 0.3.0 have none."""
-        self.merger.guard.load_state_dict(checkpoint.get(STATE_KEY, {}).get("guard", {}))
+        if self.config.part[0] == 0:  # a further syncer is told the first one's
+            self.merger.guard.load_state_dict(checkpoint.get(STATE_KEY, {}).get("guard", {}))
 
     # Θ's own names, without a prefix
 

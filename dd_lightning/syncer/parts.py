@@ -1,24 +1,21 @@
-"""Finds the checkpoints in a run's folder that form one model: one of each syncer, of one step."""
+"""Finds the checkpoint of a run that is whole. With several syncers it has a part of each.
+
+The first syncer's folder has all of them (`shards/gathering.py`).
+"""
 
 from __future__ import annotations
 
-import contextlib
-import functools
-import shlex
-from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from dd_lightning.errors import SettingError
-from dd_lightning.protocol.saving.saved_steps import SavedStep, common_checkpoint
-from dd_lightning.records import TAPE
-from dd_lightning.syncer.folder import RunLock, link_checkpoint, list_checkpoints, number_of
-from dd_lightning.syncer.history import UNDONE, read_core, read_history
+from dd_lightning.syncer.folder import is_whole, list_checkpoints, number_of
+from dd_lightning.syncer.history import checkpoint_at, part_names, read_core
+from dd_lightning.syncer.shards.older_runs import count_of, is_older, older_files
 from dd_lightning.transport import each_syncer
 
-PART_MISSING = (
-    "syncer {} has no checkpoint. It takes its part of the model from the mirror, or from learners "
-    "that are still running. If it finds neither, the resume fails"
-)
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 def syncer_folders(run: Path) -> list[Path]:
@@ -31,100 +28,49 @@ def is_trained(folder: Path) -> bool:
     return any(number_of(file)[1] for file in list_checkpoints(folder))
 
 
-def saved_steps(folder: Path) -> dict[str, SavedStep]:
-    """Return the steps of the checkpoints in a `syncer/` folder by file name, newest first."""
-    found = {}
-    for one in read_history(folder):
-        with contextlib.suppress(FileNotFoundError):  # a live syncer has thinned it out
-            found[one.file] = _read_step(folder / one.file, (folder / one.file).stat().st_mtime_ns)
-    return found
+def with_parts(checkpoint: Path) -> list[Path]:
+    """Return a checkpoint's file, followed by those of the parts that it names."""
+    from dd_lightning.theta import part_files  # it imports torch
+
+    return [checkpoint, *part_files(checkpoint, part_names(checkpoint))]
 
 
-@functools.lru_cache(maxsize=4096)
-def _read_step(file: Path, _written_ns: int) -> SavedStep:
-    return SavedStep.of(read_core(file))
-
-
-def choose_common(histories: Sequence[Mapping[str, SavedStep]], at_most: int | None) -> list[str]:
-    """Return the names of the newest common checkpoint's files.
-
-    Raises:
-        SettingError: there is none, or only the initial weights although all have later ones.
-    """
-    names = common_checkpoint(histories, at_most)
-    steps = [
-        sorted({one.step for one in history.values() if at_most is None or one.step <= at_most})
-        for history in histories
-    ]
-    if names is not None and (histories[0][names[0]].step or not all(map(any, steps))):
-        return names
-    listed = "; ".join(f"syncer {index} has {one or 'none'}" for index, one in enumerate(steps))
-    raise SettingError(
-        f"the syncers have no trained checkpoint of a common step ({listed}). If a syncer is away, "
-        "start it with --resume while the learners live. To combine parts of different steps all "
-        "the same, give `dd-lightning export` or `dd-lightning rollback` --allow-mixed."
-    )
+def newest_whole(folder: Path, verify: bool = False) -> Path | None:
+    """Return the newest checkpoint of which no file is torn or missing; see `newest_checkpoint`."""
+    for checkpoint in list_checkpoints(folder):
+        if all(is_whole(file, verify) for file in with_parts(checkpoint)):
+            return checkpoint
+    return None
 
 
 def common_files(run: Path, at_most: int | None = None) -> list[Path]:
-    """Return each syncer's file of the run's newest common checkpoint. Raises SettingError."""
-    folders = syncer_folders(run)
-    names = choose_common([saved_steps(folder) for folder in folders], at_most)
-    return [folder / name for folder, name in zip(folders, names, strict=True)]
+    """Return what `put_together` needs of the run's newest checkpoint. Raises SettingError.
 
+    That is the first syncer's file, or one of each syncer if it is from before release 0.9.0.
 
-def resume_from_one_step(run: Path) -> str:
-    """Make the newest common checkpoint the one from which all syncers of a stopped run go on.
-
-    Later ones move to `undone/`. Learners that have lived on hand in their work as after a crash.
-
-    Returns:
-        A sentence that says what was done, or "" if nothing had to be.
-
-    Raises:
-        SettingError: there is no common checkpoint, or a rollback has reached only some syncers.
-        RunLocked: a syncer is running.
+    Args:
+        at_most: only checkpoints at or before this step count.
     """
-    folders = syncer_folders(run)
-    if len(folders) == 1:
-        return ""
-    with contextlib.ExitStack() as held:
-        locks = []
-        for folder in folders:
-            locks.append(RunLock(folder, claim=False))
-            held.callback(locks[-1].release)
-        histories = [saved_steps(folder) for folder in folders]
-        if lost := [index for index, one in enumerate(histories) if not one]:
-            if not any(map(is_trained, folders)):
-                return ""
-            for index in lost:  # no syncer begins a new run in a folder that has a tape
-                (folders[index].parent / TAPE).touch()
-            return PART_MISSING.format(lost[0])  # the learners compare a mirrored part's step
-        names, newest = choose_common(histories, None), [next(iter(one)) for one in histories]
-        step = min(history[name].step for history, name in zip(histories, names, strict=True))
-        files = [folder / name for folder, name in zip(2 * folders, names + newest, strict=True)]
-        if len({read_core(file).get("rollbacks", 0) for file in files}) > 1:
-            repeat = shlex.join(["dd-lightning", "rollback", str(run), "--to-step", str(step)])
-            raise SettingError(f"only some syncers were rolled back. Complete that with: {repeat}")
-        if names == newest:
-            return ""
-        for folder, name, lock in zip(folders, names, locks, strict=True):
-            _go_on_from(folder / name, lock)
-    steps = [history[name].step for history, name in zip(histories, newest, strict=True)]
-    return (
-        f"the syncers' newest checkpoints are of the steps {steps}, so the run goes on from step "
-        f"{step}, which all have saved. The later ones are kept in syncer/{UNDONE}/"
-    )
+    folder = syncer_folders(run)[0]
+    first = newest_whole(folder) if at_most is None else checkpoint_at(folder, at_most)
+    if first is None:
+        raise SettingError(
+            f"{str(folder.parent)!r} has no checkpoint of a syncer; allowed: a run's folder "
+            "(--run-dir of `dd-lightning syncer`) after its first checkpoint, or "
+            "RUN/syncer/step-*.ckpt itself."
+        )
+    return older_files(folder, count_of(read_core(first)), at_most) if is_older(first) else [first]
 
 
-def _go_on_from(file: Path, lock: RunLock) -> None:
-    """Give the checkpoint a name that is newer than all others, also those in the mirror."""
-    folder = file.parent
-    later = [one for one in list_checkpoints(folder) if number_of(one) > number_of(file)]
-    if not later:
-        return
-    lock.claim(max(lock.epoch, number_of(later[0])[0] + 1))
-    link_checkpoint(file, folder / f"step-{lock.epoch}-{number_of(file)[1]}.ckpt")
-    (folder / UNDONE).mkdir(exist_ok=True)
-    for path in later:
-        path.replace(folder / UNDONE / path.name)
+def mapped_parameters(checkpoint: Path) -> dict[str, Tensor]:
+    """Return the parameters in a checkpoint and its parts, without reading them into memory."""
+    import torch
+
+    from dd_lightning.theta import PARAMETERS, STATE_KEY
+
+    found: dict[str, Tensor] = {}
+    for file in with_parts(checkpoint):
+        loaded = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
+        kinds = {info["name"]: info["kind"] for info in loaded[STATE_KEY]["layout"]["tensors"]}
+        found |= {n: one for n, one in loaded["state_dict"].items() if kinds[n] in PARAMETERS}
+    return found

@@ -28,11 +28,6 @@ log = logging.getLogger(__name__)
 POLL_S = 0.25
 LIVING, RESTARTED = "self", "checkpoint"  # `Join.state_from`
 WAITING = "the syncer has no checkpoint, and waits for a learner that holds the run's weights"
-NOBODY_LIVES = (
-    "this syncer has lost its part of the model, and no learner that holds it is still running. "
-    "The other parts are trained, so this one is not begun anew. Put its folder back from a backup "
-    "or the mirror and resume again, or begin a new run."
-)
 # what a learner may tell; not how the syncer listens, or which part it has
 TOLD = ("algorithm", "timeouts", "learners", "max_steps", "budget_tokens", "seed",
         "checkpoint_every_s", "checkpoint_keep", "checkpoint_history", "keep_every_tokens",
@@ -47,7 +42,7 @@ def ask_learners(settings: SyncerSettings, announce: Callable[[str], None]) -> S
 
     Raises:
         TimeoutError: none came within `timeouts.resume`.
-        ValueError: a setting that was given is not the learners', or no learner holds this part.
+        ValueError: a setting that was given is not the learners'.
     """
     with contextlib.ExitStack() as close:
         close.callback(RunLock(settings.run_dir / "syncer", claim=False).release)
@@ -79,23 +74,17 @@ def _best_join(channel: SyncerChannel, config: SyncerConfig) -> Join:
     """Wait for learners, and return the `Join` of the first one that has kept running.
 
     A learner that was restarted from its checkpoint has older weights. Its `Join` is returned only
-    if no better one comes within `timeouts.rejoin`, and never where they would have to fit the
-    trained part of another syncer.
+    if no better one comes within `timeouts.rejoin`.
     """
     best, until_s = None, time.monotonic() + config.timeouts.resume
-    is_part = False
     while time.monotonic() < until_s:
         for join in _joins(channel):
             is_of_run = not config.run_id or join.run_id in ("", config.run_id)
             if is_of_run and join.state_from == LIVING and join.epoch + 1 < MOST_EPOCHS:
                 return join
-            if join.first_has_merged:
-                is_part, until_s = True, min(until_s, time.monotonic() + config.timeouts.reanchor)
-            elif is_of_run and join.state_from == RESTARTED and best is None:
+            if is_of_run and join.state_from == RESTARTED and best is None:
                 best = msgspec.structs.replace(join, epoch=0)
                 until_s = time.monotonic() + config.timeouts.rejoin
-    if is_part:
-        raise SettingError(NOBODY_LIVES)
     if best is None:
         raise TimeoutError(
             f"no learner that holds weights of the run has come within timeouts.resume = "

@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -24,14 +24,31 @@ from dd_lightning.errors import SettingError
 from dd_lightning.files import replacing, write_atomically
 from dd_lightning.masking import bare_url
 from dd_lightning.protocol.recovery.rollback import rolled_back
-from dd_lightning.protocol.saving.saved_steps import SavedStep
+from dd_lightning.protocol.saving.saved_steps import step_of
 from dd_lightning.records import SUMMARY, TAPE, TapeWriter, last_second
 from dd_lightning.records.running_summary import STATE
 from dd_lightning.records.tape_parts import copy_tape
-from dd_lightning.syncer.folder import RunLock, list_checkpoints, number_of, read_started
+from dd_lightning.syncer.folder import (
+    RunLock,
+    is_whole,
+    link_checkpoint,
+    list_checkpoints,
+    number_of,
+    read_started,
+)
 from dd_lightning.syncer.history import UNDONE, checkpoint_at, read_core, read_history
-from dd_lightning.syncer.parts import saved_steps
-from dd_lightning.theta import FORMAT, STATE_KEY
+from dd_lightning.syncer.parts import with_parts
+from dd_lightning.syncer.shards.migration import joined, joined_core
+from dd_lightning.syncer.shards.older_runs import (
+    SavedStep,
+    are_of_one_step,
+    count_of,
+    folders_beside,
+    is_older,
+    nearest_files,
+    older_files,
+)
+from dd_lightning.theta import FORMAT, PARTS, STATE_KEY
 from dd_lightning.transport.keys import ALLOWED_FILE, LEARNER, OPERATOR, new_keys, read_allowed
 from dd_lightning.yaml_files import read_stored
 
@@ -44,36 +61,41 @@ class Order(msgspec.Struct, frozen=True):
     """The body of an operator's query."""
 
     to: int | str  # a step, or a checkpoint's name
-    number: int = 0  # of this rollback, the same at all syncers
-    step: int | None = None  # at which all syncers go on
+    number: int = 0  # of this rollback
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Describes the checkpoint to which a rollback would return one syncer.
+    """Describes the checkpoint to which a rollback would return the run.
 
     Attributes:
         file: the checkpoint's name.
         rollbacks: the number of rollbacks that the run has had so far.
         unfrozen: the names of tensors that the checkpoint lacks, because their training began
             after it was written.
-        history: of one of several syncers, this checkpoint and all others, newest first.
+        others: if it is of several syncers before release 0.9.0, the other syncers' files.
     """
 
     file: str
     step: int
     rollbacks: int
     unfrozen: list[str]
-    history: dict[str, SavedStep] = field(default_factory=dict)
+    others: list[str] = field(default_factory=list)
 
 
-def plan(folder: Path, to: int | str, progress: int = 0) -> Plan:
+def plan(
+    folder: Path, to: int | str | Sequence[str], progress: int = 0, allows_mixed: bool = False
+) -> Plan:
     """Find a checkpoint in a run's `syncer/`, by step or by name. Raises SettingError.
 
     Args:
+        to: several names are those of each syncer's part, as they were before release 0.9.0.
         progress: the step of a live run, which is further than its checkpoints.
+        allows_mixed: such parts may be of different steps.
     """
-    name = checkpoint_at(folder, to).name if isinstance(to, int) else Path(to).name
+    wanted = checkpoint_at(folder, to).name if isinstance(to, int) else to
+    names = [wanted] if isinstance(wanted, str) else wanted
+    name = Path(names[0]).name
     history = read_history(folder)
     steps = {one.file: one.step for one in (*history, *read_history(folder / UNDONE))}
     if isinstance(to, int) and to > (reached := max(progress, *steps.values())):
@@ -83,13 +105,58 @@ def plan(folder: Path, to: int | str, progress: int = 0) -> Plan:
         )
     if name not in steps or not history:
         allowed = ", ".join(f"{file} (step {step})" for file, step in steps.items()) or "none"
-        raise SettingError(f"--to-checkpoint is {to!r}; the run's checkpoints: {allowed}.")
-    newest, target = _load(folder / history[0].file), _load(_path(folder, name))
-    unfrozen = sorted(newest["state_dict"].keys() - target["state_dict"].keys())
-    core, saved = newest[STATE_KEY]["core"], {}
-    if core["config"].get("shard"):
-        saved = saved_steps(folder) | {name: SavedStep.of(target[STATE_KEY]["core"])}
-    return Plan(name, steps[name], core.get("rollbacks", 0), unfrozen, saved)
+        raise SettingError(f"--to-checkpoint is {names[0]!r}; the run's checkpoints: {allowed}.")
+    files = with_parts(_path(folder, name))
+    others = []
+    if is_older(files[0]):
+        files = _older_files(folder, files[0], to, allows_mixed)
+        others = [str(file) for file in files[1:]]
+    elif len({Path(given).name for given in names}) > 1:
+        raise SettingError(f"--to-checkpoint has {len(names)} names; allowed: one.")
+    newest = folder / history[0].file
+    newest_files = nearest_files(folder, newest) if is_older(newest) else with_parts(newest)
+    unfrozen = sorted(_tensor_names(newest_files) - _tensor_names(files))
+    rollbacks = _whole_core(folder, newest).get("rollbacks", 0)
+    step = min(step_of(read_core(file)) for file in (files if others else files[:1]))
+    return Plan(files[0].name, step, rollbacks, unfrozen, others)
+
+
+def _older_files(
+    folder: Path, first: Path, to: int | str | Sequence[str], allows_mixed: bool
+) -> list[Path]:
+    """Return each syncer's file, where the run goes back to a time before release 0.9.0."""
+    folders = folders_beside(folder, count_of(read_core(first)))
+    if isinstance(to, int) and allows_mixed:
+        return [checkpoint_at(other, to) for other in folders]
+    if isinstance(to, int):
+        return older_files(folder, len(folders), to)
+    if isinstance(to, str) or len(to) == 1:
+        files = nearest_files(folder, first)
+    elif len(to) == len(folders):
+        files = [_path(other, Path(name).name) for other, name in zip(folders, to, strict=True)]
+    else:
+        raise SettingError(f"--to-checkpoint has {len(to)} names; allowed: 1 or {len(folders)}.")
+    for file in files:
+        if not file.exists():
+            raise SettingError(f"--to-checkpoint names {file.name}, which that syncer lacks.")
+    saved = [SavedStep.of(read_core(file)) for file in files]
+    if not (allows_mixed or are_of_one_step(saved)):
+        raise SettingError(
+            f"--to-checkpoint names parts of the steps {[one.step for one in saved]}, which "
+            "were not saved together; allowed: parts of one step, as --to-step finds them. To "
+            "combine these all the same, add --allow-mixed."
+        )
+    return files
+
+
+def _tensor_names(files: Sequence[Path]) -> set[str]:
+    return {name for file in files for name in _load(file)["state_dict"]}
+
+
+def _whole_core(folder: Path, checkpoint: Path) -> dict[str, Any]:
+    if not is_older(checkpoint):
+        return read_core(checkpoint)
+    return joined_core([read_core(file) for file in nearest_files(folder, checkpoint)])
 
 
 class LiveRollback:
@@ -97,7 +164,7 @@ class LiveRollback:
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
-        self._order: tuple[str, int, int | None] | None = None
+        self._order: tuple[Plan, int] | None = None
         self._result: dict[str, Any] | str = "it was restarted meanwhile; see `dd-lightning status`"
 
     @property
@@ -105,12 +172,12 @@ class LiveRollback:
         """Whether a rollback is still to be carried out."""
         return self._order is not None
 
-    def order(self, to: int | str, number: int, step: int | None = None) -> int:
+    def order(self, to: int | str, number: int) -> int:
         """Take the order, and return the step that it leads to. Raises SettingError or OSError."""
         found = plan(self._run_dir / "syncer", to)
         _protect(self._run_dir / "syncer", found.file)
-        self._order, self._result = (found.file, number, step), {}
-        return found.step if step is None else step
+        self._order, self._result = (found, number), {}
+        return found.step
 
     def carry_out(self) -> None:
         """Roll the folder back, if that is ordered. If it fails, the run goes on as it was."""
@@ -142,11 +209,11 @@ def _protect(folder: Path, name: str) -> None:
             shutil.copyfile(folder / name, kept)
 
 
-def roll_back(run_dir: Path, name: str, number: int, step: int | None = None) -> dict[str, Any]:
+def roll_back(run_dir: Path, to: Plan | str, number: int) -> dict[str, Any]:
     """Go back to a checkpoint, and move the later ones to `undone/`. Returns the tape's row.
 
     Args:
-        step: the step at which all syncers go on; None: that of the checkpoint.
+        to: the checkpoint's plan, or its name.
 
     Raises:
         RunLocked: the syncer is running.
@@ -154,8 +221,10 @@ def roll_back(run_dir: Path, name: str, number: int, step: int | None = None) ->
     """
     folder, lock = run_dir / "syncer", RunLock(run_dir / "syncer", claim=False)
     try:
+        found = plan(folder, to) if isinstance(to, str) else to
+        name = found.file
         later = [one for one in list_checkpoints(folder) if number_of(one) > number_of(Path(name))]
-        row = _write(folder, name, run_dir, number, lock.epoch, {}, step)
+        row = _write(folder, found, run_dir, number, lock.epoch, {})
         (folder / UNDONE).mkdir(exist_ok=True)
         for path in later:
             path.replace(folder / UNDONE / path.name)
@@ -167,19 +236,8 @@ def roll_back(run_dir: Path, name: str, number: int, step: int | None = None) ->
         lock.release()
 
 
-def branch(
-    run_dir: Path,
-    name: str,
-    number: int,
-    into: Path,
-    ids: Mapping[str, str],
-    step: int | None = None,
-) -> None:
-    """Begin a new run from a checkpoint; the old run is only read.
-
-    Args:
-        ids: `run_id` and `first_run` of the new run.
-    """
+def branch(run_dir: Path, to: Plan, number: int, into: Path, run_id: str) -> None:
+    """Begin a new run from a checkpoint; the old run is only read."""
     (into / "syncer" / UNDONE).mkdir(parents=True)
     for file in BRANCHED:
         if (run_dir / file).exists():
@@ -188,9 +246,10 @@ def branch(
         copy_tape(run_dir / TAPE, into / TAPE)
     if started := read_started(run_dir / "syncer"):
         settings = {key: value for key, value in started.settings.items() if key != "run_id"}
-        changes = {"run_id": ids["run_id"], "is_mirrored": False, "settings": settings}
+        changes = {"run_id": run_id, "is_mirrored": False, "settings": settings}
         msgspec.structs.replace(started, **changes).write(into / "syncer")
-    _write(run_dir / "syncer", name, into, number, started.epoch + 1 if started else 1, ids, step)
+    epoch = started.epoch + 1 if started else 1
+    _write(run_dir / "syncer", to, into, number, epoch, {"run_id": run_id})
 
 
 def separate_branch(run: Path, into: Path, run_id: str) -> list[str]:
@@ -217,21 +276,21 @@ def separate_branch(run: Path, into: Path, run_id: str) -> list[str]:
 
 def _write(
     folder: Path,
-    name: str,
+    to: Plan,
     into: Path,
     number: int,
     least_epoch: int,
     ids: Mapping[str, str],
-    step: int | None,
 ) -> dict[str, Any]:
     """Write the checkpoint that the run in `into` goes on from, then the rows of its tape."""
-    source, newest = _path(folder, name), read_history(folder)[0]
+    source, newest = _path(folder, to.file), read_history(folder)[0]
     checksums = _tensor_checksums(source)
-    step = plan(folder, name).step if step is None else step
-    row = {"from_step": newest.step, "to_step": step, "left": newest.file}
-    checkpoint, epoch = _load(source), max(least_epoch, newest.number[0] + 1)
+    row = {"from_step": newest.step, "to_step": to.step, "left": newest.file}
+    checkpoint = _with_its_parts(source, to, into / "syncer")
     state = checkpoint[STATE_KEY]
-    core, lost = rolled_back(state["core"], read_core(folder / newest.file), epoch, number, step)
+    newest_core = _whole_core(folder, folder / newest.file)
+    epoch = max(least_epoch, newest.number[0] + 1, newest_core["epoch"] + 1)
+    core, lost = rolled_back(state["core"], newest_core, epoch, number, to.step)
     core |= ids
     core["config"]["run_id"] = core["run_id"]
     state.pop("held", None)  # of a cut
@@ -252,6 +311,21 @@ def _write(
             for fields in lost:
                 tape.write("lost", now, **fields)
     return row
+
+
+def _with_its_parts(source: Path, to: Plan, folder: Path) -> dict[str, Any]:
+    """Return a checkpoint, once the further syncers' parts are checked and in this `syncer/`."""
+    parts = [*map(Path, to.others)] or with_parts(source)[1:]
+    for part in parts:
+        if not is_whole(part, verify=True):
+            raise SettingError(DAMAGED.format(path=part))
+    if to.others:
+        return joined([source, *parts], folder)
+    for part in parts:
+        (folder / PARTS).mkdir(exist_ok=True)
+        if not (folder / PARTS / part.name).exists():
+            link_checkpoint(part, folder / PARTS / part.name)
+    return _load(source)
 
 
 def _tensor_checksums(path: Path) -> set[tuple[int, int]]:

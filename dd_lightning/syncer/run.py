@@ -13,10 +13,11 @@ import signal
 import threading
 import time
 import uuid
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 import msgspec
 import yaml
@@ -31,8 +32,6 @@ from dd_lightning.protocol import (
     Cuts,
     Donations,
     Done,
-    Extra,
-    Layout,
     Start,
     SyncerCore,
     SyncerPlugin,
@@ -54,20 +53,24 @@ from dd_lightning.syncer.folder import (
     RunLock,
     Started,
     list_checkpoints,
-    newest_checkpoint,
     read_started,
 )
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError, Replaced, set_tape_aside, within
 from dd_lightning.syncer.mirror_claims import lacking
-from dd_lightning.syncer.module import Merger, RoundStream, SyncerModule, Theta
+from dd_lightning.syncer.module import RoundStream, SyncerModule
+from dd_lightning.syncer.parts import mapped_parameters, newest_whole
 from dd_lightning.syncer.resuming import Past
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.server import SyncerServer
 from dd_lightning.syncer.settings import SyncerSettings
+from dd_lightning.syncer.shards.first import Shards
+from dd_lightning.syncer.shards.gathering import Gathering, GatheringWriter
+from dd_lightning.syncer.shards.messages import End
+from dd_lightning.syncer.shards.migration import migrate
 from dd_lightning.syncer.site_news import sizes_on_tape
 from dd_lightning.syncer.status import TapeFeed, package_versions, without_paths
-from dd_lightning.theta import parameters_sha256, read_checkpoint, restored_extra
+from dd_lightning.theta import parameters_sha256, read_checkpoint
 from dd_lightning.transport import SyncerChannel
 
 if TYPE_CHECKING:
@@ -119,6 +122,13 @@ def make_trainer(
     )
 
 
+class Endable(Protocol):
+    """What a signal can end; see `SyncerServer`."""
+
+    def request_stop(self, reason: str) -> None: ...
+    def request_move(self, reason: str) -> None: ...
+
+
 class EndOnSignal(Callback):
     """What signals mean; Lightning alone would end `fit` at once.
 
@@ -127,7 +137,7 @@ class EndOnSignal(Callback):
     thread than the process's main one there are no signals.
     """
 
-    def __init__(self, server: SyncerServer) -> None:
+    def __init__(self, server: Endable) -> None:
         self._server = server
         self._before: dict[int, Any] = {}
         self._was_signalled = self._is_over = False
@@ -190,6 +200,11 @@ class SyncerRun:
         self._lock = RunLock(self._folder, claim=False)
         close.callback(self._lock.release)
         not_fetched = self._fetch()
+        self._shards: Shards | None = None
+        self._gathering: Gathering | None = None
+        self._last_order: End | None = None
+        close.callback(self._close_shards)  # after the channel, which may carry a last release
+        migrated = self._migrate()
         restored = self._read_restored()
         self._resumed_from = None if restored is None else restored.path
         before = read_started(self._folder) if settings.resume else None
@@ -208,6 +223,7 @@ class SyncerRun:
         for text in (
             listening.caution,
             not_fetched,
+            migrated,
             REBUILT * bool(settings.weights_from),
             NO_MIRROR * lacks_mirror,
         ):
@@ -215,18 +231,22 @@ class SyncerRun:
                 self._feed.warn(text, self._clock())
         cuts = Cuts(remove_unfinished(self._folder))
         plugins: list[SyncerPlugin] = [cuts, Donations()]
-        if restored is not None and settings.cut is not None:
+        if restored is not None and self._settings.cut is not None:
             plugins.append(CutRestore(restored.state["core"]))
         self._core = self._make_core(restored, plugins)
         if restored is not None and "sizes" not in restored.state["core"]:
             self._core.run.sizes.learn(sizes_on_tape(settings.run_dir, self._core.run.slots))
         self._merges_before = self._core.run.merges
-        if restored is not None and settings.cut is not None:
+        if restored is not None and self._settings.cut is not None:
             adopt(self._folder, restored, self._lock.epoch)  # nothing can fail the start any more
         self._checkpoint_io = BackgroundCheckpointIO(
             self._runtime.disk, self._before_rename, self._wait_for_disk
         )
         self._stream = RoundStream(self._runtime.bell())
+        if self.config.part[1] > 1:
+            self._gathering = Gathering(self._folder, self._runtime.disk, self._before_rename)
+            machine = (listening.channel, settings, self._runtime)
+            self._shards = Shards(self._core.run, *machine, self._gathering, restored)
         self.server = SyncerServer(
             self._core,
             cuts,
@@ -236,17 +256,17 @@ class SyncerRun:
             self._clock,
             self._folder,
             self._runtime,
+            self._shards,
         )
         if isinstance(listening.channel, SyncerChannel):  # a simulated one has no keys
             self.server.allowed_learners = listening.channel.allowed_learners
         self.server.refusals = listening.refusals
         self.server.begin_copy = self._begin_copy
         self.server.uploaded = settings.mirror.progress if settings.mirror else None
-        self.server.tensors_left = self._checkpoint_io.tensors_left
+        self.server.tensors_left = self._tensors_left
         self._module: SyncerModule | None = None
         if restored is not None:
-            held, extra = restored.state.pop("held", None), restored_extra(restored.state)
-            self._make_module(restored.layout, restored.values, held, extra)
+            self._make_module(restored)
 
     def resumed(self) -> dict[str, Any]:
         """What this start goes on from, as plain values; empty for a run's first start."""
@@ -273,18 +293,22 @@ class SyncerRun:
         """The run's step, and the tokens merged."""
         return self._core.run.progress, self._core.run.tokens_merged
 
-    def global_weights(self) -> dict[str, Any]:
-        """Return Θ as a module has it. Only for the simulator, where no merge runs meanwhile."""
+    def global_weights(self, others: Sequence[SyncerModule] = ()) -> dict[str, Any]:
+        """Return Θ as a module has it. Only for the simulator, where no merge runs meanwhile.
+
+        Args:
+            others: the modules of the further syncers.
+        """
         layout = self._core.run.layout
         assert self._module is not None and layout is not None  # something has been merged
-        return join_rows(self._module.state_dict(), [info.name for info in layout.tensors])
+        parts = ChainMap(*(module.state_dict() for module in (self._module, *others)))
+        return join_rows(dict(parts), [info.name for info in layout.tensors])
 
-    def extra(self) -> dict[str, Any]:
+    def extra(self, others: Sequence[SyncerModule] = ()) -> dict[str, Any]:
         """Return the records of the tensors outside Θ, by name. Only for the simulator."""
         assert self._module is not None
-        return {
-            n: e for one in self._module.merger.published.values() for n, e in one.extra.items()
-        }
+        published = ChainMap(*(module.merger.published for module in (self._module, *others)))
+        return {n: e for index in sorted(published) for n, e in published[index].extra.items()}
 
     def publish_to(self, publish: Callable[[dict[str, Any]], None]) -> None:
         """Give each status to a monitor, with the planned interval between checkpoints."""
@@ -295,11 +319,15 @@ class SyncerRun:
 
     def next_start(self) -> SyncerSettings | None:
         """Where this start has ended because its learners were in a later epoch, as after an older
-        backup was restored, or for a rollback: the settings of the one that follows it at once."""
+        backup was restored, for a rollback, or because a further syncer has gone: the settings of
+        the one that follows it at once."""
         run, settings = self._core.run, self._settings
         rolls_back = self.server.rollback is not None and self.server.rollback.is_ordered
-        if not (run.learners_epoch or rolls_back) or self.server.was_told_to_end:
+        goes_on = run.learners_epoch or rolls_back or self.server.needs_new_start
+        if not goes_on or self.server.was_told_to_end:
             return None
+        if self.server.outcome is not None and self.server.outcome.status != MOVED:
+            return None  # the run has ended before a further syncer could leave it
         has_checkpoint = bool(list_checkpoints(self._folder))
         return dataclasses.replace(
             settings,
@@ -333,6 +361,8 @@ class SyncerRun:
             outcome = self.server.outcome
             assert outcome is not None  # the thread has ended without an error
             signals.absorb_only_the_first()
+            if outcome.status != MOVED:
+                self._last_order = End(outcome.status, outcome.reason)
             self._end(outcome.status, is_last=self.next_start() is None)
         return outcome
 
@@ -383,8 +413,11 @@ class SyncerRun:
 
     def _fit(self, signals: EndOnSignal) -> None:
         if self._module is None:
-            self._begin_with_version_0()
-        writer = CheckpointWriter(
+            self._make_module(None)
+        make_writer: Callable[..., CheckpointWriter] = CheckpointWriter
+        if self._gathering is not None:
+            make_writer = partial(GatheringWriter, self._gathering)
+        writer = make_writer(
             self._folder,
             self.config.checkpoint_keep,
             self._lock.check,
@@ -395,6 +428,14 @@ class SyncerRun:
         self._fetch_history()
         trainer = make_trainer(self._folder, [signals, writer], self._checkpoint_io)
         trainer.fit(self._module, self._stream, ckpt_path=self._resumed_from)
+
+    def _tensors_left(self) -> int:
+        own = self._checkpoint_io.tensors_left()
+        return own if self._shards is None else own + self._shards.tensors_left()
+
+    def _close_shards(self) -> None:
+        if self._shards is not None:
+            self._shards.close(self._last_order)
 
     def _before_rename(self) -> None:
         """A checkpoint is about to be there: by this epoch, and not newer than the tape on disk."""
@@ -469,41 +510,28 @@ class SyncerRun:
 
     # ------------------------------------------------------------------ Θ
 
-    def _begin_with_version_0(self) -> None:
-        """A method of its own: where its variables end, the memory of these values does too."""
-        layout, values = self._core.run.layout, {}
+    def _make_module(self, restored: SyncerCheckpoint | None) -> None:
+        """Make the module of a checkpoint's weights or, without one, of the first weights."""
+        run = self._core.run
+        layout, config = run.layout, run.config  # with what was left open at first
         assert layout is not None  # Θ is known, so it is
-        for published in self.server.published.values():
-            values |= published.values
-        self._make_module(layout, values)
-
-    def _make_module(
-        self,
-        layout: Layout,
-        values: Mapping[str, Any],
-        held: Mapping[str, Any] | None = None,
-        extra: Sequence[Sequence[Extra]] = (),
-    ) -> None:
-        """`held`: what learners hold, where that is known already."""
-        config = self._core.config  # with what was left open at first
-        merger = Merger(
-            Theta(layout, values),
-            config.algorithm,
-            self._core.run.versions,
-            lambda: self.server.keep_versions,
-            self._runtime.timer,
-            config.threads,
-            held,
-            self.server.published,
-            extra,
-        )
+        timer = self._runtime.timer
         self._module = SyncerModule(
-            merger,
+            self.server.fragments.make_merger(layout, run.versions, config, timer, restored),
             config,
             lambda merged: self.server.deliver(self._runtime.after_merge(merged, layout, config)),
             self._checkpoint_io.move_away,
         )
-        self.server.published = dict(merger.published)  # the same memory
+
+    def _migrate(self) -> str:
+        """Make one checkpoint of those of several syncers before 0.9.0. Return what to say."""
+        settings = self._settings
+        if settings.config.part[1] == 1 or not settings.resume or settings.weights_from:
+            return ""
+        said = migrate(self._folder, self._lock.epoch, settings.cut, settings.mirror)
+        if said:
+            self._settings = dataclasses.replace(settings, cut=None)
+        return said
 
     def _read_restored(self) -> SyncerCheckpoint | None:
         if not self._settings.resume:
@@ -512,7 +540,7 @@ class SyncerRun:
             return read_cut(self._folder, self._settings.cut)
         if self._settings.weights_from or not list_checkpoints(self._folder):
             return None  # the syncer ended before its first: the run starts over
-        path = newest_checkpoint(self._folder, verify=self._settings.verifies)
+        path = newest_whole(self._folder, verify=self._settings.verifies)
         if path is None:
             allowed = "with --resume, a run with a whole checkpoint"
             fix = "All that are there are torn; put a whole one back, or give --from-learners."
@@ -620,7 +648,9 @@ class SyncerRun:
             self._feed.finish(timeout_s)
             return
         digest = None
-        if self._module is not None:
+        if self._shards is not None:
+            digest = self._saved_digest()
+        elif self._module is not None:
             digest = parameters_sha256(dict(self._module.theta.named_parameters()))
         now = self._clock()
         for one in self._logs:
@@ -631,6 +661,15 @@ class SyncerRun:
         self._feed.write("run_end", now, end)
         self._feed.finish(timeout_s)
         reach("end.run_end_written")
+
+    def _saved_digest(self) -> str | None:
+        """Return the checksum of several syncers' parameters, if the last checkpoint has them."""
+        if self._core.checkpoints.saved_merges < self._core.run.merges:
+            return None
+        with contextlib.suppress(OSError, ValueError):
+            if (newest := newest_whole(self._folder)) is not None:
+                return parameters_sha256(mapped_parameters(newest))
+        return None
 
 
 def _close(tape: TapeWriter) -> None:

@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,15 +20,18 @@ from dd_lightning.protocol import Layout, SyncerConfig
 from dd_lightning.syncer.folder import Disk
 from dd_lightning.syncer.module import Bell, Merged
 from dd_lightning.syncer.settings import SyncerSettings
+from dd_lightning.syncer.shards.link import FromShard, Link, SocketLink
 from dd_lightning.transport import (
     Address,
     Ports,
     StoreServer,
     SyncerChannel,
+    SyncerKeys,
     free_pair,
     parse_address,
     rendezvous_values,
 )
+from dd_lightning.transport.rendezvous import of_a_shard
 
 MOST_FILES = 1 << 16
 MOVED = (
@@ -82,6 +85,16 @@ class SyncerRuntime:
     def thread(self, work: Callable[[], None], name: str) -> threading.Thread:
         """One that is not started."""
         return threading.Thread(target=work, name=name, daemon=True)
+
+    def link(
+        self,
+        part: tuple[int, int],
+        addresses: Callable[[], Sequence[str]],
+        keys: SyncerKeys | None,
+        deliver: Callable[[FromShard], None],
+    ) -> Link:
+        """Return the first syncer's link to a further one; the arguments are as in `SocketLink`."""
+        return SocketLink(part, addresses, keys and keys.to_dial(), deliver)
 
     def listen(
         self, settings: SyncerSettings, config: SyncerConfig, close: contextlib.ExitStack
@@ -142,6 +155,8 @@ def _bind(
         reach("start.channel_bound")
         fingerprint = keys.fingerprint if keys is not None else ""
         values = rendezvous_values(config.run_id, channel.port, fingerprint, config.advertise or "")
+        if config.shard is not None and config.part[1] > 1:
+            values = of_a_shard(values, config.shard, config.other_shards)
         # plain by nature: it tells where the channel is, and nothing in it is trusted
         is_open = config.insecure or keys is not None
         store = StoreServer(str(address), values, is_open, channel.origins)

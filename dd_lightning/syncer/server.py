@@ -17,12 +17,9 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 import msgspec
-from torch import Tensor
 
-from dd_lightning.algorithm import Opened
 from dd_lightning.crash_points import reach
 from dd_lightning.protocol import (
-    CHUNK_BYTES,
     MOVED,
     Action,
     ContributionHeader,
@@ -32,7 +29,6 @@ from dd_lightning.protocol import (
     Cuts,
     Done,
     Forget,
-    Fragment,
     Initial,
     Join,
     Merge,
@@ -50,8 +46,17 @@ from dd_lightning.protocol import (
     WriteCheckpoint,
 )
 from dd_lightning.protocol.members import FINISHING
-from dd_lightning.syncer.checkpoints import Saved, cut_file, cut_of, note_last_cut, write_manifest
+from dd_lightning.protocol.messages import Attach, BetweenSyncers
+from dd_lightning.syncer.checkpoints import (
+    PartError,
+    Saved,
+    cut_file,
+    cut_of,
+    note_last_cut,
+    write_manifest,
+)
 from dd_lightning.syncer.folder import number_of
+from dd_lightning.syncer.fragments import StoredFragments, most_payload_bytes
 from dd_lightning.syncer.history import read_history
 from dd_lightning.syncer.mirror import Mirrored, MirrorError
 from dd_lightning.syncer.mirror_seal import sealed_at
@@ -59,6 +64,8 @@ from dd_lightning.syncer.module import Merged, RoundStream
 from dd_lightning.syncer.rollback import LiveRollback, Order, plan
 from dd_lightning.syncer.runtime import SyncerRuntime
 from dd_lightning.syncer.saving import Saving
+from dd_lightning.syncer.shards.first import Event, MergedElsewhere, ShardLost, Shards, Upload
+from dd_lightning.syncer.shards.messages import Signalled
 from dd_lightning.syncer.site_news import SiteNews
 from dd_lightning.syncer.status import (
     END,
@@ -70,75 +77,22 @@ from dd_lightning.syncer.status import (
     UnknownPeers,
 )
 from dd_lightning.transport import (
-    WIDEST_BYTES,
     Arrival,
     Disconnected,
-    Encoded,
-    Malformed,
-    PayloadCodec,
     PayloadError,
-    Published,
     SyncerChannel,
-    encode_values,
     is_16_bit,
-    require_finite,
 )
 
 log = logging.getLogger(__name__)
 LONGEST_POLL_S = 0.25  # a signal handler cannot wake the poll: its flag is read this often
 SHORTEST_POLL_S = 0.001
 FAREWELL_S = 0.5  # after the end, for learners to read it and to close
-
-
-class SendQueue:
-    """What the connections have not taken yet: each takes one payload at a time.
-
-    Pieces of a donor's state go first, since their receiver does not train before it has them. The
-    donor's window bounds their number. Then fragments go, the newest version of each. What waits
-    for several sessions is in memory once.
-    """
-
-    def __init__(self, channel: SyncerChannel) -> None:
-        self._channel = channel
-        self._waiting: dict[str, dict[int, tuple[Fragment, Encoded]]] = {}
-        self._relayed: dict[str, deque[tuple[StateChunk, memoryview]]] = {}
-
-    def put(self, session: str, message: Fragment, published: Encoded) -> None:
-        """Send as soon as the session takes it."""
-        self._waiting.setdefault(session, {})[message.fragment] = (message, published)
-        self._flush(session)
-
-    def relay(self, session: str, message: StateChunk, data: memoryview) -> None:
-        """Send before any fragment that waits for the session."""
-        waiting = self._relayed.setdefault(session, deque())
-        if waiting and waiting[0][0].transfer != message.transfer:
-            waiting.clear()  # of a donor that was given up
-        waiting.append((message, data))
-        self._flush(session)
-
-    def flush(self) -> None:
-        """Try again what waits."""
-        for session in {**self._waiting, **self._relayed}:
-            self._flush(session)
-
-    def forget(self, session: str) -> None:
-        """The session has ended."""
-        self._waiting.pop(session, None)
-        self._relayed.pop(session, None)
-
-    def _flush(self, session: str) -> None:
-        chunks = self._relayed.get(session, deque())
-        while chunks:
-            if not self._channel.send(session, *chunks[0]):
-                return
-            chunks.popleft()
-        self._relayed.pop(session, None)
-        waiting = self._waiting.get(session, {})
-        for fragment, (message, published) in list(waiting.items()):
-            if not self._channel.send(session, message, published.data):
-                return
-            del waiting[fragment]
-        self._waiting.pop(session, None)
+SHARD_LOST = (
+    "{reason}. All syncers go back to the last checkpoint, and the learners hand in their work "
+    "again once it is back"
+)
+NOT_A_SHARD = "it takes this syncer for a further one of several (--shard)"
 
 
 class SyncerServer:
@@ -148,6 +102,7 @@ class SyncerServer:
         cuts: the core's plug-in that takes consistent cuts.
         clock: seconds since the run's start.
         folder: the run's `syncer/`.
+        shards: the further syncers, if the run has several.
 
     Attributes:
         begin_copy: starts a copy to the mirror, whose end is given to `deliver`.
@@ -169,9 +124,12 @@ class SyncerServer:
         clock: Callable[[], float],
         folder: Path,
         runtime: SyncerRuntime,
+        shards: Shards | None = None,
     ) -> None:
-        self.published: dict[int, Published] = {}  # once Θ is known
-        self.keep_versions = False  # contributions may be anchored at older ones, see `Merger`
+        self.fragments = StoredFragments(channel) if shards is None else shards.fragments
+        self.needs_new_start = (
+            False  # a further syncer has gone, and the run goes on without a stop
+        )
         self.is_ready = False  # Θ is known; or this thread has ended
         self.outcome: Done | None = None
         self.error: BaseException | None = None
@@ -183,14 +141,15 @@ class SyncerServer:
         self.watch: Callable[[dict[str, Any]], None] = lambda status: None
         self._core, self._channel, self._stream, self._feed = core, channel, stream, feed
         self.rollback: LiveRollback | None = None
-        self._outgoing = SendQueue(channel)
+        self._outgoing = self.fragments.outgoing
+        self._shards = shards
         self._clock, self._folder = clock, folder
         self._status = StatusFile(folder / "status.json", feed.warn, runtime.disk)
         self._sealed_at = sealed_at(folder.parent) if core.run.start.has_mirror else []
         self._odd = UnknownPeers(feed)
         self._board = StatusReport(
-            core.status,
-            channel.wire_bytes,
+            self._core_status,
+            (shards or channel).wire_bytes,
             lambda: (self._odd.total, self._operators.refused),
             clock(),
         )
@@ -207,7 +166,6 @@ class SyncerServer:
         )
         self._cuts, self._idle_s = cuts, runtime.idle_s
         self._results: SimpleQueue[Merged | Saved | Mirrored | Warn] = SimpleQueue()
-        self._codec: PayloadCodec | None = None  # once the layout is known
         self._attached: set[str] = set()  # sessions that were welcomed and have not closed
         self._asked_to_end: tuple[str, str] | None = None  # (status, reason)
         self._was_told = False  # that no start is to follow in this process
@@ -286,6 +244,9 @@ class SyncerServer:
 
     def _loop(self) -> None:
         now = self._clock()
+        began_s = now
+        if self._shards is not None:
+            self._shards.start()
         self._ready_if_initialized()
         self._carry_out(now)
         for sentence in self._core.config.cautions():
@@ -296,8 +257,12 @@ class SyncerServer:
             # One time for all that had arrived by then: checking large payloads takes seconds, in
             # which reports wait unread, and no lease may lapse for that.
             now = self._clock()
-            for event in events:
+            for event in events if self._shards is None else self._shards.route(events, now):
                 self._take_event(event, now)
+                if self.outcome is not None and self.needs_new_start:
+                    break
+            if self.outcome is not None and self.needs_new_start:
+                break
             self._take_results(now)
             self._outgoing.flush()
             self._feed.flush()
@@ -311,9 +276,14 @@ class SyncerServer:
                 self._board.refused_host(*self.refusals.popleft(), now)
             self._save_if_asked(now)
             self._end_if_asked(now)
-            self._core.checkpoints.request_if_due(now)
-            self._core.tick(now)
+            if self._shards is None or self._shards.has_begun or self._asked_to_end:
+                self._core.checkpoints.request_if_due(now)
+                self._core.tick(now)
+            else:
+                self._wait_for_shards(self._shards, now - began_s, now)
             self._carry_out(now)
+            if self._shards is not None:
+                self._shards.review(now)
             if self._status.due(now - self._idle_s):
                 self._write_status(now)
                 self._retry_if_room(now)
@@ -322,6 +292,19 @@ class SyncerServer:
         self._stream.end()
         if self.outcome.status != MOVED:
             self._farewell()
+
+    def _wait_for_shards(self, shards: Shards, waited_s: float, now: float) -> None:
+        """Let the core's time stand still, as it does while a single syncer is down."""
+        self._core.ending.resumed_s = None
+        timeouts = self._core.config.timeouts
+        if waited_s >= (most_s := max(timeouts.queue_s, timeouts.resume, timeouts.stay)):
+            reason = f"after timeouts.queue = {most_s:g} s, {shards.why_not_ready}"
+            self._feed.warn(reason, now)
+            self.outcome = Done("failed", reason)
+
+    def _core_status(self, now: float) -> dict[str, Any]:
+        status = self._core.status(now)
+        return status if self._shards is None else status | {"syncers": self._shards.status()}
 
     def _extend_leases(self, busy_s: float) -> None:
         """Do not count a long turn, as for a disk or an encoding, against the learners' leases.
@@ -339,11 +322,22 @@ class SyncerServer:
         wait_s = longest_s if deadline is None else deadline - self._clock()
         return min(max(wait_s, SHORTEST_POLL_S), longest_s)
 
-    def _take_event(self, event: Arrival | Disconnected | Malformed, now: float) -> None:
+    def _take_event(self, event: Event, now: float) -> None:
         if isinstance(event, Arrival):
             self._receive(event, now)
         elif isinstance(event, Disconnected):
             self._session_ended(event.session, now, event.begun, event.revoked)
+        elif isinstance(event, MergedElsewhere):
+            self._core.merged(event.job, event.result, now)
+        elif isinstance(event, Warn):
+            self._core.run.warn_once(event.text, event.text)
+        elif isinstance(event, Signalled) and event.is_moving:
+            self.needs_new_start = True
+            self._asked_to_end = self._asked_to_end or (MOVED, event.reason)
+        elif isinstance(event, Signalled):
+            self.request_stop(event.reason)
+        elif isinstance(event, ShardLost):
+            self._lose_shard(event.reason, now)
         else:
             self._odd.saw(event.peer, event.reason, now)
             if "allow-list" in event.reason:  # a learner with a wrong key, and no port scan
@@ -351,18 +345,29 @@ class SyncerServer:
                 self._board.refused_host(host, event.reason, now)
         self._carry_out(now)
 
+    def _lose_shard(self, reason: str, now: float) -> None:
+        """End this start as a crash would. The next one waits for that syncer."""
+        if self.outcome is not None:
+            return
+        self.needs_new_start = True
+        self._feed.warn(SHARD_LOST.format(reason=reason), now)
+        is_stopping = self._asked_to_end is not None and self._asked_to_end[0] != MOVED
+        self._give_up("failed" if is_stopping else MOVED, reason, now)
+
     def _session_ended(
         self, session: str, now: float, begun: Sequence[Message] = (), revoked: bool = False
     ) -> None:
         self._attached.discard(session)
         self._outgoing.forget(session)
         self._operators.forget(session)
+        if self._shards is not None:
+            self._shards.dismiss(session)
         self._core.disconnected(session, now, begun, revoked)
 
     def _join(self, session: str, join: Join, now: float) -> None:
         """A process that joins over a new session has given up its last one, which on a dead path
         looks open here. It is closed, so that an upload goes on with what had come over it."""
-        self.keep_versions |= is_16_bit(join.dtype)
+        self.fragments.keeps_versions |= is_16_bit(join.dtype)
         members = self._core.run.members
         before = members.get(join.learner)
         self._core.receive(session, join, now, None, self._channel.peer_address(session))
@@ -381,6 +386,10 @@ class SyncerServer:
             self._join(session, message, now)
             return
         payload = None
+        if isinstance(message, Attach | BetweenSyncers):
+            self._odd.saw(self._channel.peer_address(session), NOT_A_SHARD, now)
+            self._channel.odd(session)
+            return
         if session not in self._core.run.sessions:
             reason = f"{type(message).__name__} without having joined"
             self._odd.saw(self._channel.peer_address(session), reason, now)
@@ -397,21 +406,14 @@ class SyncerServer:
                 return
         self._core.receive(session, message, now, payload)
 
-    def _tensors(
-        self, header: ContributionHeader | Initial, data: Any
-    ) -> dict[str, Tensor | Opened]:
-        """Of a contribution, as it came, or of version 0. Raises PayloadError for what may not be
-        used."""
-        if self._codec is None:
-            layout, algorithm = self._core.run.layout, self._core.config.algorithm
-            assert layout is not None  # the caller looks
-            self._codec = PayloadCodec(layout.tensors, layout.fragments, algorithm.codec)
-        is_whole = isinstance(header, Initial)
-        values = self._codec.open(header.fragment, header.payload, data, whole=is_whole)
-        require_finite(values)
-        # a model may mix dtypes: one 16-bit tensor is enough to need older versions
-        self.keep_versions |= any(tensor.dtype.itemsize == 2 for tensor in values.values())
-        return values
+    def _tensors(self, header: ContributionHeader | Initial, data: Any) -> Any:
+        """Return what the core is given for an upload. Raises PayloadError if it is unusable."""
+        if isinstance(data, Upload):
+            data.check()
+            return data
+        layout = self._core.run.layout
+        assert layout is not None  # the caller looks
+        return self.fragments.open(header, data, layout, self._core.config.algorithm)
 
     def _take_results(self, now: float) -> None:
         while True:
@@ -426,7 +428,9 @@ class SyncerServer:
                 self._mirrored(result, now)
                 continue
             if isinstance(result, Merged):
-                self.published[result.job.fragment] = result.published
+                self.fragments.published[result.job.fragment] = result.published
+                if self._shards is not None:
+                    self._shards.merged_here(result.job.fragment, result.guard)
                 self._core.merged(result.job, result.result, now)
                 reach("merge.booked")
             else:
@@ -437,6 +441,8 @@ class SyncerServer:
     def _saved(self, saved: Saved, now: float) -> None:
         if saved.error is not None and not isinstance(saved.error, OSError):
             raise saved.error  # another syncer has taken over, or a bug
+        if self._shards is not None:
+            self._shards.saved(saved)
         state, cut, refused = saved.job.state, cut_of(saved.job), saved.refused
         if not refused:
             names = ("epoch", "tokens_merged", "versions", "merges")
@@ -473,7 +479,7 @@ class SyncerServer:
     # ------------------------------------------------------------------ ends
 
     def _save_if_asked(self, now: float) -> None:
-        """Serve `dd-lightning stop`, which has all syncers save before it tells any to end."""
+        """Serve `dd-lightning stop`, which has the run saved before it tells it to end."""
         core, operators = self._core, self._operators
         if operators.stops[END]:
             self.request_stop("an operator's stop")
@@ -493,8 +499,6 @@ class SyncerServer:
         core = self._core
         if self._operators.stops[END] or not core.run.live:
             return True
-        if core.config.part[1] > 1 and not core.checkpoints.write.failures:
-            return True  # several syncers must stop at one step, and no operator keeps them in time
         if self._saving is None:
             self._saving = Saving(core.checkpoints, now, self.patience_s)
         is_over = self._saving.advance(now)
@@ -548,6 +552,10 @@ class SyncerServer:
                 self._act(action, now)
 
     def _act(self, action: Action, now: float) -> None:
+        if self._shards is not None and self._shards.passes_on(action):
+            if isinstance(action, SetInitial):
+                self._initialized(action.fragment, action.values.digest, now)
+            return
         match action:
             case Send(session, message):
                 if isinstance(message, Welcome):
@@ -555,30 +563,28 @@ class SyncerServer:
                     self._board.attached(message.learner, message.generation, session)
                     self._board.admitted_host(message.peer_address)
                     self._attached.add(session)
-                    self._channel.trust(session, self._most_payload_bytes(), message.learner)
+                    most_bytes = most_payload_bytes(self._core.run.most_elements)
+                    self._channel.trust(session, most_bytes, message.learner)
+                    if self._shards is not None:
+                        self._shards.admit(session, message.learner)
                 self._channel.send(session, message)
             case SendFragment():
-                published = self.published[action.fragment]
-                self._outgoing.put(action.session, *published.message(action))
+                self.fragments.send(action)
             case Forget(fragment, version):
-                self.published[fragment].forget(version)
+                self.fragments.published[fragment].forget(version)
             case RelayState(session, message, payload):
                 self._outgoing.relay(session, message, payload)
-            case Merge() | WriteCheckpoint():
-                if isinstance(action, WriteCheckpoint) and _is_last(action):
-                    reach("end.before_last_checkpoint")
+            case Merge():
                 self._stream.put(action)
+            case WriteCheckpoint():
+                self._write_checkpoint(action)
             case CopyToMirror():
                 self._board.has_mirror = True
                 self.begin_copy()
             case SetInitial(fragment, values, extra):
-                assert self._codec is not None  # the values came by it
-                version, whole = self._core.run.versions[fragment], encode_values(values)
-                self.published[fragment] = Published(self._codec, fragment, version, whole)
-                self.published[fragment].extra = {one.name: one for one in extra}
-                reach("initial.received")
-                self._core.initialized(fragment, now, whole.payload.digest)
-                self._ready_if_initialized()
+                version = self._core.run.versions[fragment]
+                digest = self.fragments.set_initial(fragment, version, values, extra)
+                self._initialized(fragment, digest, now)
             case Record(event, fields):
                 self._record(event, fields, now)
             case Warn(text):
@@ -590,6 +596,21 @@ class SyncerServer:
             case Done():
                 reach("end.done")
                 self.outcome = action
+
+    def _initialized(self, fragment: int, digest: str, now: float) -> None:
+        reach("initial.received")
+        self._core.initialized(fragment, now, digest)
+        self._ready_if_initialized()
+
+    def _write_checkpoint(self, job: WriteCheckpoint) -> None:
+        if _is_last(job):
+            reach("end.before_last_checkpoint")
+        if self._shards is None:
+            self._stream.put(job)
+        elif self._shards.has_begun:
+            self._stream.put(self._shards.write(job))
+        else:
+            self.deliver(Saved(job, "it", 0, PartError(None, self._shards.why_not_ready)))
 
     def _request_cut(self, now: float, number: int) -> str:
         """Raises ValueError where none can be taken now, and why."""
@@ -609,7 +630,7 @@ class SyncerServer:
         order = msgspec.convert(query.body, Order)
         if query.what == "rollback_plan":
             return asdict(plan(self._folder, order.to, self._core.run.progress))
-        step = self.rollback.order(order.to, order.number, order.step)
+        step = self.rollback.order(order.to, order.number)
         self._core.progress.roll_back(step, self._clock())
         self._asked_to_end = (MOVED, "an operator's rollback")
         return {}
@@ -629,10 +650,6 @@ class SyncerServer:
         with contextlib.suppress(OSError):
             (self._folder / cut_file(cut)).unlink()
         self._operators.cut_ended(cut, {}, reason)
-
-    def _most_payload_bytes(self) -> int:
-        """Of what a learner may send at once: a fragment, or a chunk of optimizer state."""
-        return max(WIDEST_BYTES * self._core.run.most_elements, CHUNK_BYTES)
 
     def _ready_if_initialized(self) -> None:
         if self._core.run.initialized and not self.is_ready:

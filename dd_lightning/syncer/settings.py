@@ -21,7 +21,13 @@ from dd_lightning.protocol import AUTO, PRESETS, SyncerConfig
 from dd_lightning.records import TAPE
 from dd_lightning.syncer.checkpoints import cut_file, read_manifest
 from dd_lightning.syncer.flags import make_parser
-from dd_lightning.syncer.folder import EPOCH, LOCK, list_checkpoints, newest_checkpoint
+from dd_lightning.syncer.folder import (
+    EPOCH,
+    LOCK,
+    list_checkpoints,
+    newest_checkpoint,
+    read_started,
+)
 from dd_lightning.syncer.mirror import Mirror, within
 from dd_lightning.syncer.mirror_seal import code_in
 from dd_lightning.syncer.resuming import LOOK_S, Past, continued, find_past, still_given
@@ -80,6 +86,8 @@ def parse(argv: list[str]) -> SyncerSettings:
     run_dir = part_folder(whole_run, index, count)  # so that all may be given one folder
     _check_flags(arguments)
     _check_count(whole_run, count)
+    if index:
+        return _of_a_further_syncer(arguments, overrides, run_dir)
     mirror = None
     if arguments.mirror is not None:
         mirror = Mirror(arguments.mirror, part_name(index, count) if count > 1 else "")
@@ -114,6 +122,25 @@ def parse(argv: list[str]) -> SyncerSettings:
         past=past,
         metrics=_load_metrics(arguments.metrics),
         from_learners=(arguments.from_learners or was_rebuilt) and not is_continued,
+    )
+
+
+def _of_a_further_syncer(
+    arguments: argparse.Namespace, overrides: list[str], run_dir: Path
+) -> SyncerSettings:
+    """Return the settings of a syncer after the first, which is told the run's by the first.
+
+    It has no past of its own, so the flags for resuming, the mirror and loggers do not concern it.
+    """
+    started = read_started(run_dir / "syncer")
+    given = _read_settings(arguments.config, overrides, started.settings if started else None)
+    config = _load(given)
+    keys = _load_keys(arguments.key, arguments.allow)
+    _check_listen(arguments.listen, config.insecure or keys is not None)
+    resume = started is not None  # so that it listens on its old ports
+    metrics = _load_metrics(arguments.metrics)
+    return SyncerSettings(
+        arguments.listen, run_dir, resume, config, keys=keys, given=given, metrics=metrics
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import secrets
 import socket
 from dataclasses import dataclass
@@ -90,21 +91,31 @@ def part_folder(run: Path, index: int, count: int) -> Path:
     return run if count == 1 or is_first_of_launch else own
 
 
+def whole_run(own: Path) -> Path:
+    """Return the run's folder, given a syncer's own as `part_folder` returns it."""
+    return own.parent if re.fullmatch(r"shard-\d+-of-\d+", own.name) else own
+
+
 def with_later_port(address: str, later: int) -> str:
     """Return the address with a port that is so much higher. Port 0, for any free one, stays."""
     before, _, port = address.rpartition(":")
     return f"{before}:{int(port) + later}" if port.isdecimal() and int(port) else address
 
 
-def all_addresses(given: str, count: int) -> str:
+def all_addresses(given: str, count: int, before: str = "") -> str:
     """Return the addresses of so many syncers, with commas between them. Raises SettingError.
 
     Args:
         given: all addresses, or only the first, if the others have the ports that follow its own.
+        before: all addresses so far. Those on another host than the first stay as they are.
     """
     addresses = [one.strip() for one in given.split(",")]
     if len(addresses) == 1:
         addresses = [with_later_port(given, PORTS_A_SYNCER * index) for index in range(count)]
+        known = [parse_address(one) for one in before.split(",")] if "://" in before else []
+        for index, address in enumerate(known[:count]):
+            if address.host != known[0].host:
+                addresses[index] = str(address)
     if len(addresses) != count:
         raise SettingError(
             f"address is {given!r}; allowed: that of the first syncer, or those of all {count} "

@@ -95,6 +95,10 @@ class SyncerKeys:
         """A short hash of the public key, for people and for the store."""
         return fingerprint(self.public)
 
+    def to_dial(self) -> DialKeys:
+        """Return the keys with which a run's first syncer dials the others, who have the same."""
+        return DialKeys(self.public, self.secret, self.public, "the first syncer's --key")
+
 
 def fingerprint(public: bytes) -> str:
     """16 hex digits of the SHA-256 of a public key given in Z85."""
@@ -351,7 +355,8 @@ class KeyChecker:
     def __init__(self, context: zmq.Context, keys: SyncerKeys) -> None:
         self._keys = keys
         self._stamp, self._looked_s = self._changed(), time.monotonic()
-        self._allowed = read_allowed(keys.allow)
+        self.listed = read_allowed(keys.allow)
+        self.also: dict[bytes, str] = {}  # at a further syncer: the first one, and its own list
         self._refused: deque[tuple[str, str]] = deque(maxlen=REFUSALS_KEPT)  # (host, reason)
         self.socket = context.socket(zmq.REP)
         self.socket.setsockopt(zmq.LINGER, 0)
@@ -378,11 +383,11 @@ class KeyChecker:
 
     def name_of(self, key: bytes) -> str | None:
         """Of a public key; None if it is not on the list now."""
-        return self._allowed.get(key)
+        return self.listed.get(key) or self.also.get(key)
 
     def learners(self) -> set[str]:
         """Return the ids of the learners whose keys are on the list now."""
-        names = (name.partition(" ") for name in self._allowed.values())
+        names = (name.partition(" ") for name in self.listed.values())
         return {learner for kind, _, learner in names if kind == LEARNER}
 
     def refusal(self, host: str) -> str:
@@ -409,7 +414,7 @@ class KeyChecker:
             return None
         self._reread()
         key = z85.encode(credentials[0])
-        if key in self._allowed:
+        if self.name_of(key) is not None:
             return key
         self._refused.append((host, f"its key {key.decode()} is not on the allow-list"))
         return None
@@ -420,7 +425,7 @@ class KeyChecker:
             return
         self._stamp = stamp
         try:
-            self._allowed = read_allowed(self._keys.allow)
+            self.listed = read_allowed(self._keys.allow)
         except ValueError as error:
             log.warning("the allow-list stays as it was: %s", error)
 

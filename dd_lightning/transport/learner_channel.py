@@ -79,6 +79,7 @@ class LearnerChannel:
             would find a path that works again only up to twice the outage later. None: never.
             So does one with a single connection that is silent for `FORGOTTEN_S`.
         pace: holds uploads below the link's rate; None leaves that to the kernel.
+        session: that of the learner's channel to the first of several syncers; "": a new one.
 
     Raises:
         KeyRefused: the syncer has this learner's key not on its allow-list.
@@ -101,10 +102,11 @@ class LearnerChannel:
         dial_timeout_s: float | None = None,
         silence_s: Callable[[], float] | None = None,
         pace: Pace | None = None,
+        session: str = "",
     ) -> None:
         self._ipv6 = not rendezvous.proxy and (rendezvous.ipv6 or ":" in rendezvous.host)
         self.address = Address(rendezvous.host, rendezvous.channel_port)
-        self.session = secrets.token_bytes(frames.TOKEN_BYTES).hex()
+        self.session = session or secrets.token_bytes(frames.TOKEN_BYTES).hex()
         self._pieces = connections_for(most_bytes)
         self._kept = kept if kept is not None else KeptPayloads()
         self._payloads = Payloads(self.session, self._send_over, self._kept, most_bytes)
@@ -223,22 +225,28 @@ class LearnerChannel:
         """What has come, after at most `timeout_s`; empty at the timeout or when woken."""
         deadline = time.monotonic() + timeout_s
         while True:
-            self._go_on()
-            ready = dict(self._poller.poll(math.ceil(1000 * self._wait_s(deadline))))
+            self.go_on()
+            ready = dict(self._poller.poll(math.ceil(1000 * self.wait_s(deadline))))
             woken = self._waker.reader.fileno() in ready and self._waker.clear()
             events = self._collect(ready)
             if events or woken or time.monotonic() >= deadline:
                 return events
 
-    def _go_on(self) -> None:
-        """With the payload that is on its way."""
+    def register(self, poller: zmq.Poller) -> None:
+        """Let another poller wait for all that `poll` waits for."""
+        for source, events in self._poller.sockets:
+            poller.register(source, events)
+
+    def go_on(self) -> None:
+        """Go on with the payload that is on its way."""
         self._payloads.sender.go_on(self._pieces)
         if self._pace is None or self._ended is not None:
             return
         if self._pace.is_busy or not self._payloads.sender.is_free:
             self._pace.look(time.monotonic(), [self._descriptors[role] for role in self._pieces])
 
-    def _wait_s(self, deadline: float) -> float:
+    def wait_s(self, deadline: float) -> float:
+        """Return how long a poll may wait before the channel has something to do."""
         now = time.monotonic()
         wait_s = max(0.0, deadline - now)
         if self._ended is not None:

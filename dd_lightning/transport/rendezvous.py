@@ -15,11 +15,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 import socket
 import struct
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from dd_lightning.protocol import PROTOCOL_VERSION
@@ -52,6 +53,11 @@ LAST_OF_FIRST_RELEASE = 10  # the protocols of 0.1.0, whose clients do not say t
 _GET_KEYS = b"".join(bytes([GET]) + key for key in _KEYS)
 _PEER = f"/{PREFIX}peer".encode()  # the asker's address; only a store that relays has it
 _GET_PEER = struct.pack("=BQ", GET, len(_PEER)) + _PEER
+# One of several syncers writes its number after the run's id, where older clients pass it over.
+# Only then is it asked for the others' addresses.
+_SHARD = re.compile(r".* shard=(\d{1,4})/(\d{1,4})")
+_OTHERS = f"/{PREFIX}other_shards".encode()
+_GET_OTHERS = struct.pack("=BQ", GET, len(_OTHERS)) + _OTHERS
 ZEROMQ = b"\xff"  # the first byte of its greeting, and of no question to a TCPStore
 
 # The syncer's side
@@ -84,6 +90,12 @@ def rendezvous_values(
     """What a syncer's store holds."""
     values = (str(PROTOCOL_VERSION), run_id, str(channel_port), key_fingerprint, advertise)
     return {PREFIX + key: value for key, value in zip(KEYS, values, strict=True)}
+
+
+def of_a_shard(values: Mapping[str, str], shard: str, others: Sequence[str]) -> dict[str, str]:
+    """Return `rendezvous_values` as one of several syncers has them; `shard` is as in "1/3"."""
+    run_id = f"{values[PREFIX + 'run_id']} shard={shard}"
+    return {**values, f"{PREFIX}run_id": run_id, f"{PREFIX}other_shards": ",".join(others)}
 
 
 @dataclass(slots=True)
@@ -263,6 +275,8 @@ class Rendezvous:
     key_fingerprint: str = ""
     ipv6: bool = False  # `host` is a name, to be dialled by its IPv6 address
     proxy: Proxy | None = None
+    part: tuple[int, int] = (0, 1)  # which of how many syncers it is
+    other_shards: tuple[str, ...] = ()  # their addresses, if it was given them
 
 
 def lookup(address: str, timeout_s: float) -> Rendezvous:
@@ -283,6 +297,12 @@ def lookup(address: str, timeout_s: float) -> Rendezvous:
             receive(remote, len(said) + 1, deadline)
             remote.sendall(_GET_KEYS + _GET_PEER)
             values = {key: _answer(remote, deadline) for key in KEYS}
+            part, others, peer = (0, 1), "", None
+            if shard := _SHARD.fullmatch(values["run_id"].decode("ascii", "replace")):
+                part = (int(shard[1]), int(shard[2]))
+                remote.sendall(_GET_OTHERS)
+                peer = _answer(remote, deadline)
+                others = _answer(remote, deadline).decode("ascii", "replace")
         except TimeoutError:
             raise RendezvousTimeout(
                 f"{target}: no answer of a syncer within {timeout_s:g} s: either it is not ready "
@@ -297,13 +317,16 @@ def lookup(address: str, timeout_s: float) -> Rendezvous:
                 f"{target}: closed the connection: no syncer's store, or it ended."
             ) from None
         port, fingerprint, advertised = _checked(target, values)
+        other_shards = tuple(filter(None, others.split(",")))
         if proxy is not None:
-            return Rendezvous(target.host, target.port, fingerprint, proxy=proxy)
-        if not advertised and _needs_relay(remote, deadline):
+            return Rendezvous(
+                target.host, target.port, fingerprint, False, proxy, part, other_shards
+            )
+        if not advertised and _needs_relay(remote, deadline, peer):
             port = target.port
     host = advertised or target.host
     family = remote.family if host == target.host else family_of(host)
-    return Rendezvous(host, port, fingerprint, family == socket.AF_INET6)
+    return Rendezvous(host, port, fingerprint, family == socket.AF_INET6, None, part, other_shards)
 
 
 def _connect(target: Address, timeout_s: float) -> socket.socket:
@@ -317,11 +340,16 @@ def _connect(target: Address, timeout_s: float) -> socket.socket:
         raise RendezvousError(f"{target}: {cause}. Is the syncer running there?{hint}") from None
 
 
-def _needs_relay(remote: socket.socket, deadline: float) -> bool:
-    """Whether the store relays, and is not itself the other end of a loopback connection."""
+def _needs_relay(remote: socket.socket, deadline: float, peer: bytes | None) -> bool:
+    """Whether the store relays, and is not itself the other end of a loopback connection.
+
+    Args:
+        peer: our address as the store sees it; None: that answer is still to be read.
+    """
     own = remote.getsockname()
     try:
-        return _answer(remote, deadline) != host_and_port(own).encode() or not is_loopback(own[0])
+        peer = peer or _answer(remote, deadline)
+        return peer != host_and_port(own).encode() or not is_loopback(own[0])
     except (OSError, ValueError):
         return False
 

@@ -13,7 +13,7 @@ import math
 import socket
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import zmq
@@ -45,6 +45,7 @@ from dd_lightning.transport.frames import (
 from dd_lightning.transport.keys import (
     OPERATOR,
     OVERHEAD_BYTES,
+    SYNCER,
     KeyChecker,
     SyncerKeys,
     secure_listener,
@@ -627,6 +628,19 @@ class SyncerChannel:
         """Return the learners that the allow-list names; None in a run without keys."""
         return None if self._gate is None else self._gate.learners()
 
+    def allowed_keys(self) -> dict[bytes, str]:
+        """Return the allow-list as it was last read; it is empty in a run without keys."""
+        return {} if self._gate is None else self._gate.listed
+
+    def allow_also(self, keys: Mapping[bytes, str]) -> None:
+        """Let these keys in too, in place of those that were given here before."""
+        if self._gate is not None:
+            self._gate.also = dict(keys)
+
+    def is_syncer(self, session: str) -> bool:
+        """Return whether it may give orders: with the syncers' key, or in a run without keys."""
+        return self._gate is None or self.key_name(session) == SYNCER
+
     def is_operator(self, session: str) -> bool:
         """Whether it may stop and save the run: with a key that the allow-list names "operator
         ...", or in a run without keys."""
@@ -636,6 +650,16 @@ class SyncerChannel:
         """(up, down) of a session, ended ones too, framing included."""
         state = self._known(session)
         return state.up, state.down
+
+    def end_soon(self, session: str, reason: str) -> None:
+        """End a session as if one of its data connections had closed: a goodbye is still read."""
+        if session in self._sessions and session not in self._dying:
+            self._sessions[session].ends_s = time.monotonic() + LAST_WORDS_S
+            self._dying[session] = reason
+
+    def begun(self, session: str) -> tuple[Message, ...]:
+        """Return the messages of a session whose payloads have partly come."""
+        return self._sessions[session].payloads.begun if session in self._sessions else ()
 
     def close_session(self, session: str) -> None:
         """Takes no more from it, and closes its connections `CLOSE_S` later (what was just sent to

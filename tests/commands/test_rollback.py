@@ -16,7 +16,7 @@ from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.syncer.history import read_core, read_history
 from dd_lightning.syncer.parts import common_files
-from dd_lightning.theta import read_checkpoint
+from dd_lightning.theta import put_together, read_checkpoint
 from dd_lightning.transport import each_syncer
 from tests.support.loops import LOOPS, Net, Rows
 from tests.syncer_process import END_S, Syncer, until
@@ -73,7 +73,7 @@ def test_a_live_run_goes_back_and_its_learner_follows(tmp_path, start, loop, par
     run, is_back, wanted = tmp_path / "run", threading.Event(), {}
     shards = [[f"shard={index}/{parts}"] * (parts > 1) for index in range(parts)]
     syncers = [start(run, *SETTINGS, *shard) for shard in shards]
-    folders = [run / one for one in each_syncer(str(run))]
+    folders = [run / one for one in each_syncer(str(run))[:1]]
     address, (model, seen) = ",".join(one.address for one in syncers), watched()
 
     def after(made):
@@ -83,7 +83,7 @@ def test_a_live_run_goes_back_and_its_learner_follows(tmp_path, start, loop, par
     def operator():
         until(lambda: len(seen) > 100)
         for file in common_files(run, 40):
-            wanted.update(read_checkpoint(file).values)
+            wanted.update(put_together([read_checkpoint(file)]).values)
         assert main(["rollback", address, "--to-checkpoint", *["step-9-9.ckpt"] * parts]) == 1
         assert main(["rollback", address, "--to-step", "40"]) == 0
         is_back.set()

@@ -22,6 +22,7 @@ from dd_lightning.lab.sites.site_file import SiteFile
 from dd_lightning.records import read_tape
 from dd_lightning.syncer import newest_checkpoint
 from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.parts import common_files
 from dd_lightning.theta import read_checkpoint
 from tests.compatibility import loops, sharded, streams, surface
 from tests.compatibility.test_names import FOLDER, RELEASES
@@ -325,8 +326,8 @@ def test_a_run_with_a_thin_site_resumes(release, tmp_path):
 @since_0_4
 @pytest.mark.parametrize("from_cut", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_two_syncers_resume(release, start, from_cut):
-    then = {part: state_of(part) for part in Path("shards").glob("shard-*")}
-    fields = {part: newest_fields(part, set.intersection) for part in then}
+    first = "shards/shard-0-of-2"
+    then = state_of(first)
     resume = [*release["commands"]["shards"], "--resume", *["--cut", "c1"] * from_cut]
     processes = [start("dd_lightning.cli", *resume, "--shard", one) for one in ("0/2", "1/2")]
     listening = [syncer.stdout.readline() for syncer in processes]
@@ -337,11 +338,26 @@ def test_two_syncers_resume(release, start, from_cut):
         given = {"DD_LEARNER": name, "DD_SYNCER": both}
         processes.append(start(*ONE_OF_TWO, name, "0.03", str(file), **given))
     assert [process.wait(WAIT_S) for process in processes] == [0] * 4, Path("errors").read_text()
-    assert len(then) == 2
-    for part, state in then.items():
-        assert_went_on(part, {"c", "d"})
-        assert_keeps_its_fields(state, state_of(part))
-        assert fields[part] - newest_fields(part, set.union) == set()
+    assert_went_on(first, {"c", "d"})
+    assert state_of(first)["tokens_merged"] > then["tokens_merged"]
+    assert {one["fragment"] for one in events(first, "merge")} == {0, 1}
+    assert main(["report", first]) == 0
+
+
+@since_0_4
+def test_two_syncers_are_exported_and_rolled_back(release):
+    def exported(run, *words):
+        assert main(["export", run, "--format", "state_dict", "--out", "now", *words]) == 0
+        return torch.load("now")
+
+    newest, initial = exported("shards"), exported("shards", "--step", "0")
+    assert newest.keys() == initial.keys() == torch.load("shards.pt").keys()
+    step = read_history(common_files(Path("shards"))[0].parent)[0].step
+    assert main(["rollback", "shards", "--to-step", str(step), "--into", "branch"]) == 0
+    assert main(["rollback", "shards", "--to-step", "0"]) == 0
+    torch.testing.assert_close(exported("shards"), initial, rtol=0, atol=0)
+    shutil.rmtree("shards")
+    torch.testing.assert_close(exported("branch"), newest, rtol=0, atol=0)
 
 
 @since_0_4

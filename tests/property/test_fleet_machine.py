@@ -74,18 +74,6 @@ def test_a_run_ends_after_a_rollback_over_any_round_trip(latency, step_s) -> Non
     assert all(100 < life.core.step < 250 for life in fleet.lives)
 
 
-def test_a_syncer_that_sends_no_clocks_counts_steps_again_after_a_rollback(monkeypatch) -> None:
-    fleet = rolled_back(0.9, 1.0).fleet
-    while not (fleet.syncer_up and len(fleet.core.run.live) == 2):
-        assert fleet.now < 100
-        fleet.advance(0.05)
-    monkeypatch.setattr(type(fleet.config), "part", (1, 2))  # the second of two syncers
-    fleet.advance(15.0)
-    before = fleet.core.run.progress
-    fleet.advance(20.0)
-    assert fleet.core.run.progress - before == pytest.approx(20, abs=2)
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(drawn_cases(600))
 def test_many_orders_of_faults() -> None:

@@ -23,7 +23,8 @@ from tests.support.lost_message_stories import STORIES
 
 pytestmark = pytest.mark.property
 ALL = {kind.__name__ for kind in (*get_args(msg.TO_SYNCER), *get_args(msg.TO_LEARNER))}
-KINDS = sorted(ALL - STORIES.keys())
+OF_A_CONNECTION = {"Attach", "BetweenSyncers"}  # no core sees them, and they are lost only with it
+KINDS = sorted(ALL - STORIES.keys() - OF_A_CONNECTION)
 QUICK_CASE = ("ContributionHeader", 2)
 TIMEOUTS = {"heartbeat": 2.0, "lease": 6.0, "round": 8.0, "reanchor": 8.0, "pull_least": 2.0,
             "finish": 20.0, "rejoin": 20.0, "connect": 20.0}  # fmt: skip

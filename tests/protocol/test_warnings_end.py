@@ -35,7 +35,7 @@ def report(driven, learner, seconds=1.0, **fields):
 def test_only_a_kill_gives_a_warning_and_that_ends(event, count):
     run = Unequal([SITE, SITE], steps=120)
     run.plan_event(10, *event)
-    (syncer,) = run.run(36).syncers
+    syncer = run.run(36).syncer
     assert len(syncer.events("warning")) == count, syncer.warnings
     assert not shown(syncer)
 
@@ -77,7 +77,7 @@ def test_the_learners_of_a_stopped_run_are_not_absent():
 
 def test_a_stop_before_all_sites_have_come_gives_no_warning():
     run = Unequal([SITE], planned=["1000"]).run(5)
-    (syncer,) = run.syncers
+    syncer = run.syncer
     syncer.core.run.attendance.follow_keys(["1000", "added"], run.now)
     run.stop_and_resume(3, 5)
     run.run(20)

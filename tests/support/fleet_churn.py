@@ -1,6 +1,7 @@
 """Fleets of machines that come and go, with one or more syncers under the commands' defaults.
 
-Each syncer is a `LinkFleet`, and all share one clock. A toy fragment has an entry for each machine,
+The syncers are one `LinkFleet`. What concerns a further syncer's fragments takes a hop to and from
+the first, and the loss of any syncer is that of all. A toy fragment has an entry for each machine,
 and a step adds 1 to the machine's own. So weights record whose steps they hold, and their sum is
 their *worth* in steps. The toy's merge is a plain average, so that worth keeps that meaning.
 """
@@ -8,7 +9,6 @@ their *worth* in steps. The toy's merge is a plain average, so that worth keeps 
 from __future__ import annotations
 
 import heapq
-import itertools
 import random
 import re
 from collections import defaultdict
@@ -19,14 +19,15 @@ from msgspec import structs
 
 from dd_lightning.protocol import actions as act
 from dd_lightning.protocol import messages as msg
+from dd_lightning.protocol.layout import syncer_of
 from dd_lightning.protocol.recovery.rollback import rolled_back
 from dd_lightning.protocol.run_state import Start
-from dd_lightning.protocol.saving.saved_steps import SavedStep, common_checkpoint
 from dd_lightning.protocol.sites import forgetting
 from tests.fleet_learner import BOUNDARY, Spec, Toy
 from tests.support.fleet_links import DecodingLife, LinkFleet
 
 MOST_MACHINES = 64
+HOPS_S = (0.0005, 0.02, 0.1)  # between syncers in one rack, on one continent, and on two
 SAYS_LOSS = ("lacks the steps",)
 SAYS_REPEAT = ("trained twice", "repeats that of slot")
 
@@ -42,7 +43,7 @@ class Steps(Toy):
     def write(self, fragment, tensors):
         life = self.life
         before = self.theta[fragment].sum().item() - self.stacked[fragment]
-        before = min(before, life.machine.parts[0].position)
+        before = min(before, life.position)
         super().write(fragment, tensors)
         after = self.theta[fragment].sum().item()
         self.stacked[fragment] = max(0.0, after - max(before, self.arrived.get(fragment, after)))
@@ -50,29 +51,25 @@ class Steps(Toy):
             life.machine.fall = max(life.machine.fall, before - after)
 
 
-class Attachment(DecodingLife):
-    """What one machine has for one syncer. The machine makes the steps."""
+class Process(DecodingLife):
+    """A machine's dealings with the syncers. The machine makes the steps."""
 
     def make_link(self, join, now):
         self.machine = self.fleet.churn.machines[self.name]
-        self.machine.parts.append(self)
+        self.machine.life = self
         self.may_fail = True  # for one reason only: see `kill`
-        index, count = self.fleet.config.part
-        self.toy = Steps(self, self.fleet.config.algorithm.fragments // count)
-        slot = self.machine.slot if index else None
-        join = structs.replace(join, first_run="r" * bool(index), data_slot=slot, skips=True)
-        super().make_link(join, now)
+        self.toy = Steps(self, self.fleet.config.algorithm.fragments)
+        super().make_link(structs.replace(join, skips=True), now)
 
     def deliver(self, message, payload, now):
         super().deliver(message, payload, now)
         if isinstance(message, msg.Released):
             self.machine.lost_steps = max(self.machine.lost_steps, message.lost_steps)
-            if not self.machine.is_training:
-                self.fleet.at(now + 1, self.machine.give_up_loading)
         if isinstance(message, msg.Welcome):
             self.rollbacks = message.rollbacks
             if self.machine.slot is None:
-                self.machine.admitted(message, now)
+                self.machine.slot = message.data_slot
+                self.machine.batch = message.data_position
 
     def apply_and_answer(self, now):
         for fragment, state in enumerate(self.core.fragments):
@@ -95,10 +92,12 @@ class Attachment(DecodingLife):
 
 
 class Machine:
-    """A learner with a new id. It serves its attachments in the order of `learner/session.py`."""
+    """A learner with a new id. It serves its `life` in the order of `learner/session.py`."""
+
+    life: Process
 
     def __init__(self, churn, name, spec):
-        self.churn, self.name, self.spec, self.parts = churn, name, spec, []
+        self.churn, self.name, self.spec = churn, name, spec
         self.slot, self.batch, self.rollbacks = None, 0, None
         self.is_training = self.is_reloading = False
         self.wakes_s, self.lost_steps = 0.0, 0
@@ -106,85 +105,88 @@ class Machine:
 
     @property
     def is_alive(self):
-        return all(one.alive for one in self.parts) and not all(one.ended for one in self.parts)
-
-    def admitted(self, welcome, now):
-        self.slot, self.batch = welcome.data_slot, welcome.data_position
-        for syncer in self.churn.syncers[1:]:
-            syncer.at(now, lambda t, one=syncer: self.is_alive and one.start(self.name, t))
-
-    def give_up_loading(self, now):
-        """A process that is released before it has all weights ends, also for its other syncers."""
-        for part in self.parts if self.is_alive and not self.is_training else ():
-            part.kill(now)
+        return self.life.alive and not self.life.ended
 
     def step(self, now):
         if not self.is_alive:
             return
-        first = self.parts[0]
+        life = self.life
         if now < self.wakes_s:
-            return first.fleet.at(self.wakes_s, self.step, BOUNDARY)
+            return life.fleet.at(self.wakes_s, self.step, BOUNDARY)
         self.churn.drawn[self.slot, self.batch].append(self.name)
         self.batch += 1
-        for part in self.parts:
-            torch._foreach_add_(part.toy.theta, [self.own] * len(part.toy.theta))
-            part.core.stepped(self.spec.tokens)
-        first.move(first.follower.position(first.core.step, first.position, self.spec.steps))
+        torch._foreach_add_(life.toy.theta, [self.own] * len(life.toy.theta))
+        life.core.stepped(self.spec.tokens)
+        life.move(life.follower.position(life.core.step, life.position, self.spec.steps))
         self.boundary(now, True)
 
     def boundary(self, now, stepped):
-        if not self.is_alive:
+        life = self.life
+        if not self.is_alive or life.core is None:
             return
-        first, parts = self.parts[0], [one for one in self.parts if one.core and not one.ended]
-        if not self.awaits_rollback(parts):
-            self.is_reloading = any(one.core.reload_is_due for one in parts)
-            for part in parts:
-                if self.is_reloading and not part.core.reload_is_due:
-                    part.core.fall_back()
-                part.apply_and_answer(now)
-        is_loaded = sum(one.core.loaded for one in parts) == len(self.churn.syncers)
-        goes_on = stepped or (is_loaded and not self.is_training)
-        self.is_training |= is_loaded
-        is_done = first.position >= self.spec.steps or any(one.told for one in parts)
-        for part in parts:
-            if self.is_training:
-                part.training, held = True, part.core.join_state(self.batch)
-                seconds, schedule = self.spec.step_s * stepped, first.link.progress.schedule
-                part.link.report(held, now, step_seconds=seconds or None, schedule=schedule)
-                if goes_on and is_done:
-                    part.core.finish()
-                    part.link.finish(held, "done", now)
-            part.pump(now)
+        if not self.awaits_rollback():
+            self.is_reloading = life.core.reload_is_due
+            life.apply_and_answer(now)
+        goes_on = stepped or (life.core.loaded and not self.is_training)
+        self.is_training |= life.core.loaded
+        is_done = life.position >= self.spec.steps or life.told
+        if self.is_training:
+            life.training, held = True, life.core.join_state(self.batch)
+            seconds, schedule = self.spec.step_s * stepped, life.link.progress.schedule
+            life.link.report(held, now, step_seconds=seconds or None, schedule=schedule)
+            if goes_on and is_done:
+                life.core.finish()
+                life.link.finish(held, "done", now)
+        life.pump(now)
         if goes_on and is_done:
             self.boundary(now, False)
         elif goes_on:
             seconds = self.spec.step_s * self.churn.random.uniform(0.97, 1.03)
-            first.fleet.at(now + seconds, self.step, BOUNDARY)
+            life.fleet.at(now + seconds, self.step, BOUNDARY)
 
-    def awaits_rollback(self, parts):
-        counts = {one.rollbacks for one in parts} - {None}
-        if counts == self.rollbacks or not all(one.core.loaded for one in parts):
+    def awaits_rollback(self):
+        core = self.life.core
+        if self.life.rollbacks == self.rollbacks or not core.loaded:
             return False
-        if len(counts) > 1 or any(p.core.reloading and not p.core.reload_is_due for p in parts):
+        if core.reloading and not core.reload_is_due:
             return True
-        self.rollbacks = counts
+        self.rollbacks = self.life.rollbacks
         return False
 
 
-class Syncer(LinkFleet):
-    life = Attachment
+class Syncers(LinkFleet):
+    """`hop_s` is how long a message between the first syncer and a further one takes."""
+
+    life = Process
     first_size, has_news, resumes_after_s, is_rebuilt = 1.0, True, None, False
 
-    def __init__(self, churn, index, count, **config):
-        shard = {"shard": f"{index}/{count}"} if count > 1 else {}
+    def __init__(self, churn, count, hop_s, **config):
+        shard = {"shard": f"0/{count}"} if count > 1 else {}
         super().__init__([], algorithm={"preset": "auto"}, **shard, **config)
-        self.churn, self.heap, self.serial = churn, churn.heap, churn.serial
+        self.churn, self.count, self.hop_s = churn, count, hop_s
+        self.disks_s = [0.0] * count  # what each takes for its part of a checkpoint
         self.codec = "bf16"  # the toy's differences are not rounded
         self.gains = {}  # of each fragment's last merge, in steps
 
-    def at_syncer(self, *arguments):
-        self.has_news = True
-        super().at_syncer(*arguments)
+    def hop_of(self, fragment):
+        return self.hop_s if syncer_of(fragment, self.count) else 0.0
+
+    def at_syncer(self, life, session, message, payload, now):
+        def arrive():
+            self.has_news = True
+            LinkFleet.at_syncer(self, life, session, message, payload, self.now)
+
+        is_upload = isinstance(message, msg.OF_A_FRAGMENT)
+        self.job(self.hop_of(message.fragment) if is_upload else 0.0, arrive)
+
+    def to_learner(self, session, message, payload, now):
+        hop_s = self.hop_of(message.fragment) if isinstance(message, msg.Fragment) else 0.0
+        super().to_learner(session, message, payload, now + hop_s)
+
+    def closed(self, session, now):
+        """The first syncer waits for the last uploads that the others have."""
+        wait_s = 2 * self.hop_s if self.count > 1 else 0.0
+        self.job(wait_s, lambda: LinkFleet.closed(self, session, now))
 
     def tick(self, now):
         self.has_news = True
@@ -199,6 +201,11 @@ class Syncer(LinkFleet):
             super().carry_out()
 
     def one(self, action):
+        if isinstance(action, act.Merge):
+            return self.job(
+                self.merge_s + 2 * self.hop_of(action.fragment), lambda: self.merge(action)
+            )
+        self.checkpoint_s = max(self.disks_s) + 2 * self.hop_of(1)
         super().one(action)
         if isinstance(action, act.Done):
             self.kill_syncer(self.resumes_after_s or 1e9)
@@ -245,51 +252,43 @@ class Syncer(LinkFleet):
 class Churn:
     """A run with a site for each of `links`: the seconds that a fragment in 4 bits takes there."""
 
-    syncer_type = Syncer
+    syncer_type = Syncers
 
     def __init__(self, links, syncers=1, steps=400, seed=0, parameters=10**9, **config):
         self.random, self.steps, self.now = random.Random(seed), steps, 0.0
-        self.heap, self.serial = [], itertools.count()
         config |= {"learners": len(links), "max_steps": steps, "stands_for": parameters}
-        self.syncers = [
-            self.syncer_type(self, index, syncers, **config) for index in range(syncers)
-        ]
-        self.at, self.sync_every = self.syncers[0].at, self.syncers[0].config.algorithm.sync_every
+        self.syncer = self.syncer_type(self, syncers, HOPS_S[seed % len(HOPS_S)], **config)
+        self.at, self.heap = self.syncer.at, self.syncer.heap
+        self.sync_every = self.syncer.config.algorithm.sync_every
         self.machines, self.sites, self.drawn = {}, {}, defaultdict(list)
         self.rollbacks, self.plan = 0, [links, syncers]
         for site, seconds in enumerate(links):
-            self.start(site, Spec(steps=steps, latency=0.03, transfer=seconds * syncers))
+            self.start(site, Spec(steps=steps, latency=0.03, transfer=seconds))
 
     def start(self, site, spec):
         name = str(1000 + len(self.machines))
         machine = self.sites[site] = Machine(self, name, replace(spec))
         machine.own = torch.eye(MOST_MACHINES, dtype=torch.float64)[len(self.machines)]
         self.machines[name] = machine
-        for syncer in self.syncers:
-            syncer.specs[name] = machine.spec
-        self.syncers[0].start(name, self.now)
+        self.syncer.specs[name] = machine.spec
+        self.syncer.start(name, self.now)
 
     def run(self, until=20_000):
         while self.heap and self.heap[0][0] <= until and not self.is_over:
             time, _, _, what = heapq.heappop(self.heap)
-            self.now = max(self.now, time)
-            for syncer in self.syncers:
-                syncer.now = self.now
+            self.syncer.now = self.now = max(self.now, time)
             what(self.now)
-            for syncer in self.syncers:
-                syncer.carry_out()
+            self.syncer.carry_out()
         return self
 
     @property
     def is_over(self):
-        return all(one.done for one in self.syncers)
+        return self.syncer.done is not None
 
     @property
     def is_running(self):
-        return all(
-            one.syncer_up and not (one.core.progress.end or one.core.ending.decided)
-            for one in self.syncers
-        )
+        core = self.syncer.core
+        return self.syncer.syncer_up and not (core.progress.end or core.ending.decided)
 
     # ------------------------------------------------------------------ what happens
 
@@ -299,16 +298,15 @@ class Churn:
 
     def replace_machine(self, site, after_s):
         if (machine := self.sites[site]).is_alive:
-            for part in machine.parts:
-                part.kill(self.now)
+            machine.life.kill(self.now)
             self.at(self.now + after_s, lambda _: self.start(site, machine.spec))
 
     def change_link(self, site, seconds):
-        self.sites[site].spec.transfer = seconds * len(self.syncers)
+        self.sites[site].spec.transfer = seconds
 
     def cut_link(self, site, seconds):
-        for part in self.sites[site].parts:
-            part.fleet.cut_life(part, seconds)
+        """The site's link to any of the syncers is dead, so it leaves them all."""
+        self.syncer.cut_life(self.sites[site].life, seconds)
 
     def sleep(self, site, seconds):
         self.sites[site].wakes_s = self.now + seconds
@@ -318,68 +316,62 @@ class Churn:
         """The operator stops the run. Sites that hear it end, and are started again."""
         if not self.is_running:
             return
-        for syncer in self.syncers:
-            syncer.resumes_after_s, syncer.has_news = after_s, True
-            syncer.core.stop("stopped", self.now)
+        self.syncer.resumes_after_s, self.syncer.has_news = after_s, True
+        self.syncer.core.stop("stopped", self.now)
         for site, machine in self.sites.items():
-            if machine.is_alive and any(part.session for part in machine.parts):
-                self.at(self.now + 0.1, lambda _, m=machine: [p.kill(self.now) for p in m.parts])
+            if machine.is_alive and machine.life.session:
+                self.at(self.now + 0.1, lambda _, m=machine: m.life.kill(self.now))
                 back_s = self.now + after_s + sites_after_s
                 self.at(back_s, lambda _, s=site, m=machine: self.start(s, m.spec))
 
     def extend(self, steps):
         """The finished run is resumed with more steps."""
         self.steps += steps
-        for syncer in self.syncers:
-            syncer.config, syncer.done = structs.replace(syncer.config, max_steps=self.steps), None
-            syncer.restart_syncer()
+        syncer = self.syncer
+        syncer.config, syncer.done = structs.replace(syncer.config, max_steps=self.steps), None
+        syncer.restart_syncer()
         self.heap[:] = []
-        for life in (part for machine in self.machines.values() for part in machine.parts):
-            life.alive = False
+        for machine in self.machines.values():
+            machine.life.alive = False
         for site, machine in self.sites.items():
             self.start(site, replace(machine.spec, steps=self.steps))
         return self
 
     def lose_folder(self, index, after_s, mirror_lacks=None):
-        """The mirror lacks so many checkpoints; without one, the learners rebuild the part."""
-        if (syncer := self.syncers[index]).syncer_up and not self.rollbacks:
+        """The mirror lacks so many checkpoints; without one, the learners rebuild the run."""
+        syncer = self.syncer
+        if index:  # the first syncer's folder has all parts
+            self.restart_syncer(index, after_s)
+        elif syncer.syncer_up and not self.rollbacks:
             syncer.kill_syncer(after_s, mirror_lacks or 0)
             if mirror_lacks is None:
                 syncer.saves, syncer.is_rebuilt = [], True
 
     def slow_down_disk(self, index, seconds):
-        self.syncers[index].checkpoint_s = seconds
+        self.syncer.disks_s[index] = seconds
 
     def restart_syncer(self, index, after_s):
-        if self.syncers[index].syncer_up:
-            self.syncers[index].kill_syncer(after_s)
+        if self.syncer.syncer_up:
+            self.syncer.kill_syncer(after_s)
 
     def roll_back(self, steps):
-        """As `dd-lightning rollback`: all go to their newest common checkpoint, or none does."""
-        if not self.is_running:
-            return
-        histories = [
-            {n: SavedStep.of(one.saves[n]["state"]) for n in reversed(range(len(one.saves)))}
-            for one in self.syncers
-        ]
-        keys = common_checkpoint(histories, max(0, self.syncers[0].core.run.progress - steps))
-        if keys is None:
+        """As `dd-lightning rollback`, to the newest checkpoint at least so many steps back."""
+        syncer = self.syncer
+        at_most = max(0, syncer.core.run.progress - steps)
+        found = [key for key, one in enumerate(syncer.saves) if one["state"]["progress"] <= at_most]
+        if not self.is_running or not found:
             return
         self.rollbacks += 1
-        step = min(history[key].step for history, key in zip(histories, keys, strict=True))
-        targets = [one.saves[key] for one, key in zip(self.syncers, keys, strict=True)]
-        self.check_one_step([t.sum().item() for one in targets for t in one["theta"]])
-        for syncer, key, target in zip(self.syncers, keys, targets, strict=True):
-            syncer.kill_syncer(5.0)
-            syncer.rolled_back_in = syncer.epoch = syncer.epoch + 1
-            newest = syncer.core.state()
-            state, _ = rolled_back(target["state"], newest, syncer.epoch, self.rollbacks, step)
-            syncer.saves[key:] = [target | {"state": state, "intervals": syncer.intervals}]
+        target = syncer.saves[found[-1]]
+        syncer.kill_syncer(5.0)
+        syncer.rolled_back_in = syncer.epoch = syncer.epoch + 1
+        state, _ = rolled_back(target["state"], syncer.core.state(), syncer.epoch, self.rollbacks)
+        syncer.saves[found[-1] :] = [target | {"state": state, "intervals": syncer.intervals}]
 
     # ------------------------------------------------------------------ what must hold
 
     def said(self, words):
-        rows = [row for one in self.syncers for row in one.events("warning") + one.events("note")]
+        rows = self.syncer.events("warning") + self.syncer.events("note")
         return [row["text"] for row in rows if any(one in row["text"] for one in words)]
 
     def named(self, pattern):
@@ -397,14 +389,13 @@ class Churn:
     def excused_steps(self):
         """Those, and the named steps of a survivor of which only some fragments were recovered."""
         taken = defaultdict(set)
-        for index, syncer in enumerate(self.syncers):
-            for row in syncer.events("merge"):
-                for name in row["contributors"] if row["reanchor"] else ():
-                    taken[name, index, row["epoch"]].add(row["fragment"])
+        for row in self.syncer.events("merge"):
+            for name in row["contributors"] if row["reanchor"] else ():
+                taken[name, row["epoch"]].add(row["fragment"])
         named = [
             steps
-            for (name, index, _), fragments in taken.items()
-            if len(fragments) < len(self.syncers[index].theta)
+            for (name, _), fragments in taken.items()
+            if len(fragments) < len(self.syncer.theta)
             for (steps,) in self.named(rf"(\d+) steps of learner {name} are (?:not in|missing)")
         ]
         return self.named_loss + max(named, default=0)
@@ -421,38 +412,30 @@ class Churn:
 
     def check(self):
         """Check the model and the data of a run that has ended."""
-        assert [one.done and one.done.status for one in self.syncers] == ["finished"] * len(
-            self.syncers
-        )
+        assert self.is_over and self.syncer.done.status == "finished", self.syncer.done
         for name, machine in self.machines.items():  # a few rounds' work may be overwritten
             named = self.named(rf"(\d+) steps of learner {name} are (?:not in the model|missing)")
             own = sum(map(sum, named))
             assert machine.fall <= 5 * self.sync_every + own + self.named_loss, (name, machine.fall)
-        worth = [one for syncer in self.syncers for one in syncer.worth]
+        worth = self.syncer.worth
         self.check_one_step(worth)
         assert min(worth) > 0.6 * (self.steps - self.excused_steps), worth
-        assert len({one.core.run.progress for one in self.syncers}) == 1
-        for syncer in self.syncers:
-            syncer.finish()
-            run = syncer.core.run
-            assert (
-                len(run.generations) <= len(run.slots) + len(self.sites) + forgetting.MOST_REPLACED
-            )
+        self.syncer.finish()
+        run = self.syncer.core.run
+        assert len(run.generations) <= len(run.slots) + len(self.sites) + forgetting.MOST_REPLACED
         self.check_data()
         return self
 
     def check_data(self):
         """No batch is skipped, and the model holds none twice unless the run has said so."""
         assert all(not batch or (slot, batch - 1) in self.drawn for slot, batch in self.drawn)
-        held = torch.stack([t for one in self.syncers for t in one.theta]).amax(0)
-        spans = self.named(r"from about (\d+) to (\d+), which the other parts now train twice")
-        named = len({step for first, last in spans for step in range(first, last)})
+        held = torch.stack(self.syncer.theta).amax(0)
         for name, machine in self.machines.items():
             own = [names for names in self.drawn.values() if name in names]
             once = sum(names[-1] == name for names in own)
             # A merge divides a machine's steps by the number of machines, or by less.
             twice = (held @ machine.own).item() - once
-            assert twice < self.sync_every + named or self.said(SAYS_REPEAT), (name, twice)
+            assert twice < self.sync_every or self.said(SAYS_REPEAT), (name, twice)
 
 
 def drawn_churn(seed, steps=400, blows=3):

@@ -8,7 +8,7 @@ import torch
 from msgspec import structs
 
 from dd_lightning.protocol import messages as msg
-from tests.support.fleet_churn import MOST_MACHINES, Attachment, Churn, Machine, Steps, Syncer
+from tests.support.fleet_churn import MOST_MACHINES, Churn, Machine, Process, Steps, Syncers
 from tests.support.fleet_links import LinkFleet
 from tests.support.token_judge import Judge, union
 
@@ -25,7 +25,7 @@ class JudgedSteps(Steps):
             machine.churn.judge.overwritten(before, self.theta[fragment])
 
 
-class SavingAttachment(Attachment):
+class SavingProcess(Process):
     """Begins from its machine's checkpoint, if there is one."""
 
     gave_up_in = None  # the syncer's start at which it chose a download over its checkpoint
@@ -33,7 +33,7 @@ class SavingAttachment(Attachment):
     def make_link(self, join, now):
         file = self.fleet.churn.machines[self.name].file
         if file:
-            saved, theta, epoch = file[self.fleet.config.part[0]]
+            saved, theta, epoch = file["saved"]
             self.step0 = file["position"]
             join = structs.replace(
                 join, saved=saved, step=self.step0, state_from="checkpoint", state_epoch=epoch
@@ -66,8 +66,8 @@ class SavingAttachment(Attachment):
         return saved, [one.clone() for one in self.toy.theta], self.core.epoch
 
 
-class JudgedSyncer(Syncer):
-    life, full_until_s = SavingAttachment, 0.0
+class JudgedSyncers(Syncers):
+    life, full_until_s = SavingProcess, 0.0
     decoded = LinkFleet.decoded
 
     def outer_step(self, action, _):
@@ -85,7 +85,7 @@ class JudgedSyncer(Syncer):
 class Unequal(Churn):
     """A run with a site for each pair of `sizes`: its tokens in a step, and that step's seconds."""
 
-    syncer_type = JudgedSyncer
+    syncer_type = JudgedSyncers
 
     def __init__(self, sizes, syncers=1, steps=300, seed=0, parameters=10**7, **config):
         self.sizes = sizes
@@ -109,33 +109,30 @@ class Unequal(Churn):
         machine.own = tokens * torch.eye(MOST_MACHINES, dtype=torch.float64)[site]
         machine.file = former and former.file
         machine.rollbacks_at_start = former.rollbacks_at_start if machine.file else self.rollbacks
-        for syncer in self.syncers:
-            syncer.specs[name] = spec
-        self.syncers[0].start(name, self.now)
+        self.syncer.specs[name] = spec
+        self.syncer.start(name, self.now)
 
     def evict(self, site, after_s):
         """The site gets SIGTERM, writes its checkpoint, and starts from that later."""
         machine = self.sites[site]
         if machine.is_alive and machine.is_training:
-            saved = {index: part.save() for index, part in enumerate(machine.parts)}
-            machine.file = saved | {"position": machine.parts[0].position}
+            machine.file = {"saved": machine.life.save(), "position": machine.life.position}
         self.replace_machine(site, after_s)
 
     def pause(self, site, seconds):
         self.sites[site].wakes_s = self.now + seconds
 
     def fill_disk(self, index, seconds):
-        self.syncers[index].full_until_s = self.now + seconds
+        self.syncer.full_until_s = self.now + seconds
 
     def take_over(self, after_s, *back_after_s):
         """Only the first checkpoint is in the mirror, and each site gets its new file by hand."""
-        for index in range(len(self.syncers)):
-            self.lose_folder(index, after_s, 1000)
+        self.lose_folder(0, after_s, 1000)
         for site, seconds in enumerate(back_after_s):
             self.cut_link(site, after_s + seconds)
 
     def tokens_of(self, site):
-        return min(one[site].item() for syncer in self.syncers for one in syncer.theta)
+        return min(one[site].item() for one in self.syncer.theta)
 
     def check_checkpoint(self, saved):
         """The judge reads only the checkpoints that keep replaced work."""
@@ -143,16 +140,16 @@ class Unequal(Churn):
     check_one_step = check_checkpoint
 
     def check(self):
-        for syncer in self.syncers:
-            syncer.finish()
-            assert syncer.done.status == "finished"
-            least = 0.6 * self.steps * min(tokens for tokens, _ in self.large)
-            for weights in syncer.theta:
-                self.judge.ended(weights, least, self.said([""]))
-            mean = torch.stack(syncer.theta).mean(0)
-            self.judge.counted(syncer.core.run.tokens_merged, mean)
-            if self.budget:
-                self.judge.counted(self.budget, mean)
+        syncer = self.syncer
+        syncer.finish()
+        assert syncer.done.status == "finished"
+        least = 0.6 * self.steps * min(tokens for tokens, _ in self.large)
+        for weights in syncer.theta:
+            self.judge.ended(weights, least, self.said([""]))
+        mean = torch.stack(syncer.theta).mean(0)
+        self.judge.counted(syncer.core.run.tokens_merged, mean)
+        if self.budget:
+            self.judge.counted(self.budget, mean)
         return self
 
 
@@ -168,7 +165,7 @@ def drawn_unequal(seed, steps=400, has_budget=False):
     for at_s in sorted(r.uniform(0.1, 0.6) * steps for _ in range(2)):
         events = [(0.5, "take_over", r.choice([5, 100]), *r.choices([0, 50, 150], k=count))]
         events.append((0.2, "stop_and_resume", r.choice([5, 150]), r.choice([0, 60])))
-        events.append((0.3, "restart_syncer", r.randrange(len(run.syncers)), r.choice([5, 100])))
+        events.append((0.3, "restart_syncer", r.randrange(syncers), r.choice([5, 100])))
         events.append((0.3, "fill_disk", 0, r.choice([20, 60])))
         for site in range(count):
             events.append((0.3, "evict", site, r.choice([5, 100])))

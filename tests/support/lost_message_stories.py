@@ -14,7 +14,6 @@ from dd_lightning.protocol.model import model_files
 from tests.fleet import Fleet, of_a_large_model
 from tests.fleet_donors import DonatingFleet
 from tests.fleet_learner import Spec
-from tests.protocol.saving.test_common_steps import snapshots
 from tests.scripted_core import TENSORS, ScriptedCore
 from tests.support.fleet_clock import ClockFleet
 
@@ -89,12 +88,6 @@ def a_finished_learner_waits_through_long_steps(fault, monkeypatch):
     specs = [Spec(steps=14, step_s=30.0), Spec(steps=4, step_s=200.0)]
     fleet = played(Fleet(specs, algorithm={"fragments": 12, "sync_every": 12}), fault)
     assert "unsent" not in {row["cause"] for row in fleet.events("lost")}
-
-
-@story("SnapshotTaken", "TakeSnapshot", is_quick=True)
-def two_syncers_keep_one_snapshot(fault, _):
-    common, warnings = snapshots(passes=fault.strike)
-    assert common and not warnings
 
 
 @story("FilesWanted", "FilesPart", is_quick=True)

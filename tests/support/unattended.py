@@ -30,7 +30,7 @@ class Unattended:
         self.address = ",".join(self.addresses)
         self.syncers: list[Forked] = []
         self.learners: list[Forked] = []
-        self.said: dict = {}  # by the syncer that was started last
+        self.said: dict = {}  # by the first syncer, at its last start
         self._all: list[Forked] = []
 
     def __enter__(self) -> Unattended:
@@ -54,7 +54,7 @@ class Unattended:
             shard = ["--shard", f"{index}/{self.shards}"] * (self.shards > 1)
             where = ["--run-dir", str(self.run_dir), "--listen", address, *shard]
             self.syncers.append(self._fork("syncer.log", module, *where, *arguments))
-        for syncer in self.syncers:
+        for syncer in reversed(self.syncers):
             line = syncer.stdout.readline()
             assert line, self.log
             self.said = json.loads(line)
@@ -67,7 +67,7 @@ class Unattended:
         ]
 
     def kill_syncers(self) -> None:
-        for syncer in self.syncers:
+        for syncer in self.syncers:  # the first one first, since it would outlive a further one
             syncer.kill()
             syncer.wait(END_S)
 
@@ -79,53 +79,56 @@ class Unattended:
     def log(self) -> str:
         return (self.folder / "syncer.log").read_text()
 
-    def part(self, index: int = 0) -> Path:
-        return part_folder(self.run_dir, index, self.shards)
+    def part(self) -> Path:
+        """The first syncer's folder, which has the records and checkpoints of all."""
+        return part_folder(self.run_dir, 0, self.shards)
 
-    def events(self, kind: str, index: int = 0) -> list[dict]:
+    def events(self, kind: str) -> list[dict]:
         """Of the syncer's latest start."""
-        tape, found = self.part(index) / "tape.jsonl", []
+        tape, found = self.part() / "tape.jsonl", []
         with contextlib.suppress(FileNotFoundError):  # a start may be replacing another run's tape
             for event in read_tape(tape):
                 found = [] if event["event"] == "syncer_start" else found
                 found += [event] * (event["event"] == kind)
         return found
 
-    def status(self, index: int = 0) -> dict:
-        return json.loads((self.part(index) / "syncer" / "status.json").read_text())
+    def status(self) -> dict:
+        return json.loads((self.part() / "syncer" / "status.json").read_text())
 
     def until_all_are_merged(self, epoch: int) -> None:
         """By every syncer in that epoch, beyond its re-anchors; and no learner has ended."""
 
-        def is_merged(index: int) -> bool:
+        def is_merged() -> bool:
             assert all(one.returncode is None for one in self.learners + self.syncers), self.log
-            merges = [one for one in self.events("merge", index) if one["epoch"] == epoch]
-            merged = {name for one in merges if not one["reanchor"] for name in one["contributors"]}
-            return len(merged) == len(self.learners)
+            merged = {
+                (name, merge["fragment"] % self.shards)
+                for merge in self.events("merge")
+                if merge["epoch"] == epoch and not merge["reanchor"]
+                for name in merge["contributors"]
+            }
+            return len(merged) == len(self.learners) * self.shards
 
-        until(lambda: all(map(is_merged, range(self.shards))))
+        until(is_merged)
 
     def until_mirrored(self) -> None:
         """A checkpoint with merges."""
 
-        def is_mirrored(index: int) -> bool:
-            file = (self.status(index)["mirror"] or {}).get("file")
+        def is_mirrored() -> bool:
+            file = (self.status()["mirror"] or {}).get("file")
             return bool(file) and not file.endswith("-0.ckpt")
 
-        until(lambda: all(map(is_mirrored, range(self.shards))))
+        until(is_mirrored)
 
-    def stop(self) -> list[dict]:
-        """End the run as an operator does. Each syncer's summary, whose account is exact."""
+    def stop(self) -> dict:
+        """End the run as an operator does. Return its summary, whose account is exact."""
         with Asker(self.address, END_S) as asker:
             asker.ask("stop")
         assert [one.wait(END_S) for one in self.learners] == [0] * len(self.learners)
         assert [one.wait(END_S) for one in self.syncers] == [130] * self.shards
-        files = [self.part(index) / "summary.json" for index in range(self.shards)]
-        summaries = [json.loads(file.read_text()) for file in files]
-        for summary in summaries:
-            for learner in summary["per_learner"].values():
-                assert learner["tokens_merged"] > 0
-                for row in learner["ledger"]:
-                    assert row["pending"] == 0
-                    assert row["processed"] == row["merged"] + row["lost"]
-        return summaries
+        summary = json.loads((self.part() / "summary.json").read_text())
+        for learner in summary["per_learner"].values():
+            assert learner["tokens_merged"] > 0
+            for row in learner["ledger"]:
+                assert row["pending"] == 0
+                assert row["processed"] == row["merged"] + row["lost"]
+        return summary

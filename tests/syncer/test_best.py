@@ -70,5 +70,5 @@ def test_export_takes_the_best_checkpoint_of_a_launched_task(tmp_path, capsys, s
     assert not main(["export", str(run), "--best", "--json"])
     written = json.loads(capsys.readouterr().out)
     best = min(read_evaluations(run), key=lambda row: row["loss"])
-    assert written["checkpoint"].count(best["file"]) == syncers
+    assert written["checkpoint"].count(best["file"]) == 1
     assert Path(written["out"]).parent == run and not written["warnings"]

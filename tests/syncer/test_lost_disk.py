@@ -29,16 +29,16 @@ def lose_it_twice(run: Unattended, url: str, *learners: str) -> None:
     run_id = run.status()["run_id"]
     run.lose_disk()
     run.start_syncers(*mirror, module="tests.support.dying_syncer")
-    assert [one.wait(END_S) for one in run.syncers] == [-signal.SIGKILL] * run.shards
+    assert run.syncers[0].wait(END_S) == -signal.SIGKILL
     run.lose_disk()
     run.start_syncers("--resume", "--mirror", url)
     assert run.said["resumed"]["checkpoint"].startswith("step-2-")
     run.until_all_are_merged(epoch=3)
     until(lambda: (run.part() / "syncer" / "step-1-0.ckpt").exists())  # the history comes back
-    summaries = run.stop()
+    summary = run.stop()
     tape = list(read_tape(run.part() / "tape.jsonl"))
     assert [one["epoch"] for one in tape if one["event"] == "syncer_start"] == [1, 2, 3]
-    assert summaries[0] == summarize(tape)
+    assert summary == summarize(tape)
     state = read_checkpoint(newest_checkpoint(run.part() / "syncer")).state
     assert (state["run_id"], state["config"]["algorithm"]["outer"]["lr"]) == (run_id, 0.6)
     shard = ["--shard", f"0/{run.shards}"] * (run.shards > 1)
@@ -82,7 +82,7 @@ def test_it_goes_on_from_its_learners_and_from_an_older_backup(tmp_path, shards)
             run.start_syncers("--resume", "--from-learners")
             run.until_all_are_merged(epoch=epoch)
             assert run.status()["run_id"] == run_id and run.status()["sync_every"] == 4
-            assert run.log.count("Lost: the outer momentum") == shards * (epoch - 1)
+            assert run.log.count("Lost: the outer momentum") == epoch - 1
             assert "unrecorded" in {one["cause"] for one in run.events("lost")}
             run.lose_disk()
 

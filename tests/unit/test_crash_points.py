@@ -14,7 +14,7 @@ import pytest
 
 import dd_lightning
 from dd_lightning import crash_points
-from tests.crash_table import LEARNER_POINTS, POINTS, SYNCER_POINTS, Armed
+from tests.crash_table import LEARNER_POINTS, POINTS, SHARD_POINTS, SYNCER_POINTS, Armed
 
 pytestmark = pytest.mark.unit
 WAIT_S = 60.0
@@ -27,8 +27,8 @@ def test_every_point_is_one_line_of_the_code_and_says_its_state() -> None:
             for call in re.findall(r"\breach\((.*)\)$", file.read_text(), re.MULTILINE):
                 found.update(re.findall(r'"([^"]+)"', call))
     assert set(found) == set(POINTS) and max(found.values()) == 1
-    assert len(POINTS) == len(SYNCER_POINTS) + len(LEARNER_POINTS)
-    for name, state in (SYNCER_POINTS | LEARNER_POINTS).items():
+    assert len(POINTS) == len(SYNCER_POINTS) + len(SHARD_POINTS) + len(LEARNER_POINTS)
+    for name, state in (SYNCER_POINTS | SHARD_POINTS | LEARNER_POINTS).items():
         assert re.fullmatch(r"[a-z_]+\.[a-z_]+", name) and 10 < len(state) < 100
 
 

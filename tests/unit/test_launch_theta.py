@@ -50,7 +50,7 @@ def run(trained, tmp_path):
     path = tmp_path / "syncer" / "step-1-0.ckpt"
     theta = {name: p.detach().clone() for name, p in trained.named_parameters()}
     tensors = [{"name": name, "kind": "parameter"} for name in theta]
-    torch.save({"state_dict": theta, STATE_KEY: {"layout": {"tensors": tensors}}}, path)
+    torch.save({"state_dict": theta, STATE_KEY: {"layout": {"tensors": tensors}, "core": {}}}, path)
     return path
 
 
@@ -147,9 +147,9 @@ def test_plain_tensors_need_no_module(run, tmp_path):
 
 def test_a_checkpoint_of_a_newer_format_is_refused(run):
     found = torch.load(run, weights_only=True)
-    found[STATE_KEY]["format"] = 9
+    found[STATE_KEY]["format"] = 10
     torch.save(found, run)
-    with pytest.raises(ValueError, match="checkpoint format 9; this version reads up to 8"):
+    with pytest.raises(ValueError, match="checkpoint format 10; this version reads up to 9"):
         load_parameters(run)
 
 

@@ -70,17 +70,14 @@ def test_a_resume_shows_nothing_of_the_launch_before(folder, capsys):
 def test_the_table_has_the_state_of_every_syncer(folder, monkeypatch):
     core = ScriptedCore(1).started("0")
     status = StatusReport(core.core.status, lambda _: (0, 0), lambda: (0, 0), 0.0).status(core.now)
-    parts = [folder, folder / "shard-1-of-3", folder / "shard-2-of-3"]
-    for own in parts:
-        (own / "syncer").mkdir(parents=True)
+    states = ("ready", "away", "loading")
+    syncers = [{"state": state, "address": "", "fragments": 4, "merges": 9} for state in states]
     out = io.StringIO()
     with TableView(folder, Console(file=out, width=100)) as view:
-        write(parts[0], status)
-        write(parts[2], status | {"warnings": ["no checkpoint"], "problems": ["no checkpoint"]})
+        write(folder, status | {"syncers": syncers})
         view.refresh()
     rows = [line.split()[:2] for line in out.getvalue().splitlines()]
-    assert all(row in rows for row in (["0", "running"], ["1", "away"], ["2", "running"]))
-    assert "syncer 2: no checkpoint" in out.getvalue()
+    assert all([str(index), state] in rows for index, state in enumerate(states))
 
 
 def test_what_holds_for_sixteen_learners_is_said_once(tmp_path, capsys):

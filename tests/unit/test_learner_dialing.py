@@ -26,6 +26,12 @@ from dd_lightning.protocol import FinishNow, Fragment, Payload, Timeouts
 pytestmark = pytest.mark.unit
 
 
+class Place(str):
+    """What a rendezvous tells of a run's only syncer."""
+
+    part = (0, 1)
+
+
 class World:
     """A rendezvous and a syncer; `error` is what the next attempts end with."""
 
@@ -34,7 +40,7 @@ class World:
         self.looked: list[float] = []  # the time it was given
         self.bounds: list[Bounds] = []
         self.where: list[str] = []
-        self.at = self.named = "here"
+        self.at = self.named = Place("here")
         self.error: OSError | None = None
         monkeypatch.setattr(comm, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr(comm, "locate", lambda _: self.named)
@@ -54,7 +60,7 @@ class World:
         if found != self.at:
             raise ConnectionRefusedError
         self.now += self.handshake_s
-        return SimpleNamespace(was_silent=False)
+        return SimpleNamespace(was_silent=False, close=lambda: None)
 
     def attempts(self, count: int, error: OSError) -> None:
         self.error = error
@@ -89,7 +95,7 @@ def test_a_long_way_gets_the_time_its_handshake_takes_but_no_longer_for_tcp(worl
 
 def test_whoever_closes_is_not_the_syncer_any_more(world) -> None:
     world.dialer()
-    world.at = "there"
+    world.at = Place("there")
     world.dialer()
     assert world.where == ["here", "here", "there"]
     assert len(world.looked) == 2
@@ -99,9 +105,9 @@ def test_after_many_attempts_without_an_answer_the_rendezvous_is_asked(world) ->
     world.dialer()
     world.attempts(GENEROUS_EVERY - 1, TimeoutError())
     assert len(world.looked) == 1
-    world.at = "there"
+    world.at = Place("there")
     world.dialer()
-    assert len(world.looked) == 2 and world.where[-1] == "there"
+    assert len(world.looked) == 2 and world.where[-1] == Place("there")
     assert world.bounds[-1] == Bounds(FIRST_S, FIRST_S)
 
 
@@ -109,9 +115,9 @@ def test_where_the_address_has_changed_the_syncer_is_looked_up_at_once(world) ->
     world.dialer()
     world.attempts(2, TimeoutError())  # its machine is gone, and nobody says so
     assert len(world.looked) == 1
-    world.at = world.named = "there"
+    world.at = world.named = Place("there")
     world.dialer()
-    assert len(world.looked) == 2 and world.where[-1] == "there"
+    assert len(world.looked) == 2 and world.where[-1] == Place("there")
 
 
 def test_a_refused_key_is_not_looked_up_again(world) -> None:

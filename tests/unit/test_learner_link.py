@@ -198,9 +198,8 @@ def test_a_learner_behind_its_proxy_is_admitted(seen_at):
     assert link.phase == ATTACHED
 
 
-@pytest.mark.parametrize("run", [{"run_id": "r"}, {"first_run": "r"}])
-def test_from_a_checkpoint_every_syncer_of_a_large_model_is_waited_for_longer(run):
-    join = replace(JOIN, tensors=(TensorInfo("w", (12 * 10**9,)),), **run)
+def test_from_a_checkpoint_the_syncer_of_a_large_model_is_waited_for_longer():
+    join = replace(JOIN, tensors=(TensorInfo("w", (12 * 10**9,)),), run_id="r")
     assert LearnerLink(replace(join, state_from="checkpoint"), now=0.0).next_deadline() == 720.0
     assert LearnerLink(replace(join, run_id=""), now=0.0).next_deadline() == 60.0
 

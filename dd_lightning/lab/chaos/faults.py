@@ -6,6 +6,7 @@ A new kind is a row of `KINDS` and what happens, in the place that its row names
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
@@ -110,7 +111,7 @@ class Fault:
 
     Args:
         number: its name in the files of a run; 0 is the first of the plan.
-        target: a learner's id, or "syncer".
+        target: a learner's id, "syncer", or a further one such as "syncer 1".
         at_step: of `at_learner`, counted as its Trainer counts optimizer steps; or
         at_s: seconds since the run's start; or
         poisson: mean seconds between faults of the Poisson process that drew this one.
@@ -129,7 +130,7 @@ class Fault:
     @property
     def role(self) -> str:
         """The process that it happens to, as the launcher calls it: "syncer" or "learner 0"."""
-        return SYNCER if self.target == SYNCER else f"learner {self.target}"
+        return self.target if KINDS[self.kind].of_syncer else f"learner {self.target}"
 
     @property
     def planned(self) -> dict[str, Any]:
@@ -248,7 +249,7 @@ def read_fault(
         return Fault(number, kind, target, at_s=when.at_s, options=options)
     whose = when.at_learner
     if whose is None:
-        whose = target if target != SYNCER else min(learners, key=int)
+        whose = min(learners, key=int) if KINDS[kind].of_syncer else target
     whose = _check_learner(f"{where}at_learner", whose, learners)
     return Fault(number, kind, target, at_step=when.at_step, at_learner=whose, options=options)
 
@@ -276,8 +277,11 @@ def read_target(kind: str, target: object, learners: Collection[str], where: str
     """The target that a setting names; null means the syncer, for a kind that only it can have."""
     if not KINDS[kind].of_syncer:
         return _check_learner(f"{where}target", target, learners)
+    if kind == "kill_syncer" and (further := re.fullmatch(rf"{SYNCER}[ _]?(\d+)", str(target))):
+        return f"{SYNCER} {int(further[1])}" if int(further[1]) else SYNCER
     if target not in (None, SYNCER):
-        raise refuse(f"{where}target", target, f"null or syncer under kind={kind}")
+        others = ", or syncer_K for number K of several" if kind == "kill_syncer" else ""
+        raise refuse(f"{where}target", target, f"null or syncer under kind={kind}{others}")
     return SYNCER
 
 

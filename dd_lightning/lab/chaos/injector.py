@@ -25,7 +25,6 @@ from dd_lightning.lab.chaos.faults import (
     BY_LEARNER,
     BY_PROXY,
     KINDS,
-    SYNCER,
     Fault,
     Fired,
     fault_rows,
@@ -355,7 +354,7 @@ class RunChaos:
         return fault.number not in known and self._time_is_left(fault)
 
     def _time_is_left(self, fault: Fault) -> bool:
-        target = None if fault.target == SYNCER else fault.target
+        target = None if KINDS[fault.kind].of_syncer else fault.target
         return self._left.seconds_left(target) >= self._plan.settings.min_left_s
 
     def _fire(self, fault: Fault) -> bool:

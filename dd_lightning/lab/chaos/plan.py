@@ -153,6 +153,7 @@ class RunShape:
     first_checkpoint_s: float = 0.0
     guarded: int = 0
     virtual: bool = False
+    syncers: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +194,7 @@ class FaultPlan:
             seed = run.seed if chaos.seed is None else chaos.seed
             poisson = _read_poisson(chaos.poisson, run.learners, seed, len(faults))
         plan = cls(chaos, run, tuple(faults), poisson)
+        plan._check_syncers()
         plan._check_times()
         plan._check_machine()
         return plan
@@ -269,6 +271,13 @@ class FaultPlan:
         ]
 
     # ------------------------------------------------------------------ checks of the whole
+
+    def _check_syncers(self) -> None:
+        """Whether the run has each syncer that is to be killed."""
+        for target in (one.target or "" for one in self._possible if one.kind == "kill_syncer"):
+            if int(target.partition(" ")[2] or 0) >= self.run.syncers:
+                allowed = f"one of the run's {self.run.syncers} syncers, which count from 0"
+                raise refuse("chaos.target", target, allowed)
 
     def _check_times(self) -> None:
         """Whether the run is long enough."""

@@ -22,7 +22,7 @@ import msgspec
 
 from dd_lightning.algorithm import refuse
 from dd_lightning.commands import OneLineParser
-from dd_lightning.errors import ExitCode, report_error
+from dd_lightning.errors import ExitCode, SettingError, report_error
 from dd_lightning.files import local_path
 from dd_lightning.lab.launch.configuration.site_settings import parse_entry
 from dd_lightning.lab.launch.processes import Interrupt
@@ -30,6 +30,7 @@ from dd_lightning.lab.sites import background
 from dd_lightning.lab.sites.local_site import rank_in_job
 from dd_lightning.lab.sites.runner import SiteRunner
 from dd_lightning.lab.sites.site_file import OF_A_PLAN, FileWatch, SiteFile, write_addresses
+from dd_lightning.lab.sites.syncer_file import is_syncer_file, run_syncer
 from dd_lightning.masking import mask_output
 from dd_lightning.transport.keys import make_private_folder
 
@@ -40,8 +41,12 @@ def main(argv: list[str]) -> int:
     if given.wait is not None and not given.wait >= 0:
         raise refuse("--wait", given.wait, "seconds >= 0")
     parent = local_path("--folder", given.folder).expanduser().absolute()
+    if is_syncer_file(path := local_path("FILE", given.file)):
+        if given.check or given.background or given.stop:
+            raise SettingError(f"{path} is a syncer's file, which takes only --folder and --once.")
+        return run_syncer(path.absolute(), parent, given.settings, given.once)
     read = functools.partial(_read, given, parent, os.environ.get("DD_PROXY"))
-    watch = FileWatch(path := local_path("FILE", given.file), read)
+    watch = FileWatch(path, read)
     file = watch.new_file() or read(path)  # which says why there is none
     folder = parent / file.stem
     try:
@@ -111,7 +116,11 @@ def _exit_code(runner: SiteRunner, work: Callable[[], int]) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = OneLineParser(prog="dd-lightning join", description=__doc__)
     add = parser.add_argument
-    add("file", metavar="FILE", help="Give the site's file, such as tokyo.site.")
+    add(
+        "file",
+        metavar="FILE",
+        help="Give the site's file, such as tokyo.site, or a further syncer's.",
+    )
     add(
         "settings",
         nargs="*",

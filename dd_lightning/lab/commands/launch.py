@@ -89,7 +89,6 @@ from dd_lightning.protocol import read_struct
 from dd_lightning.records import TAPE
 from dd_lightning.records.loggers import archive_aim_run
 from dd_lightning.syncer.folder import RunLock
-from dd_lightning.syncer.parts import resume_from_one_step
 from dd_lightning.yaml_files import read_stored
 
 FULL_ERROR = "HYDRA_FULL_ERROR"
@@ -372,8 +371,6 @@ def _settings_of(folder: Path, values: dict[str, Any]) -> Settings:
         )
     if settings.resume is not None and settings.experiment.mode != "simulate":
         make_folders(folder, settings.experiment.syncers)
-        if settings.cut is None and (sentence := resume_from_one_step(folder)):
-            print(f"warning: {sentence}", file=sys.stderr, flush=True)
         changed = differences(stored, settings, changes)
         check_changed_task(settings, changed)
         RunLock(folder / "syncer", claim=False).release()  # a live run keeps its settings

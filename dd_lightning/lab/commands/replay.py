@@ -29,7 +29,9 @@ from dd_lightning.commands import OneLineParser
 from dd_lightning.errors import SettingError
 from dd_lightning.masking import is_record_of
 from dd_lightning.records import read_tape
-from dd_lightning.transport import parts_in
+from dd_lightning.records.whole_run import other_syncers
+from dd_lightning.transport import each_syncer
+from dd_lightning.transport.addresses import whole_run
 from dd_lightning.version import __version__
 from dd_lightning.yaml_files import read_stored
 
@@ -45,14 +47,17 @@ def main(argv: list[str] | None = None) -> int:
     arguments = _parser().parse_args(argv)  # before torch is imported
     from dd_lightning.lab.simulate import MERGE, OUTER, QUORUM, CannotReplay, read_outer, read_set
 
-    tape = arguments.tape / TAPE if arguments.tape.is_dir() else arguments.tape
+    tape = arguments.tape
+    if tape.is_dir():
+        tape = Path(each_syncer(str(tape))[0]) / TAPE
     if not tape.is_file():
         raise SettingError(
             f"the event log is {str(arguments.tape)!r}; allowed: a tape.jsonl, or a run folder."
         )
-    if parts_in(tape.parent) > 1:
+    if other_syncers(whole_run(tape.parent)):
         raise SettingError(
-            f"{tape} covers one part of the model; allowed: the event log of a run with one syncer."
+            f"{tape} covers one part of the model, since each syncer had its own before "
+            "0.9.0; allowed: the event log of a whole run."
         )
     sets = [read_set(text) for text in arguments.set]
     sets += [(MERGE, arguments.merge)] if arguments.merge else []

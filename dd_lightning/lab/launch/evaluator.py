@@ -35,7 +35,8 @@ from dd_lightning.records import EVALUATIONS, TapeWriter, read_evaluations
 from dd_lightning.records.quality import EXAMPLES
 from dd_lightning.syncer import list_checkpoints
 from dd_lightning.syncer.best import kept_if_best
-from dd_lightning.syncer.parts import common_files, syncer_folders
+from dd_lightning.syncer.parts import common_files
+from dd_lightning.syncer.shards.older_runs import is_older
 from dd_lightning.theta import load_own_state, load_theta, put_together, read_checkpoint
 
 log = logging.getLogger(__name__)
@@ -75,19 +76,16 @@ def main(config: Path) -> None:
 
 
 def _initial_files(run: Path) -> list[Path]:
-    """Return each syncer's checkpoint of the initial values; none unless all have one."""
-    oldest = [list_checkpoints(folder)[-1:] for folder in syncer_folders(run)]
-    is_whole = all(one and one[0].name.endswith(INITIAL) for one in oldest)
-    return [one[0] for one in oldest] if is_whole else []
+    """Return the checkpoint of the initial values, if there is one."""
+    oldest = list_checkpoints(run / "syncer")[-1:]
+    return [file for file in oldest if file.name.endswith(INITIAL) and not is_older(file)]
 
 
 def _newest_files(run: Path) -> list[Path]:
-    """Return each syncer's part of the newest common checkpoint, if there is one yet."""
-    if len(syncer_folders(run)) == 1:
-        return list_checkpoints(run / "syncer")[:1]
+    """Return what `put_together` needs of the newest checkpoint, if there is one yet."""
     try:
         return common_files(run)
-    except SettingError:
+    except (SettingError, FileNotFoundError):
         return []
 
 
@@ -145,7 +143,7 @@ class Evaluator:
         """Append the loss and metrics of one checkpoint to `evaluations.jsonl`; return them.
 
         Args:
-            others: the parts of the other syncers, if the run has several.
+            others: the parts of the other syncers, if it had several before release 0.9.0.
         """
         files = [checkpoint, *others]
         with kept_if_best(self._folder, files):

@@ -26,7 +26,7 @@ from dd_lightning.records import (
 )
 from dd_lightning.records.loggers import follow_tape
 from dd_lightning.records.running_summary import read_record, read_results
-from dd_lightning.records.whole_run import other_syncers, whole_summary
+from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
 from dd_lightning.syncer import read_started, without_paths
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ def finish_run(
     else:
         folders = (folder, *other_syncers(folder))
         first, *others = (read_results(one).reader.summary() for one in folders)
-        write_summary(folder, whole_summary(first, others))
+        write_summary(folder, whole_summary(first, others, is_one_syncer(folder)))
     if loggers:
         _finish_loggers(folder, loggers)
 

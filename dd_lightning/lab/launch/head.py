@@ -23,7 +23,7 @@ from dd_lightning.errors import ExitCode, report_error
 from dd_lightning.lab.launch.clusters.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.engine import ended_jobs
 from dd_lightning.lab.launch.processes import leave_at_once
-from dd_lightning.lab.launch.run import WATCH_S, LocalHost, Run
+from dd_lightning.lab.launch.run import LocalHost, Run
 from dd_lightning.lab.launch.settings import LAST, check_settings
 from dd_lightning.lab.launch.starter import CONFIG
 from dd_lightning.lab.launch.supervision import (
@@ -77,18 +77,6 @@ class HeadHost(LocalHost):
             self.sleep = self._others.watch
         super().start()
 
-    def evaluate(self) -> None:
-        """Wait for the other syncers' last checkpoints, and then for the last evaluation."""
-        until_s = self.clock() + self._settings.launcher.queue_s
-        while self._others.running() and self.expects_learners() and self.clock() < until_s:
-            if self.interrupt.requested:
-                return
-            self.sleep(WATCH_S)  # the learners still hand in their work there
-        if problems := self._others.end():
-            raise OSError("; ".join(problems))
-        self._others.check(must_finish=True)
-        super().evaluate()
-
     def expects_learners(self) -> bool:
         """Until all of their jobs have ended for good. Raises OSError where all have failed."""
         codes = ended_jobs(self._folder, self._settings.learner_ids)
@@ -99,8 +87,9 @@ class HeadHost(LocalHost):
     def end(self) -> list[str]:
         """At SIGTERM the scheduler takes this machine away: the run goes on, unless cancelled."""
         if self.interrupt.signal != signal.SIGTERM or not is_started_again(default=self.RETURNS):
-            self._others.tell_to_stop()  # at the same step as the first
-            return [*super().end(), *self._others.end()]
+            problems = super().end()
+            self._others.end()
+            return problems
         children = self.processes.children
         for syncer in self.processes.syncers():
             syncer.ends_by = signal.SIGTERM

@@ -116,7 +116,7 @@ class Run:
         self._view, self._host, self._draw = view, host, draw
         self._outcome = Outcome()
         self._given_up: set[str] = set()  # learners' roles
-        self._syncers_done = 0
+        self._is_syncer_done = False
         self._alone: Patience | None = None  # with the syncers, once no learner is left
 
     def execute(self) -> Outcome:
@@ -174,12 +174,12 @@ class Run:
     # ------------------------------------------------------------------ watching
 
     def _watch(self) -> None:
-        """Until the syncers have ended and, after them, the learners."""
+        """Until the first syncer has ended and, after it, the learners."""
         host, processes = self._host, self._host.processes
         while not host.interrupt.requested and self._outcome.status == "finished":
             for ended in processes.reap():
                 self._judge(ended)
-            if self._syncers_done == self._settings.syncers_here:
+            if self._is_syncer_done:
                 self._await_learners()
                 return
             processes.restart_due()
@@ -201,12 +201,12 @@ class Run:
             self._tell(str(ChildFailed(ended.child)))
         elif what == RESTART:
             return
+        elif is_syncer and role != SYNCER and (what != GIVE_UP or self._is_syncer_done):
+            return  # the first one ends for the same reason, or has all that it stored
         elif is_syncer and what == DONE:
-            self._syncers_done += 1
-            if role == SYNCER:  # a learner that is started again could not join any more
-                self._host.processes.supervisor.cancel(LEARNER_PREFIX)
-        elif is_syncer and what == LEFT and self._outcome.status != "finished":
-            return  # another syncer has ended for the same reason
+            self._is_syncer_done = True
+            # a learner that is started again could not join any more
+            self._host.processes.supervisor.cancel(LEARNER_PREFIX)
         elif is_syncer and what == LEFT and (reason := self._lost_quorum()):
             self._fail(reason)  # nobody has interrupted it, so a sweep goes on with its next job
         elif is_syncer and what == LEFT:

@@ -60,7 +60,7 @@ from dd_lightning.protocol import (
 from dd_lightning.protocol.defaults import automatic
 from dd_lightning.protocol.saving.checkpoint_interval import automatic_interval_s
 from dd_lightning.records import LOGGER_KINDS, check_loggers
-from dd_lightning.transport.addresses import PORTS_A_SYNCER, all_addresses
+from dd_lightning.transport.addresses import PORTS_A_SYNCER, all_addresses, parse_address
 
 # -------------------------------------------------------------------------------------------------
 # The tree. Defaults are in `conf/`, which also says more about each setting. Only settings that
@@ -123,6 +123,7 @@ class Launcher(Struct, frozen=True, kw_only=True):
     sites: dict[str, Any] | None = None  # by name, as `with_sites` has made them
     ranks: dict[str, Any] | None = None  # an explicit `learner.devices`; the launcher notes it
     address: str | None = None  # that sites dial
+    other_syncers: list[str] | None = None  # addresses of those after the first, on other machines
     ssh_command: str = "ssh"  # with its options
     changed: tuple[str, ...] = ()  # the settings that resumes have changed; the launcher notes them
 
@@ -263,11 +264,14 @@ class Experiment(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         check_trainer(self.trainer)
+        others = self.launcher.other_syncers or ()
+        if others and (self.launcher.name != SITES or len(others) != self.syncers - 1):
+            allowed = f"under launcher=sites, tcp://HOST:PORT of {self.syncers - 1} (syncers - 1)"
+            raise refuse("launcher.other_syncers", others, allowed)
+        for address in others:
+            parse_address(address)
         if self.launcher.address is not None:
             all_addresses(self.launcher.address, self.syncers)
-        if self.mode == "simulate" and self.syncers > 1:
-            fix = "`dd-lightning estimate --shards N` says what each of several needs."
-            raise refuse("syncers", self.syncers, "1 under mode=simulate", fix)
         if self.is_script:
             self._check_script()
         else:
@@ -605,7 +609,8 @@ class Settings:
     @property
     def syncers_here(self) -> int:
         """How many syncers run on the machine of the first. On a cluster each has its own job."""
-        return 1 if self.launcher.is_cluster else self.experiment.syncers
+        is_alone = self.launcher.is_cluster or self.launcher.other_syncers
+        return 1 if is_alone else self.experiment.syncers
 
     @property
     def max_restarts(self) -> int:
@@ -654,7 +659,8 @@ def check_settings(values: Mapping[str, Any]) -> Settings:
     for name, site in sites_of(values).items():
         check_site(values, name, site)
     if experiment.launcher.is_local:
-        _check_port_is_free(*parse_listen(experiment.launcher.listen), experiment.syncers)
+        here = 1 if experiment.launcher.other_syncers else experiment.syncers
+        _check_port_is_free(*parse_listen(experiment.launcher.listen), here)
     values["logger"] = _check_loggers(experiment.logger or {})
     if experiment.launcher.resume is None:
         values["logger"] = _without_aim_on_a_network_disk(values["logger"], experiment.launcher)
@@ -725,6 +731,7 @@ def run_shape(values: Mapping[str, Any]) -> RunShape:
         step_floor_s=step_floor_s,
         first_checkpoint_s=experiment.checkpoint.learner_interval_s(),
         virtual=is_virtual,
+        syncers=experiment.syncers,
     )
 
 

@@ -51,7 +51,6 @@ from dd_lightning.transport import (
     SYNCER_FILE,
     key_file,
     new_keys,
-    part_folder,
 )
 
 CONFIG = "config.yaml"  # of the whole run, resolved
@@ -220,7 +219,7 @@ class ProcessStarter:
             command += [f"reserved_cores={self._cores_of_others()}"]
         address = self.address.split(",")[index] if self.address else ""
         command += syncer_arguments(settings, folder, index, resume, address)
-        if resume and settings.cut is not None and not self._has_newer_checkpoint(index):
+        if resume and settings.cut is not None and not index and not self._has_newer_checkpoint():
             command += ["--cut", settings.cut]
         environment = {"DD_LAUNCHED": "1"}  # the launcher writes the summary, with evaluations
         # SIGINT ends the run, SIGTERM only this start of the syncer
@@ -237,13 +236,12 @@ class ProcessStarter:
         free = max(0, usable_cores() - cores)
         return cores + free - free // settings.syncers_here
 
-    def _has_newer_checkpoint(self, index: int) -> bool:
+    def _has_newer_checkpoint(self) -> bool:
         """Whether the syncer has written one since this launch.
 
         Older ones may be from after the cut that the run continues from.
         """
-        own = part_folder(self._folder, index, self._settings.experiment.syncers)
-        newest = newest_checkpoint(own / "syncer")
+        newest = newest_checkpoint(self._folder / "syncer")
         return newest is not None and newest.stat().st_mtime > self._since_s
 
     def start_proxy(self, again: bool = False) -> Child:

@@ -40,13 +40,10 @@ from dd_lightning.records.points import site_of
 from dd_lightning.records.quality import example_lines, metric_line
 from dd_lightning.records.summary import total_of
 from dd_lightning.records.tape_parts import uncompressed
-from dd_lightning.records.whole_status import whole_status
-from dd_lightning.transport import each_syncer
 from dd_lightning.yaml_files import read_stored
 
 TOLD = (b'{"event":"note"', b'{"event":"warning"')  # lines of the tape, as they begin
 ALL_REDUCE = (b'{"event":"all_reduce"',)
-SILENT_S = 10.0  # a syncer writes its status every second, so after this it counts as away
 WAVE_S = 30.0  # for so long a message is not repeated for other learners
 WARNING = "warning: "
 SHOWS_DETAILS = ContextVar("shows_details", default=False)  # --details, which Hydra must not see
@@ -140,32 +137,21 @@ def folded(text: str, width: int) -> str:
 
 
 class StatusFile:
-    """Follows one syncer's `status.json`, but not the one that an earlier launch has left."""
+    """Follows the syncer's `status.json`, but not the one that an earlier launch has left."""
 
     def __init__(self, folder: Path) -> None:
         self._file = folder / "syncer" / "status.json"
-        self._status: dict[str, Any] | None = None
-        self._written_ns, self._seen_s = self._modified_ns(), time.monotonic()
+        self._written_ns = self._modified_ns()
 
     def _modified_ns(self) -> int:
         return self._file.stat().st_mtime_ns if self._file.exists() else 0
 
-    def has_changed(self) -> bool:
-        """Read the file if it was written since the last call, and return whether it was."""
+    def new_status(self) -> dict[str, Any] | None:
+        """Return the status if the file was written since the last call."""
         if (written_ns := self._modified_ns()) in (0, self._written_ns):
-            return False
-        self._written_ns, self._seen_s = written_ns, time.monotonic()
-        self._status = msgspec.json.decode(self._file.read_bytes(), type=dict[str, Any])
-        return True
-
-    def answer(self) -> dict[str, Any] | str:
-        """Return the newest status, or else why there is none."""
-        if self._status is None:
-            return "it has not started yet"
-        has_ended = self._status.get("state") in ("finished", "interrupted")
-        if not has_ended and time.monotonic() > self._seen_s + SILENT_S:
-            return f"it has written no status for more than {SILENT_S:g} s"
-        return self._status
+            return None
+        self._written_ns = written_ns
+        return msgspec.json.decode(self._file.read_bytes(), type=dict[str, Any])
 
 
 class _Wave(NamedTuple):
@@ -184,7 +170,7 @@ class View:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._due_s = 0.0
-        self._syncers: list[StatusFile] = []
+        self._status: StatusFile | None = None
         self._waves: dict[str, _Wave] = {}  # by the kind of their message
         self.told: set[str] = set()  # the syncer's notes and warnings: each is shown once
         tape = folder / TAPE
@@ -199,7 +185,7 @@ class View:
         self._consoles: list[logging.Handler] = []
 
     def __enter__(self) -> Self:
-        self._syncers = [StatusFile(Path(one)) for one in each_syncer(str(self._folder))]
+        self._status = StatusFile(self._folder)
         handlers = logging.getLogger().handlers
         self._consoles = [one for one in handlers if type(one) is logging.StreamHandler]
         for handler in self._consoles:
@@ -262,17 +248,15 @@ class View:
         if steps := self._all_reduces.read():
             end = self._config["trainer"]["max_steps"]
             return {**steps[-1], "progress": steps[-1]["step"], "max_steps": end}
-        if not sum(one.has_changed() for one in self._syncers):
-            return None
-        answers = [one.answer() for one in self._syncers]
-        if self._has_looked and isinstance(answers[0], dict):
-            self._on_tape = answers[0].get("warnings", [])
-        self._has_looked = True
-        only = answers[0] if len(answers) == 1 else None
-        return dict(only) if isinstance(only, dict) else whole_status(answers)
+        status = None if self._status is None else self._status.new_status()
+        if status is not None:
+            if self._has_looked:
+                self._on_tape = status.get("warnings", [])
+            self._has_looked = True
+        return status
 
     def _tell_news(self, status: dict[str, Any]) -> None:
-        """The tape has all of the first syncer's; the status also those from before this view.
+        """The tape has all new ones; the status also those from before this view.
 
         The status keeps a warning up to date, and its new words are no new event.
         """

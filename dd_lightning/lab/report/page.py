@@ -40,7 +40,7 @@ from dd_lightning.records.quality import (
 from dd_lightning.records.running_summary import read_results
 from dd_lightning.records.series import AWAY, Series
 from dd_lightning.records.summary import total_of
-from dd_lightning.records.whole_run import other_syncers, whole_summary
+from dd_lightning.records.whole_run import is_one_syncer, other_syncers, whole_summary
 
 
 def report_run(run_dir: str | os.PathLike[str]) -> Path:
@@ -54,10 +54,14 @@ def report_run(run_dir: str | os.PathLike[str]) -> Path:
     record = read_results(folder)
     reader, series = record.reader, record.series
     others = [read_results(one) for one in other_syncers(folder)]
-    summary = whole_summary(reader.summary(), [one.reader.summary() for one in others])
+    summary = whole_summary(
+        reader.summary(), [one.reader.summary() for one in others], is_one_syncer(folder)
+    )
     summary = json.loads(write_summary(folder, summary).read_text())  # now with the data's account
     figures = write_figures(folder / FIGURES, series, reader.tokens, summary)
-    for one in others:  # the page compares the bytes with the whole model
+    for one in (
+        () if is_one_syncer(folder) else others
+    ):  # the page compares the bytes with the whole model
         series.elements = [*series.elements, *one.series.elements]
     write_atomically(folder / PAGE, render_run(summary, series, figures, folder))
     return folder / PAGE
@@ -205,10 +209,7 @@ def _about_bytes(summary: Summary, series: Series) -> str:
 def _about_syncers(summary: Summary, series: Series) -> str:
     if (count := series.config.get("syncers", 1)) == 1:
         return ""
-    return (
-        f"{count} syncers shared the model. The totals of bytes and rounds are those of all, while "
-        "the figures, tokens and warnings are the first syncer's"
-    )
+    return f"{count} syncers shared the model"
 
 
 def _about_data(summary: Summary, series: Series) -> str:
@@ -272,8 +273,6 @@ def render_run(
         ]
     numbers = list(_numbers(summary, series).items())
     digest = summary["parameters_sha256"] or "none"
-    if series.config.get("syncers", 1) > 1:
-        digest = "There is none, because each syncer holds only its part of the model."
     parts = [
         {"title": "More numbers", "numbers": dict(numbers[MOST_TILES:])},
         _list("Data", (summary.get("data") or {}).get("lines", ()), 100),

@@ -260,7 +260,7 @@ class FaultTimes:
         why = ""
         if is_late:
             why = "too little of the run was left"
-        elif fault.target == SYNCER:
+        elif fault.target.startswith(SYNCER):
             why = "there is no syncer"
         elif int(fault.target) in away:
             if fault.poisson is None:
@@ -283,7 +283,7 @@ class FaultTimes:
         """Planned faults of members that did not fire, in words."""
         fired = {number for number, one in self._fired.items() if one.fired_s is not None}
         missing = [fault for fault in self._plan.faults if fault.number not in fired]
-        return [fault.describe() for fault in missing if fault.target != SYNCER]
+        return [fault.describe() for fault in missing if not fault.target.startswith(SYNCER)]
 
     @property
     def _next_drawn_s(self) -> float:

@@ -208,7 +208,7 @@ def shake_hands(
         nonlocal is_connected
         for trip in range(round_trips):
             yield up.send(time.now, 0) if trip else up.dial(time.now)
-            if network.syncer is None:
+            if not network.is_listening:
                 yield down.send(time.now, 0)
                 end(ConnectionRefusedError("nobody listens"))
                 return
@@ -479,6 +479,11 @@ class VirtualNetwork:
             region, rng = profile.region_of(int(name)), Random(f"{seed}:faults:{name}")
             self._faults[name] = PathFaults(profile.link(region), region, 0.0, rng)
 
+    @property
+    def is_listening(self) -> bool:
+        """Whether a learner that dials gets a connection."""
+        return self.syncer is not None and self.syncer.accepts
+
     def control(self, command: Mapping[str, Any]) -> None:
         """Begin a fault of one learner's link; the commands are those of the proxy.
 
@@ -516,7 +521,7 @@ class VirtualNetwork:
             paths = {role: self._paths(learner, role) for role in ROLES} if self._model else {}
 
             def connected(error: OSError | None) -> None:
-                if error is None and self.syncer is None:
+                if error is None and not self.is_listening:
                     error = ConnectionRefusedError("nobody listens")
                 if error is not None:
                     done(error)
@@ -607,6 +612,11 @@ class VirtualSyncerChannel:
         self._sessions: dict[str, Session] = {}  # ended ones too: their bytes are asked for
         self._events: deque[Any] = deque()
         network.syncer = self
+
+    @property
+    def accepts(self) -> bool:
+        """Whether a learner can connect."""
+        return True
 
     # Called by sessions.
 

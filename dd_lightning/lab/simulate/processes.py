@@ -19,7 +19,9 @@ from typing import Any
 from torch import Tensor
 
 from dd_lightning.lab.launch import KILLED_CODE, Child, Evaluator
+from dd_lightning.lab.launch.supervision import syncer_role
 from dd_lightning.lab.simulate.network import VirtualNetwork, VirtualSyncerChannel
+from dd_lightning.lab.simulate.shards import FirstChannel, FurtherChannel, Rack, VirtualLink
 from dd_lightning.lab.simulate.time import SYNCER_NEXT, Actor, RandomState
 from dd_lightning.protocol import Done, Layout, SyncerConfig
 from dd_lightning.protocol.defaults.merge_choice import expected_s
@@ -34,6 +36,7 @@ from dd_lightning.syncer import (
     SyncerRuntime,
     SyncerSettings,
 )
+from dd_lightning.syncer.shards.further import FurtherSyncer
 
 IDLE_S = 20.0  # the run of a large model lasts hours, in which polling would cost most of the CPU
 LOOK_S = 0.05  # of virtual time: how often one actor looks whether the other has ended
@@ -235,13 +238,23 @@ class VirtualMachine(SyncerRuntime):
 
     Args:
         actor: the syncer's main thread.
+        channel: its end of the connections.
+        rack: the run's other syncers, if it has several.
     """
 
-    def __init__(self, network: VirtualNetwork, disk: VirtualDisk, actor: Actor) -> None:
+    def __init__(
+        self,
+        network: VirtualNetwork,
+        disk: VirtualDisk,
+        actor: Actor,
+        channel: Any,
+        rack: Rack | None = None,
+    ) -> None:
         self.disk = disk
         self.server = actor  # until there is one
         self._network, self._time, self._actor = network, network.time, actor
-        self._channel = VirtualSyncerChannel(network)
+        self._channel = channel
+        self._rack = rack
 
     def timer(self) -> float:
         """Real seconds are no part of a simulated run."""
@@ -270,6 +283,10 @@ class VirtualMachine(SyncerRuntime):
         self._channel.actor = self.server
         return self.server
 
+    def link(self, part: tuple[int, int], *_: Any, **__: Any) -> VirtualLink:
+        assert self._rack is not None  # only the first of several syncers makes one
+        return VirtualLink(part[0], self._rack)
+
     def listen(
         self, settings: SyncerSettings, config: SyncerConfig, close: contextlib.ExitStack
     ) -> Listening:
@@ -278,30 +295,41 @@ class VirtualMachine(SyncerRuntime):
 
 
 class VirtualSyncer(VirtualProcess):
-    """One process of the syncer; if it is started again, that is a new object.
+    """One process of the (first) syncer; if it is started again, that is a new object.
 
     Args:
         life: 1 for the run's first process.
+        rack: the run's other syncers, if it has several.
     """
 
     def __init__(
-        self, settings: SyncerSettings, life: int, network: VirtualNetwork, disk: VirtualDisk
+        self,
+        settings: SyncerSettings,
+        life: int,
+        network: VirtualNetwork,
+        disk: VirtualDisk,
+        rack: Rack | None = None,
     ) -> None:
-        super().__init__("syncer", life)
+        super().__init__(syncer_role(settings.config.part[0]), life)
         self._outcome: Done | None = None
         self._close = contextlib.ExitStack()
-        self._actor = Actor("syncer", self._play, network.time, SYNCER_NEXT)
-        self._machine = VirtualMachine(network, disk, self._actor)
-        if settings.config.stands_for is not None:
-            self._machine.idle_s = IDLE_S
+        self._actor = Actor(self.name, self._play, network.time, SYNCER_NEXT)
+        self._network = network
+        self._disk = disk
+        self._rack = rack
         self._killed = False
-        self.run = SyncerRun(settings, self._close, self._machine)
+        self._start(settings)
         self._actor.start()
 
-    def record_learners(self) -> None:
-        """Make the next row with each learner's loss and bytes due now."""
-        for member in self.run._core.run.live:
-            member.stats_s = float("-inf")
+    def _start(self, settings: SyncerSettings) -> None:
+        network, rack = self._network, self._rack
+        channel = VirtualSyncerChannel(network) if rack is None else FirstChannel(network, rack)
+        self._machine = VirtualMachine(network, self._disk, self._actor, channel, rack)
+        if settings.config.stands_for is not None:
+            self._machine.idle_s = IDLE_S
+        self.run = SyncerRun(settings, self._close, self._machine)
+        if isinstance(channel, FirstChannel):
+            channel.outgoing = self.run.server.fragments.outgoing
 
     def kill(self) -> None:
         if self.ended:
@@ -332,6 +360,38 @@ class VirtualSyncer(VirtualProcess):
 
     def _play(self) -> None:
         try:
-            self._outcome = self.run.execute()
+            outcome = self.run.execute()
+            while self.run.server.needs_new_start and (settings := self.run.next_start()):
+                self._close.close()
+                self._start(settings)
+                outcome = self.run.execute()
+            self._outcome = outcome
+        finally:
+            self._close.close()
+
+
+class VirtualFurtherSyncer(VirtualSyncer):
+    """One process of a syncer after the first."""
+
+    def _start(self, settings: SyncerSettings) -> None:
+        assert self._rack is not None
+        index = settings.config.part[0]
+        channel = FurtherChannel(index, self._rack, self._network, settings.run_dir)
+        self._machine = VirtualMachine(self._network, self._disk, self._actor, channel)
+        self._machine.idle_s = IDLE_S  # all that concerns it wakes it
+        self.syncer = FurtherSyncer(settings, self._close, self._machine)
+        channel.open(self.syncer)
+
+    def said(self, key: str) -> dict[str, Any] | None:
+        """That it listens, which it does from its start."""
+        return {key: "virtual"}
+
+    def terminate(self) -> None:
+        self.syncer.request_stop("SIGTERM")
+        self._machine.server.wake()
+
+    def _play(self) -> None:
+        try:
+            self._outcome = self.syncer.execute()
         finally:
             self._close.close()

@@ -37,6 +37,7 @@ from dd_lightning.lab.launch import (
     learner_role,
     prepare_task,
 )
+from dd_lightning.lab.launch.supervision import syncer_index, syncer_role
 from dd_lightning.lab.simulate.curve_points import CurvePoints
 from dd_lightning.lab.simulate.learner import VirtualLearner
 from dd_lightning.lab.simulate.network import VirtualNetwork
@@ -44,9 +45,11 @@ from dd_lightning.lab.simulate.processes import (
     VirtualChildren,
     VirtualDisk,
     VirtualEvaluator,
+    VirtualFurtherSyncer,
     VirtualProcess,
     VirtualSyncer,
 )
+from dd_lightning.lab.simulate.shards import Rack
 from dd_lightning.lab.simulate.stand_in import StandIn
 from dd_lightning.lab.simulate.start_barrier import StartBarrier
 from dd_lightning.lab.simulate.time import VirtualTime, open_gpu
@@ -54,7 +57,8 @@ from dd_lightning.records import TAPE
 from dd_lightning.syncer import SyncerSettings, list_checkpoints
 from dd_lightning.syncer.best import kept_if_best
 from dd_lightning.syncer.machine import free_cores
-from dd_lightning.theta import read_checkpoint
+from dd_lightning.theta import put_together, read_checkpoint
+from dd_lightning.transport import part_folder
 
 MOVE_POLL_S = 0.1  # of virtual time: how often a learner that is away is looked for, to leave
 END_REAL_S = 1.5  # of real time, for each of two stages: an interrupted run ends within 5 s
@@ -108,8 +112,13 @@ class VirtualHost:
         given = self._given = settings.experiment.simulate
         self._barrier = StartBarrier(map(int, self._first) if given.start == "together" else ())
         stand_in = StandIn(given.parameters, given.step_s, view.say) if given.parameters else None
+        syncers = settings.experiment.syncers
+        self._rack = Rack(syncers) if syncers > 1 else None
+        profile = settings.network
+        if profile.syncer_mbit_s is not None:  # each syncer has a line of its own
+            profile = replace(profile, syncer_mbit_s=profile.syncer_mbit_s * syncers)
         self._network = VirtualNetwork(
-            self.time, settings.network, settings.experiment.seed, controlled, stand_in
+            self.time, profile, settings.experiment.seed, controlled, stand_in
         )
         self._disk, clock = VirtualDisk(), self.time.clock
         self._step_times = StepTimes.from_config(settings.values["simulate"])
@@ -126,24 +135,32 @@ class VirtualHost:
         """As the launcher's `ProcessStarter` does."""
         self._lives[role] += 1
         life, seed = self._lives[role], self._settings.experiment.seed
-        if role == SYNCER:
-            config = replace(self._settings.syncer, proxied=False, run_id=f"simulated-{seed}")
-            if parameters := self._given.parameters:
-                cores = free_cores(config, self._given.syncer_cores)
-                config = replace(config, stands_for=parameters, free_cores=cores)
-            settings = SyncerSettings(
-                listen="virtual",
-                run_dir=self._folder,
-                resume=again,
-                config=config,
-                loggers=self._settings.loggers,
-            )
-            return VirtualSyncer(settings, life, self._network, self._disk)
+        if (number := syncer_index(role)) is not None:
+            return self._start_syncer(number, life, again)
         index = int(role.removeprefix(learner_role("")))
         durations = self._durations.setdefault(index, self._step_times.of(index, seed))
         return VirtualLearner(
             index, life, self._settings, self._folder, self._network, durations, self._barrier
         )
+
+    def _start_syncer(self, index: int, life: int, again: bool) -> VirtualSyncer:
+        experiment = self._settings.experiment
+        run_id = f"simulated-{experiment.seed}"
+        config = replace(self._settings.syncer, proxied=False, run_id=run_id)
+        if parameters := self._given.parameters:
+            cores = free_cores(config, self._given.syncer_cores)
+            config = replace(config, stands_for=parameters, free_cores=cores)
+        if self._rack is not None:
+            config = replace(config, shard=f"{index}/{experiment.syncers}")
+        settings = SyncerSettings(
+            listen="virtual",
+            run_dir=part_folder(self._folder, index, experiment.syncers) if index else self._folder,
+            resume=again,
+            config=config,
+            loggers=self._settings.loggers,
+        )
+        kind = VirtualFurtherSyncer if index else VirtualSyncer
+        return kind(settings, life, self._network, self._disk, self._rack)
 
     def clock(self) -> float:
         """Seconds of virtual time."""
@@ -155,14 +172,21 @@ class VirtualHost:
         syncer = self.processes.children.get(SYNCER)
         if not isinstance(syncer, VirtualSyncer) or syncer.ended:
             return
+        further = self._rack.further.values() if self._rack is not None else ()
+        others = [module for channel in further if (module := channel.syncer.module) is not None]
+        if len(others) < self._settings.experiment.syncers - 1:
+            return  # a part of the model is away
         if point := self._points.due(*syncer.run.position, self.time.now):
-            self._evaluator.evaluate(syncer.run.global_weights(), extra=syncer.run.extra(), **point)
+            self._evaluator.evaluate(
+                syncer.run.global_weights(others), extra=syncer.run.extra(others), **point
+            )
             syncer.record_learners()
 
     def start(self) -> None:
         """The syncer and the first learners begin now; the others are planned."""
         self.chaos.begin()
-        self.processes.start(SYNCER)
+        for index in reversed(range(self._settings.experiment.syncers)):
+            self.processes.start(syncer_role(index))
         for learner in self._first:
             self.processes.start(learner_role(learner))
         for move in self._moves:
@@ -185,8 +209,8 @@ class VirtualHost:
                 f"before {move.at_s:g} s"
             )
         self._moves.clear()
-        self._end_stage(lambda role: role != SYNCER)
-        self._end_stage(lambda role: role == SYNCER)
+        self._end_stage(lambda role: syncer_index(role) is None)
+        self._end_stage(lambda role: syncer_index(role) is not None)
         return []
 
     def _end_stage(self, belongs: Callable[[str], bool]) -> None:
@@ -236,7 +260,7 @@ class VirtualHost:
             self._evaluate_file(newest, final=final)
 
     def _evaluate_file(self, file: Path, initial: bool = False, final: bool = False) -> None:
-        theta = read_checkpoint(file)
+        theta = put_together([read_checkpoint(file)])
         with kept_if_best(self._folder, [file]):
             self._evaluator.evaluate(theta.whole, file.name, initial, final, extra=theta.extra)
         self._evaluated = file

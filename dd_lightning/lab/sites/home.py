@@ -33,6 +33,7 @@ from dd_lightning.lab.launch.view import View
 from dd_lightning.lab.sites.changes import write_changes
 from dd_lightning.lab.sites.site_file import FOLDER, SiteFile, site_path, write_site_file
 from dd_lightning.lab.sites.ssh import ATTACH, CHECK, STOP, SshSite
+from dd_lightning.lab.sites.syncer_file import write_syncer_files
 from dd_lightning.masking import mask_text
 from dd_lightning.records import TAPE
 from dd_lightning.records.site_reports import STATES, UNREACHED, final_report
@@ -77,6 +78,8 @@ class HomeHost(HeadHost):
         for trouble in self._folder.glob(UNREACHED.format("*")):
             trouble.unlink()
         write_changes(self._folder, self._settings.values)
+        for line in write_syncer_files(self._folder, self._settings):
+            self._say(line)
         super().start()
         if self._settings.resume is not None:  # they may be training, and one may be gone for good
             self._invite(ATTACH)

@@ -128,7 +128,7 @@ class SiteFile(msgspec.Struct, frozen=True, kw_only=True):
         proxy = self.proxy if site.proxy is None else site.proxy
         address = site.address or self.address
         if "://" in address:  # a tunnel's is a folder
-            address = all_addresses(address, values.get("syncers", 1))
+            address = all_addresses(address, values.get("syncers", 1), self.address)
         return msgspec.structs.replace(self, settings=values, address=address, proxy=proxy)
 
     def overridden(self, entry: Mapping[str, Any]) -> SiteFile:
@@ -182,7 +182,7 @@ def settings_of_site(values: Mapping[str, Any], name: str) -> dict[str, Any]:
     """Return a site's settings. They omit the other sites, the mirror, and all loggers but CSV."""
     launcher, loggers = values["launcher"], values["logger"] or {}
     at_home = ("sites", "address", "ssh_command", "resume", "mirror", "metrics", "recovery_key")
-    noted = ("changed", "ranks")
+    noted = ("changed", "ranks", "other_syncers")
     own = {key: value for key, value in launcher.items() if key not in (*at_home, *noted)}
     settings = {
         **values,
@@ -198,6 +198,8 @@ def write_site_file(run: Path, values: Mapping[str, Any], name: str) -> SiteFile
     launcher, settings = values["launcher"], settings_of_site(values, name)
     key = read_yaml(key_file(run / KEYS, LEARNER, name))
     address = launcher.get("address") or ",".join(map(_own_address, syncer_folders(run)))
+    if "," not in address:
+        address = ",".join([address, *(launcher.get("other_syncers") or ())])
     file = SiteFile(**key, address=address, settings=settings)
     file = file.changed(sites_of(values)[name])
     make_private_folder(run / FOLDER)

@@ -93,7 +93,7 @@ def as_on_rank_zero(options: Options) -> Options:
 
 def _ask(options: Options, runtime: Runtime) -> SlotGiven:
     name = options.identity.learner
-    address = options.identity.syncer.partition(",")[0]
+    address = options.identity.syncer
     join = Join(
         learner=name,
         incarnation=runtime.incarnation(),

@@ -1,8 +1,7 @@
-"""Makes a learner's session: its `Join`, and its attachment to each syncer of the run."""
+"""Makes a learner's session: its `Join`, and its attachment to the run."""
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import socket
@@ -12,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
 from torch import nn
 
 from dd_lightning.algorithm.sums import keep_from_forks
@@ -36,7 +34,6 @@ from dd_lightning.protocol.accounts import in_batches
 from dd_lightning.protocol.delivery.last_download import DownloadingLink
 from dd_lightning.protocol.model.model_files import FilesLink
 from dd_lightning.scheduler import RUN_CONFIG
-from dd_lightning.transport import each_syncer
 from dd_lightning.version import __version__
 
 Session = LearnerSession | FollowingSession
@@ -120,29 +117,28 @@ class Joining:
         self._files = pack(self.module, tokenizer_of(self.adapter.options, self.module))
         join = self._join_message(values)
         part = self.restored["cut"] if join.cut else None
-        address = self.adapter.options.identity.syncer.partition(",")[0]
-        first = self._attach(address, join, values, part)
+        syncer = self._attach(join, values, part)
         if group is not None:
-            return LeadingSession(first, self._attach_others, group)
-        return LearnerSession(first, self._attach_others, lambda: self.adapter.stop.told)
+            return LeadingSession(syncer, group)
+        return LearnerSession(syncer, lambda: self.adapter.stop.told)
 
-    def _make_values(self, is_first: bool = True) -> Any:
-        """Make the access to the model's tensors for one syncer: `ModelValues` or `GroupValues`."""
+    def _make_values(self) -> Any:
+        """Make the access to the model's tensors: `ModelValues` or `GroupValues`."""
         if self.group is None:
             return ModelValues(self.module, self.optimizers)
-        return GroupValues(self.module, self.group, self.adapter.root, is_first, self.optimizers)
+        return GroupValues(self.module, self.group, self.adapter.root, optimizers=self.optimizers)
 
     def _attach(
-        self, address: str, join: Join, values: ModelValues, part: Mapping[str, Any] | None
+        self, join: Join, values: ModelValues, part: Mapping[str, Any] | None
     ) -> Attachment:
-        """Make the attachment to the syncer at this address, without connecting yet."""
+        """Make the attachment to the syncer, without connecting yet."""
         options = self.adapter.options
         states = StateLink(join.wants_state)
         # a simulated or replayed learner has no script that could ask for the global weights
         link = (LearnerLink if self.adapter.runtime else DownloadingLink)(
             join,
             now=self._runtime.now(),
-            address=address,
+            address=options.identity.syncer,
             connect_timeout_s=options.connect_timeout_s,
             via=options.identity.via,
             plugins=(states, CutLink(), FilesLink(self._files)),
@@ -153,43 +149,6 @@ class Joining:
         attachment = Attachment(comm, states, values, part)
         attachment.saved_digest = self.restored.get(saved_weights.DIGEST, "")
         return attachment
-
-    def _attach_others(self, first: Attachment) -> list[Attachment]:
-        """Make the attachments to the other syncers, once the first has told their number."""
-        _, count = first.config.part
-        where = self.adapter.options.identity.syncer
-        welcome = first.welcome
-        addresses = each_syncer(where, count)
-        if len(addresses) == 1:
-            addresses += first.config.other_shards
-        if len(addresses) != count:
-            raise CannotTakePart(
-                f"the run has {count} syncers, this learner was given the addresses of "
-                f"{len(addresses)} ({where}); give it those of all, in their order "
-                "(DD_SYNCER=tcp://A:29400,tcp://B:29400), or the run's folder"
-            )
-        assert welcome is not None  # it is admitted there
-        join = msgspec.structs.replace(
-            first.join,
-            run_id="",
-            first_run=welcome.run_id,
-            first_has_merged=welcome.has_merged,
-            data_slot=welcome.data_slot,
-            wants_state=False,
-            meaning={},
-            has_files=False,
-            gpu_memory_gb=first.config.gpu_memory_gb,  # so that all syncers choose alike
-        )
-        parts = self.restored["cut"].get("others", ()) if join.cut else ()
-        attached: list[Attachment] = []
-        for address, part in itertools.zip_longest(addresses[1:], parts):
-            held = join_of_cut(part["ledger"]) if part else {}
-            held["saved"] = saved_weights.offer(self.restored, join.learner, len(attached) + 1)
-            own = msgspec.structs.replace(join, **held)
-            values = self._make_values(is_first=False)
-            values.share_device(first.values)
-            attached.append(self._attach(address, own, values, part))
-        return attached
 
     def _join_message(self, values: ModelValues) -> Join:
         options = self.adapter.options
@@ -213,7 +172,7 @@ class Joining:
             start_step=int(restored.get("start_step", self.start_step)),
             state_from="checkpoint" if restored else "cold",
             state_step=step,
-            saved=saved_weights.offer(restored, options.identity.learner, 0),
+            saved=saved_weights.offer(restored, options.identity.learner),
             state_epoch=int(restored.get("epoch", 0)),
             wants_state=self.wants_state,
             data_position=self._data_position,

@@ -1,6 +1,6 @@
 """Records in a learner's checkpoint which training its weights hold.
 
-A new process offers these weights to each syncer, which takes them if the model lacks their
+A new process offers these weights to the syncer, which takes them if the model lacks their
 tokens. A script may have restored the learner without its model, so a checksum is compared first.
 """
 
@@ -12,33 +12,33 @@ from typing import Any
 import msgspec
 
 from dd_lightning.learner.attachment import Attachment
+from dd_lightning.protocol.layout import interleaved
 from dd_lightning.protocol.messages import Saved
 
 KEY, DIGEST = "weights", "weights_digest"  # in a learner's state
+TABLES = ("versions", "pending", "contents")  # of `Saved`, by fragment
 
 
 def record(syncers: Sequence[Attachment]) -> dict[str, str]:
     """Return the entries for a learner's state; none while the module has no trained weights."""
-    if not syncers or not all(one.has_trained_weights for one in syncers):
+    if not syncers or not syncers[0].has_trained_weights:
         return {}
+    syncer = syncers[0]
     try:
-        digest = syncers[0].values.sample_digest()
-        parts = []
-    except (
-        RuntimeError
-    ):  # a learner that leaves since its GPU has failed reports that error instead
+        digest = syncer.values.sample_digest()
+    except RuntimeError:  # a learner that leaves since its GPU has failed reports that instead
         return {}
-    for one in syncers:
-        held = one.core.join_state()
-        link = one.link
-        of_run = (one.rollbacks, link.first_join.rolled_back_to, link.sizes)
-        parts.append(Saved(held.versions, held.pending, held.contents, *of_run))
-    return {KEY: msgspec.json.encode(parts).decode(), DIGEST: digest}
+    held = syncer.core.join_state()
+    of_run = (syncer.rollbacks, syncer.link.first_join.rolled_back_to, syncer.link.sizes)
+    saved = Saved(held.versions, held.pending, held.contents, *of_run)
+    return {KEY: msgspec.json.encode([saved]).decode(), DIGEST: digest}
 
 
-def offer(restored: Mapping[str, Any], learner: str, syncer: int) -> Saved | None:
-    """Return what a process with this state tells the syncer of that number."""
+def offer(restored: Mapping[str, Any], learner: str) -> Saved | None:
+    """Return what a process with this state tells the syncer."""
     if KEY not in restored or not restored.get("run_id") or restored["learner"] != learner:
         return None
+    # Before release 0.9.0 there was one for each of several syncers.
     parts = msgspec.json.decode(restored[KEY], type=list[Saved])
-    return parts[syncer] if syncer < len(parts) else None
+    tables = {name: tuple(interleaved([getattr(part, name) for part in parts])) for name in TABLES}
+    return msgspec.structs.replace(parts[0], **tables)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -36,44 +36,41 @@ from dd_lightning.protocol import (
     Welcome,
     record_cut,
 )
+from dd_lightning.protocol.layout import interleaved
 from dd_lightning.protocol.learner_core import JoinState
 from dd_lightning.scheduler import UNSENT
-from dd_lightning.transport import each_syncer
 
 FORMAT = 2  # 1 did not say which tokens the weights contain
 POLL_S = 0.02
 UNANSWERED_JOINS = 1000  # more than the process that wrote the file can have sent since
 
 
-def save_unsent(file: Path, syncers: Mapping[Attachment, Welcome], reason: str) -> None:
-    """Write what a finished learner holds for these syncers, given the last welcome of each.
+def save_unsent(file: Path, syncer: Attachment, welcome: Welcome, reason: str) -> None:
+    """Write what a finished learner holds, given its last welcome.
 
     Raises:
         OutageError: the disk refuses.
     """
-    parts = [
-        {
-            "join": msgspec.json.encode(
-                replace(one.link.first_join, sizes=one.link.sizes)
-            ).decode(),
-            "welcome": msgspec.json.encode(welcome).decode(),
-            "ledger": record_cut(one.core, one.core.mark),
-            "held": msgspec.to_builtins(one.core.join_state(one.link.held.data_position)),
-            "schedule": one.link.progress.schedule,
-            "start_step": one.start_step,
-            "guard": (one.core.reloads, one.core.rate_factor),
-            "buffers": sorted(one.values.buffers),
-            "merged": [state.last_merged for state in one.core.fragments],
-            "values": [
-                {**one.values.read(index), **one.core.unwritten(index)}
-                for index in range(one.core.num_fragments)
-            ],
-        }
-        for one, welcome in syncers.items()
-    ]
+    core, link = syncer.core, syncer.link
+    part = {
+        "is_whole": True,  # also with several syncers
+        "join": msgspec.json.encode(replace(link.first_join, sizes=link.sizes)).decode(),
+        "welcome": msgspec.json.encode(welcome).decode(),
+        "ledger": record_cut(core, core.mark),
+        "held": msgspec.to_builtins(core.join_state(link.held.data_position)),
+        "schedule": link.progress.schedule,
+        "start_step": syncer.start_step,
+        "guard": (core.reloads, core.rate_factor),
+        "buffers": sorted(syncer.values.buffers),
+        "merged": [state.last_merged for state in core.fragments],
+        "values": [
+            {**syncer.values.read(index), **core.unwritten(index)}
+            for index in range(core.num_fragments)
+        ],
+    }
     try:
         with replacing(file, fsync=True) as opened:
-            torch.save({"format": FORMAT, "reason": reason, "parts": parts}, opened)
+            torch.save({"format": FORMAT, "reason": reason, "parts": [part]}, opened)
     except (OSError, RuntimeError) as error:  # torch hides a full disk behind the second
         raise OutageError(f"{file} cannot be written: {error.__context__ or error}") from error
 
@@ -125,10 +122,7 @@ def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Att
     join = replace(msgspec.json.decode(part["join"], type=Join), wants_state=False, has_files=False)
     join = replace(join, protocol=PROTOCOL_VERSION)  # an earlier release may have written it
     welcome = msgspec.json.decode(part["welcome"], type=Welcome)
-    index, count = map(int, (welcome.config["shard"] or "0/1").split("/"))
-    link = SavedLink(
-        join, welcome, each_syncer(os.environ["DD_SYNCER"], count)[index], runtime.now()
-    )
+    link = SavedLink(join, welcome, os.environ["DD_SYNCER"], runtime.now())
     held = msgspec.convert(part["held"], JoinState)
     link.report(held, runtime.now(), schedule=part["schedule"])
     link.finish(held, reason, runtime.now())
@@ -147,68 +141,94 @@ def _attach(part: Mapping[str, Any], reason: str, runtime: SocketRuntime) -> Att
     return syncer
 
 
+def _as_one(parts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Return the file's record. Before release 0.9.0 it had one for each of several syncers."""
+    first = parts[0]
+    welcomes = [msgspec.json.decode(part["welcome"], type=Welcome) for part in parts]
+    count = int((welcomes[0].config["shard"] or "0/1").partition("/")[2])
+    if count == 1 or first.get("is_whole"):
+        return first
+    if len(parts) < count:
+        raise ValueError(f"it is from before 0.9.0, and for only {len(parts)} of {count} syncers")
+
+    def tables(rows: Sequence[Mapping[str, Any]], *names: str) -> dict[str, Any]:
+        return {name: interleaved([row.get(name, ()) for row in rows]) for name in names}
+
+    fields = [msgspec.structs.asdict(welcome) for welcome in welcomes]
+    epoch = max(welcome.epoch for welcome in welcomes)
+    welcome = replace(welcomes[0], epoch=epoch, **tables(fields, "fragments", "merged_upto"))
+    rows = tables([part["ledger"] for part in parts], "fragments")["fragments"]
+    for fragment, row in enumerate(rows):
+        row["snapshot"] = row["snapshot"] and row["snapshot"] | {"fragment": fragment}
+    held = tables([part["held"] for part in parts], "versions", "pending", "contents")
+    return {
+        **first,
+        **tables(parts, "merged", "values"),
+        "welcome": msgspec.json.encode(welcome).decode(),
+        "ledger": first["ledger"] | {"epoch": epoch, "fragments": rows},
+        "held": first["held"] | held,
+        "buffers": sorted({name for part in parts for name in part["buffers"]}),
+    }
+
+
 def hand_in(file: Path) -> None:
-    """Upload the saved work, and delete the file once every syncer has confirmed it.
+    """Upload the saved work, and delete the file once the syncer has confirmed it.
 
     Raises:
-        OutageError: a syncer has not confirmed it. The file then holds what is left.
+        OutageError: the syncer has not confirmed it. The file then holds what is left.
         SettingError: the run does not take it any more. The file is put aside.
     """
     stop = SignalStop()
     runtime = SocketRuntime(os.environ.get("DD_KEY", ""))
     stop.listen()
-    syncers: dict[Attachment, Welcome] = {}
+    syncer = None
     try:
         saved = torch.load(file, map_location="cpu", weights_only=True)
         if saved["format"] > FORMAT:
             raise ValueError(f"it has format {saved['format']}, and this version reads {FORMAT}")
-        for part in saved["parts"]:
-            one = _attach(part, saved["reason"], runtime)
-            syncers[one] = msgspec.json.decode(part["welcome"], type=Welcome)
-        left = _upload(syncers, saved["reason"], stop)
+        part = _as_one(saved["parts"])
+        syncer = _attach(part, saved["reason"], runtime)
+        welcome = msgspec.json.decode(part["welcome"], type=Welcome)
+        unconfirmed = _upload(syncer, welcome, saved["reason"], stop)
     except (CannotTakePart, ValueError, RuntimeError) as error:
         aside = file.replace(file.with_suffix(".refused"))
         fix = f"It is kept as {aside}. Join again to train on without it."
         raise SettingError(f"its saved work is not in the model: {error}. {fix}") from error
     finally:
-        for one in syncers:
-            if one.is_released:
-                one.comm.call(one.link.goodbye, "finished")
-            one.comm.stop(one.config.timeouts.shutdown)
-    if left:
-        save_unsent(file, left, saved["reason"])
+        if syncer is not None:
+            if syncer.is_released:
+                syncer.comm.call(syncer.link.goodbye, "finished")
+            syncer.comm.stop(syncer.config.timeouts.shutdown)
+    if unconfirmed is not None:
+        save_unsent(file, syncer, unconfirmed, saved["reason"])
         raise OutageError("the syncer has not confirmed the saved work")
     file.unlink()
 
 
-def _upload(
-    syncers: dict[Attachment, Welcome], reason: str, stop: SignalStop
-) -> dict[Attachment, Welcome]:
-    """Answer the syncers for as long as they speak. Return those that have not confirmed."""
-    left = dict(syncers)
-    comm = next(iter(syncers)).comm
+def _upload(syncer: Attachment, welcome: Welcome, reason: str, stop: SignalStop) -> Welcome | None:
+    """Answer the syncer for as long as it speaks. Return its last welcome, unless it confirms."""
+    comm = syncer.comm
     timeouts = comm.link.config.timeouts
     heard_s = comm.now()
-    while not (stop.told or all(one.is_released for one in syncers)):
+    while not (stop.told or syncer.is_released):
         if comm.now() > heard_s + timeouts.flush + timeouts.queue_s:
             break
-        for one in [one for one in syncers if not one.is_released]:
-            if (delivery := one.comm.next(POLL_S)) is None:
-                continue
-            message = delivery.message
-            heard_s = comm.now()
-            if isinstance(message, Welcome):
-                left[one] = message
-                one.welcomed(message, delivery.payload)
-            else:
-                one.take(delivery)
-            if isinstance(message, Released) and not message.stopped:
-                del left[one]
-            one.hand_over(one.core.boundary(heard_s))
-            held = one.core.join_state(one.link.held.data_position)
-            if held != one.link.held:
-                one.comm.call(one.link.finish, held, reason, heard_s)
-    return left
+        if (delivery := comm.next(POLL_S)) is None:
+            continue
+        message = delivery.message
+        heard_s = comm.now()
+        if isinstance(message, Welcome):
+            welcome = message
+            syncer.welcomed(message, delivery.payload)
+        else:
+            syncer.take(delivery)
+        if isinstance(message, Released) and not message.stopped:
+            return None
+        syncer.hand_over(syncer.core.boundary(heard_s))
+        held = syncer.core.join_state(syncer.link.held.data_position)
+        if held != syncer.link.held:
+            comm.call(syncer.link.finish, held, reason, heard_s)
+    return welcome
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ class Corrections:
         """Send a clock if the learner has strayed. `before` is its position before this report."""
         run = self.run
         pace = member.pace
-        if run.has_met_budget or not self.speed.keeps_time or self._waits(member, before):
+        if run.has_met_budget or self._waits(member, before):
             return
         is_on_its_way = pace.sent is not None and pace.sent != message.clock
         if is_on_its_way and now < pace.sent_s + run.config.timeouts.pull_least:
@@ -65,18 +65,17 @@ class Corrections:
         member.pace.sent = (run.epoch, self._clocks)
         member.pace.sent_s = now
         member.pace.sent_pace = pace
-        if self.speed.keeps_time:
-            clock = Clock(
-                generation=member.generation,
-                epoch=run.epoch,
-                number=self._clocks,
-                step=member.step,
-                position=position,
-                pace=pace,
-                back=back,
-                overtime=overtime,
-            )
-            run.say(member.session, clock)
+        clock = Clock(
+            generation=member.generation,
+            epoch=run.epoch,
+            number=self._clocks,
+            step=member.step,
+            position=position,
+            pace=pace,
+            back=back,
+            overtime=overtime,
+        )
+        run.say(member.session, clock)
 
     def taken(self, member: Member, message: ClockTaken, _: Any, now: float) -> None:
         """Record from which step on the learner follows a clock; a replay does the same."""

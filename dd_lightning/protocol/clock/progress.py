@@ -5,9 +5,6 @@ syncer derives one figure from all learners' steps, or from the merged share of 
 Where a position strays from it, the syncer sends a `Clock`: where the run was at one of that
 learner's steps, and how far it moves with each further one. So a learner needs neither a wall clock
 nor a connection to follow, and learners that keep pace are never corrected.
-
-Of several syncers only the first sends clocks. The others take the run's step from the positions
-that learners report, so a restart or a rollback cannot leave them with a count of their own.
 """
 
 from __future__ import annotations
@@ -52,8 +49,6 @@ class RunProgress:
         self.corrections = Corrections(run, self.speed)
         # learners that reload, and are then put at the run's step
         self._undone: dict[str, None] = run.by_learner({})
-        # undone ones, until the first syncer has moved them back
-        self._not_back: dict[str, None] = run.by_learner({})
         # learners that have stepped since the last review: their report, and position before it
         self._stepped: dict[str, tuple[Member, Progress, int]] = {}
         self._held_at: int | None = None  # the step of a rollback that this start ends for
@@ -133,12 +128,6 @@ class RunProgress:
             pace.lead = self._catch_up(member, is_alone=not any(others))
         else:
             pace.lead += steps * self.speed.worth
-            if self._was_moved_ahead(member, before + steps):
-                self._jump(pace.position, None)
-        if pace.position <= pace.lead + 3 * self.speed.slack:
-            self._not_back.pop(member.learner, None)
-        if not self.speed.keeps_time and member.learner not in self._not_back:
-            pace.lead = pace.position
         if steps:
             pace.bunch = steps - 1
             self._stepped[member.learner] = (member, message, before)
@@ -149,8 +138,7 @@ class RunProgress:
         """Take a learner's first position, and return where its own steps would take the run.
 
         The run jumps to a learner that has trained through an outage, if its weights can be used.
-        Else the run stays at the step of its weights, and the learner's schedule goes back. Several
-        syncers could not agree on that, so they always jump.
+        Else the run stays at the step of its weights, and the learner's schedule goes back.
         """
         run = self.run
         position = member.pace.position
@@ -159,14 +147,12 @@ class RunProgress:
             run.survivors.fits(member, fragment) for fragment in range(len(member.versions))
         )
         is_outdated = member.join.continues and not (is_ahead or is_usable)
-        if is_outdated and self.speed.follows(member) and run.config.part[1] == 1:
+        if is_outdated and self.speed.follows(member):
             return min(position, run.progress)
         if member.join.continues and self.speed.is_small(member):
             position = min(position, max(run.progress, self.speed.step_by_tokens(member)))
-            self._not_back[member.learner] = None
-        knows_better = member.join.continues or not self.speed.keeps_time
-        if knows_better and (is_ahead or is_alone):
-            self._jump(position, member if member.join.continues and not is_outdated else None)
+        if member.join.continues and (is_ahead or is_alone):
+            self._jump(position, None if is_outdated else member)
         return position
 
     def _jump(self, reached: int, holder: Member | None) -> None:
@@ -174,13 +160,6 @@ class RunProgress:
         if holder is not None and reached > self.run.progress and self.speed.counts_steps(holder):
             self.speed.count_missed(reached - self.run.progress)
         self.run.progress = max(self.run.progress, reached)
-
-    def _was_moved_ahead(self, member: Member, expected: int) -> bool:
-        """Return whether the first syncer has moved a learner far beyond its own steps."""
-        config = self.run.config
-        if self.speed.keeps_time or config.budget_tokens or member.learner in self._not_back:
-            return False
-        return member.pace.position - expected > config.algorithm.sync_every
 
     def review(self, now: float) -> None:
         """Advance the run by the steps that were reported, and correct those who reported them."""
@@ -221,11 +200,7 @@ class RunProgress:
         run.sizes.measure(sizes, now)
         self.speed.weigh_steps(voters)
         self.speed.pauses.measure(self.speed.slack, now)
-        index, count = run.config.part
-        if count > 1 and not self.speed.follows(voters[0]):  # a median could differ between syncers
-            run.progress = max(run.progress, *(voter.pace.position for voter in stepped))
-            return
-        if run.config.budget_tokens is not None and self.speed.follows(voters[0]) and not index:
+        if run.config.budget_tokens is not None and self.speed.follows(voters[0]):
             awaits_tokens = any(member.is_returning for member in voters)
             run.progress = max(self.speed.target(voters[0]), run.progress if awaits_tokens else 0)
             return
@@ -239,27 +214,11 @@ class RunProgress:
         if reached > run.progress and self.speed.counts_steps(voters[0]):
             self.speed.count_missed(reached - run.progress)
         run.progress = max(run.progress, reached)
-        if index:
-            self._compare_with_first(voters, reached)
-            return
         # should it come to set the pace, it goes on from where the run is
         for member in stepped:
             least = run.progress - self.speed.tolerance(member)
             most = run.progress + self.speed.tolerance(member) + self.speed.bunch
             member.pace.lead = min(max(member.pace.lead or 0, least), most)
-
-    def _compare_with_first(self, voters: Sequence[Member], reached: int) -> None:
-        """Warn if all learners are new, and the first syncer has put them far behind this one."""
-        run = self.run
-        every = max(self.run.config.algorithm.sync_every, self.speed.slack)
-        made = max(voter.step - voter.join.step for voter in voters)
-        if every < made <= 2 * every and reached < run.progress - 2 * every:
-            run.warn_once(
-                f"first part lost {run.progress}",
-                f"the first syncer's part of the model lacks the steps from about {reached - made} "
-                f"to {run.progress}, which the other parts now train twice. To take all parts back "
-                f"together, run `dd-lightning rollback` with --to-step {max(0, reached - made)}",
-            )
 
     # ------------------------------------------------------------------ rollbacks
 
@@ -287,9 +246,6 @@ class RunProgress:
         elif all(version == NOTHING_HELD for version in member.versions):
             self.corrections.hold(member, target, now)
             return True
-        elif not self.speed.keeps_time:
-            pace.lead = self.run.progress  # the first of several syncers takes it back
-            self._not_back[member.learner] = None
         elif pace.sent_back is None or (message.clock or (0, 0)) < pace.sent_back:
             # Any of the repeats will do: over a long round trip, a newer one is always on its way.
             if pace.sent_back is None or now >= pace.sent_s + self.run.config.timeouts.pull_least:
@@ -343,7 +299,6 @@ class RunProgress:
         run = self.run
         position = member.pace.position
         self._name_steps_undone_at_end(member)
-        self._not_back.pop(member.learner, None)
         if not run.config.algorithm.shares_clock or self.ends(member):
             return
         if run.config.budget_tokens is not None and not run.has_met_budget:

@@ -41,11 +41,6 @@ class RunSpeed:
         self.worth = 1.0  # of their steps, which is less while the large learners are away
 
     @property
-    def keeps_time(self) -> bool:
-        """Whether this syncer sends clocks. Of several syncers only the first does."""
-        return self.run.config.part[0] == 0
-
-    @property
     def slack(self) -> int:
         """By how many steps a learner may differ from the run before it is corrected."""
         jitter = int(JITTER_S / self.run.step_s) if self.run.step_s else 0
@@ -121,7 +116,7 @@ class RunSpeed:
         worth = run.sizes.worth(self.tokens_per_s * run.step_s)
         away = run.sizes.missing(voters, math.inf) if worth < 1 else []
         self.worth = worth if away and self.counts_steps(voters[0]) else 1.0
-        if self.worth < before == 1 and self.keeps_time:
+        if self.worth < before == 1:
             run.note(
                 f"only small learners train while {some_names(away)} is offline, so "
                 f"{1 / worth:.0f} of their steps count as one step of the run. That lasts "

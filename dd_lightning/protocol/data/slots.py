@@ -111,7 +111,7 @@ class DataSlots:
 
         A restarted syncer may still have the slot under the name of the learner's predecessor.
         """
-        is_decided = join.generation or join.first_run  # by an earlier start, or the first syncer
+        is_decided = join.generation > 0  # by an earlier start
         for learner, slot in list(self.run.slots.items()):
             if is_decided and slot == join.data_slot and self._free_from_s(learner) < math.inf:
                 self._release(learner)

@@ -81,11 +81,11 @@ class MergeCost:
 
     @classmethod
     def of_run(cls, config: SyncerConfig, layout: Layout) -> MergeCost:
-        """Return the cost for a syncer's own model, or for the one that it stands in for."""
-        if config.stands_for is None:
-            return cls.of_layout(config, layout)
+        """Return the cost for a run's own model, or for the one that it stands in for."""
         syncers = config.part[1]
-        return cls.of_size(config, config.stands_for, syncers, syncers * layout.num_fragments)
+        if config.stands_for is None:
+            return cls.of_layout(config, layout, syncers)
+        return cls.of_size(config, config.stands_for, syncers, layout.num_fragments)
 
     def tile(self, strips: int) -> int:
         """Return the most rows that are whitened together."""

@@ -44,8 +44,8 @@ def rolled_back(
     Args:
         target, newest: the core's states in two checkpoints.
         epoch: a start number above all that the run has had.
-        number: the number of this rollback, the same at all syncers of the run.
-        step: the step at which all syncers go on; None: that of `target`.
+        number: the number of this rollback.
+        step: the step at which the run goes on; None: that of `target`.
     """
     state = deepcopy({"past": {}, **target, **{key: newest[key] for key in GO_ON if key in newest}})
     for mark in (

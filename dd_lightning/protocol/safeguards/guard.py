@@ -147,6 +147,10 @@ class Guard:
         """Return the history as plain values."""
         return {fragment: asdict(history) for fragment, history in self._history.items()}
 
+    def state_of(self, fragment: int) -> dict[int, dict[str, Any]]:
+        """Return what `state_dict` has of one fragment."""
+        return {fragment: asdict(self._history[fragment])} if fragment in self._history else {}
+
     def load_state_dict(self, state: Mapping[int, Mapping[str, Any]]) -> None:
         """Continue with a saved history."""
         self._history.update({fragment: _History(**row) for fragment, row in state.items()})

@@ -35,8 +35,8 @@ class LearnerSettings:
         keys = sorted(key for key in {*old, *new} if old.get(key) != new.get(key))
         if OF_SAMPLES.intersection(keys):
             self._loss_watch.has_new_data(member)
-        # A process that has joined before took them then, and the first syncer speaks for all.
-        if keys and not join.generation and not join.first_run:
+        # A process that has joined before took them then.
+        if keys and not join.generation:
             step = member.pace.begins_at
             if step is None:
                 step = max(join.step + join.start_step, member.start_step)

@@ -1,4 +1,4 @@
-"""Decides when the syncers write checkpoints, and which of them belong together.
+"""Decides when the syncer writes checkpoints.
 
 The files themselves are written in `syncer/`.
 """

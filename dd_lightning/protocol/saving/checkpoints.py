@@ -12,11 +12,9 @@ from typing import Any
 
 from dd_lightning.protocol.actions import CopyToMirror, WriteCheckpoint
 from dd_lightning.protocol.config import AUTO, LEAST_CHECKPOINT_S, SyncerConfig
-from dd_lightning.protocol.members import Member
 from dd_lightning.protocol.rounds import Rounds
 from dd_lightning.protocol.run_state import RunState
 from dd_lightning.protocol.saving.checkpoint_interval import checkpoint_interval_s
-from dd_lightning.protocol.saving.common_steps import CommonSteps
 
 DISK, MIRROR = "checkpoint", "mirror"  # keys of their problems
 RETRY_S = (1.0, 60.0)  # first and longest pause after a failure
@@ -24,7 +22,6 @@ RESTS = 4  # between two checkpoints the disk rests so many times as long as the
 CHECKPOINTS_A_COPY = 20
 MOST_SHARE = 0.05  # of the time that a slow disk spends on writing, under `auto`
 HUNG = 10  # a write that takes so many times as long as expected tells nothing of the disk's speed
-OVERDUE = 3  # intervals after which one of several syncers no longer waits for a common step
 CRASH_COST = (
     "the syncer writes a checkpoint about every {every} (checkpoint_every_s); evaluations and "
     "rollbacks can use only these. If the syncer crashes, the learners hand in their work again. "
@@ -78,19 +75,12 @@ class Job:
 
 class Checkpoints:
     """Decides on the checkpoints of one start of the syncer. Those of consistent cuts are asked
-    for by `cuts.py`.
+    for by `cuts.py`."""
 
-    Args:
-        common: the steps at which to save, if the run has several syncers.
-    """
-
-    def __init__(self, run: RunState, rounds: Rounds, common: CommonSteps | None = None) -> None:
+    def __init__(self, run: RunState, rounds: Rounds) -> None:
         self.run = run
         self.rounds = rounds
-        self._common = common
-        self._common_step: int | None = None  # of the checkpoint that is wanted
         self._is_snapshot_wanted = False
-        self._last_step: int | None = None  # at which this start stopped merging
         self._awaited: dict[str, tuple[int, int]] = {}  # by finished learner: generation, merges
         self.write = Job()
         self.copy = Job(wanted=True)  # the mirror learns of this start at once
@@ -130,23 +120,13 @@ class Checkpoints:
     def request_if_due(self, now: float) -> None:
         """Request a checkpoint if there are new merges, and the interval or a snapshot is due."""
         run = self.run
-        common = self._common
         is_due = now >= self._due_s and run.merges >= self._due_merges and self._has_news
-        common_step = None
-        if common is not None:
-            self._due_s = self._due_s or now + self.every_s
-            common_step = common.passed(self.every_s, now)
-            overdue_s = self._due_s + (OVERDUE - 1) * common.interval_s(self.every_s)
-            is_due = common_step is not None or now >= overdue_s
-            is_due = is_due and self._has_news and common.snapshot_at is None
         # During a recovery a checkpoint would mix two ages, and the learners hold what it lacks.
         if run.shortfalls.is_recovering or self.write.in_flight or self._is_snapshot_wanted:
             return
         if self._is_snapshot_due():
             self._want_snapshot()
-        elif is_due:
-            self._common_step = common_step
-        else:
+        elif not is_due:
             return
         self._due_s = now + self._interval_s()
         self.request()
@@ -156,7 +136,7 @@ class Checkpoints:
         return self.run.merges > max(0, self.saved_merges)
 
     def _interval_s(self) -> float:
-        """Return the interval for the model's size. All syncers of a run get the same."""
+        """Return the interval for the model's size. Several syncers write at the same time."""
         config = self.run.config
         layout = self.run.layout
         trained = [info for info in (layout.tensors if layout else ()) if info.is_trained]
@@ -181,30 +161,13 @@ class Checkpoints:
             every = f"{every_s / 60:.0f} minutes" if every_s >= 120 else f"{every_s:.0f} s"
             run.note(CRASH_COST.format(every=every))
 
-    def _is_snapshot_due(self, is_last: bool = False) -> bool:
-        """Return whether to save a snapshot now. Several syncers first agree on its step."""
-        run = self.run
-        common = self._common
+    def _is_snapshot_due(self) -> bool:
         every = self.run.config.keep_every_tokens
-        has_tokens = every is not None and run.tokens_merged // every > self._saved_tokens // every
-        if common is None:
-            return has_tokens
-        if has_tokens and run.config.part[0] == 0:
-            common.plan_snapshot(self.write.longest_s)
-        if common.snapshot_at is None:
-            return False
-        return is_last or run.progress >= common.snapshot_at or run.is_at_its_end
+        return every is not None and self.run.tokens_merged // every > self._saved_tokens // every
 
     def _want_snapshot(self) -> None:
         self._is_snapshot_wanted = True
         self._saved_tokens = self.run.tokens_merged
-        if self._common is not None:
-            self._common_step = self._common.begin_snapshot()
-
-    def repeat_snapshot(self, member: Member) -> None:
-        """Repeat the word of the latest snapshot, which a syncer may have missed."""
-        if self._common is not None:
-            self._common.tell_snapshot(member)
 
     def _state(self) -> dict[str, Any]:
         """Return the run's state, with the mean loss and the snapshot mark for the history."""
@@ -213,7 +176,7 @@ class Checkpoints:
         means = [sum(member.losses) / len(member.losses) for member in run.live if member.losses]
         if means and math.isfinite(sum(means)):
             state["loss"] = sum(means) / len(means)
-        if not self._is_snapshot_wanted and self._is_snapshot_due(self._last_step is not None):
+        if not self._is_snapshot_wanted and self._is_snapshot_due():
             self._want_snapshot()
         if self._is_snapshot_wanted or self._snapshot_merges == run.merges:  # the same file again
             self._snapshot_merges = run.merges
@@ -221,18 +184,12 @@ class Checkpoints:
         if self._keeps_replaced or self._replaced_merges == run.merges:
             self._replaced_merges = run.merges
             state["replaced"] = True
-        if self._common is not None:
-            common_step = self._common_step
-            self._common_step = None
-            step = self._last_step or common_step or run.progress
-            state |= self._common.label(step, step == common_step and "snapshot" not in state)
         return state | run.shortfalls.label()
 
     def request_last(self) -> bool:
         """Request a checkpoint of all merges, and return whether one is still to be written."""
         run = self.run
         write = self.write
-        self._last_step = self._last_step or run.progress
         unsaved = run.initialized and self.saved_merges < run.merges
         if unsaved and not (write.in_flight and self._asked_merges >= run.merges):
             self.request()
@@ -278,8 +235,7 @@ class Checkpoints:
             self.copy.begin(now)
             if self._is_mirror_behind:
                 self._is_mirror_behind = False
-                intervals = 1 if self._common is None else OVERDUE
-                self._copy_due_s = now + intervals * mirror_interval_s(run.config)
+                self._copy_due_s = now + mirror_interval_s(run.config)
             run.actions.append(CopyToMirror())
         if self.write.in_flight or self.copy.in_flight:
             self._report_hanging(now)
@@ -316,16 +272,10 @@ class Checkpoints:
         self._is_mirror_behind = True
         live = {member.learner for member in run.live}
         self._awaited = {name: awaited for name, awaited in self._awaited.items() if name in live}
-        if "snapshot" in state or self._is_mirrored_by_all(state):
+        if "snapshot" in state:
             self.request_copy()
         self._plan_next(now)
         run.end_problem(DISK, "checkpoints are written again")
-
-    def _is_mirrored_by_all(self, state: dict[str, Any]) -> bool:
-        """Return whether this checkpoint is of a step at which all syncers update their mirrors."""
-        if self._common is None:
-            return False
-        return not state["progress"] % self._common.stride(mirror_interval_s(self.run.config))
 
     def not_written(self, reason: str, now: float, is_disk_full: bool = False) -> None:
         """Report that a checkpoint could not be written, and schedule another try.

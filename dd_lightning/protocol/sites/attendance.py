@@ -195,15 +195,10 @@ class Attendance:
             if name in self._warned or self._is_overdue(name, name in needed, now):
                 self._warn(name, self._describe(name, name in needed))
 
-    @property
-    def _speaks(self) -> bool:
-        """Of several syncers only the first warns, since the sites report only to that one."""
-        return self.run.config.part[0] == 0
-
     def _needed(self) -> list[str]:
         """Return the absent learners if the run goes on without most of its tokens."""
         run = self.run
-        if run.is_done or not run.live or not self._speaks:
+        if run.is_done or not run.live:
             return []
         return run.sizes.lacking(run.live)
 
@@ -244,8 +239,6 @@ class Attendance:
         return text
 
     def _warn(self, name: str, text: str) -> None:
-        if not self._speaks:
-            return
         if name not in self._warned:
             self._warned.add(name)
             self.run.warn_once(f"absent {name}", text)

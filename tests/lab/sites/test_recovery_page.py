@@ -85,7 +85,7 @@ def test_every_command_of_the_page(home, sshd, tmp_path):  # noqa: F811
             states = [status_of(own)["learners"].get(name, {}).get("state") for name in SITES]
             return status_of(own).get("state") == "running" and states == ["training"] * 3
 
-        folders = (machine / "run", machine / "run" / "shard-1-of-2")
+        folders = (machine / "run",)
         launcher.until(lambda: all(map(are_back, folders)))
         merges = {one: status_of(one)["merges"] + 8 for one in folders}
         launcher.until(lambda: all(status_of(one)["merges"] > n for one, n in merges.items()))

@@ -29,7 +29,7 @@ def crashed(links, steps=220):
 def test_a_restart_keeps_what_the_survivors_hold(link, steps):
     churn = crashed([GOOD, link], steps).run().check()
     assert not churn.said(SAYS_LOSS) and churn.said(SAYS_REPEAT)
-    assert min(churn.syncers[0].worth) > 0.75 * steps
+    assert min(churn.syncer.worth) > 0.75 * steps
 
 
 def test_a_survivor_that_returns_late_still_brings_its_training():
@@ -40,11 +40,11 @@ def test_a_survivor_that_returns_late_still_brings_its_training():
 
 def test_a_newcomer_does_not_dilute_the_steps_of_a_long_outage():
     churn = Churn([GOOD, GOOD], steps=300).run(40)
-    churn.syncers[0].core.request_checkpoint(churn.now)
+    churn.syncer.core.request_checkpoint(churn.now)
     churn.run(40.5).restart_syncer(0, 160)
     churn.replace_machine(0, 160)
     churn.cut_link(1, 200)
-    assert min(churn.run().check().syncers[0].worth) > 0.85 * 300
+    assert min(churn.run().check().syncer.worth) > 0.85 * 300
 
 
 @pytest.mark.parametrize(("link", "joins_after_s"), [(GOOD, 166), (GOOD, 190), (THIN, 154)])
@@ -52,7 +52,7 @@ def test_a_newcomer_does_not_displace_the_steps_of_a_slow_recovery(link, joins_a
     churn = Churn([THIN, link], steps=300).run(40)
     churn.restart_syncer(0, 30)
     churn.replace_machine(1, joins_after_s)
-    syncer = churn.run().check().syncers[0]
+    syncer = churn.run().check().syncer
     assert min(syncer.worth) > 0.75 * 300
     assert min(weights @ churn.sites[1].own for weights in syncer.theta) > 10
 
@@ -62,7 +62,7 @@ def test_a_newcomer_does_not_displace_the_steps_of_a_slow_recovery(link, joins_a
 )
 def test_no_round_waits_for_a_learner_that_must_first_download_its_weights(seed, back_s):
     """A site whose thin link is not measured yet returns to a thin one that trains alone."""
-    syncer = drawn_churn(seed).run(back_s + 70).syncers[0]
+    syncer = drawn_churn(seed).run(back_s + 70).syncer
     merges = [row for row in syncer.events("merge") if row["t_s"] > back_s]
     seconds = [row["t_s"] - row["opened_s"] for row in merges]
     assert max(seconds) < syncer.config.timeouts.round / 4
@@ -70,7 +70,7 @@ def test_no_round_waits_for_a_learner_that_must_first_download_its_weights(seed,
 
 def test_a_second_crash_during_the_recovery_loses_nothing():
     churn = crashed([GOOD, THIN], 400).run(240)
-    assert 0 < len(churn.syncers[0].core.run.reanchor) < 12
+    assert 0 < len(churn.syncer.core.run.reanchor) < 12
     churn.restart_syncer(0, 5)
     assert not churn.run().check().said(SAYS_LOSS)
 
@@ -81,7 +81,7 @@ def test_a_survivor_that_dies_during_the_recovery_is_named():
     (warning,) = churn.run(280).said(SAYS_LOSS)
     assert "lacks the steps from 0 to" in warning and "--to-step 0" in warning
     churn.roll_back(300)
-    assert min(churn.run().check().syncers[0].worth) > 0.75 * 300
+    assert min(churn.run().check().syncer.worth) > 0.75 * 300
 
 
 def test_a_survivor_that_dies_with_the_syncer_during_the_recovery_is_named():
@@ -104,7 +104,7 @@ def crashed_while_a_site_sleeps():
 
 def test_a_version_that_a_survivor_applies_after_its_join_keeps_its_tokens():
     churn = crashed_while_a_site_sleeps()
-    run = churn.syncers[0].core.run
+    run = churn.syncer.core.run
     tokens = [run.lineage.contents(fragment).tokens for fragment in range(len(run.versions))]
     assert min(tokens) > 0.6 * max(tokens) and not churn.said(SAYS_LOSS)
 
@@ -119,7 +119,7 @@ def test_the_warning_is_taken_back_when_the_survivor_returns():
     churn = crashed([GOOD, THIN], 450).run(280)
     churn.cut_link(1, 20)
     assert churn.run().check().said(SAYS_LOSS) and churn.said(["are recovered"])
-    assert min(churn.syncers[0].worth) > 0.75 * 450
+    assert min(churn.syncer.worth) > 0.75 * 450
 
 
 def test_replaced_machines_are_forgotten_also_across_a_restart():
@@ -127,7 +127,7 @@ def test_replaced_machines_are_forgotten_also_across_a_restart():
     for at_s in range(10, 180, 25):
         churn.at(at_s, lambda _: churn.replace_machine(0, 1))
     churn.run(80).restart_syncer(0, 2)
-    assert "1000" not in churn.run().check().syncers[0].core.state()["generations"]
+    assert "1000" not in churn.run().check().syncer.core.state()["generations"]
 
 
 def test_a_sleeper_that_was_forgotten_is_refused_and_trains_again_as_a_new_machine():
@@ -149,21 +149,19 @@ def test_syncers_go_back_to_one_step_although_one_was_restarted():
     churn = Churn([GOOD], syncers=2, steps=330, checkpoint_every_s=128).run(70)
     churn.restart_syncer(1, 20)
     churn.run(300).roll_back(100)
-    assert [one.saved["state"]["progress"] for one in churn.syncers] == [128, 128]
+    assert 100 < churn.syncer.saved["state"]["progress"] <= 200
     assert not churn.run().check().said(SAYS_LOSS)
 
 
-@pytest.mark.parametrize("index", [0, 1])
-def test_a_part_that_nobody_holds_any_more_is_named(index):
-    churn = Churn([GOOD], syncers=2, steps=150).run(100)
-    churn.restart_syncer(index, 5)
+def test_steps_that_a_lost_syncer_takes_with_it_are_trained_again_in_all_fragments():
+    churn = Churn([GOOD], syncers=2, steps=80).run(40)
+    churn.restart_syncer(1, 5)
     churn.replace_machine(0, 5)
-    assert 80 < churn.run().named_loss < 110
-    assert index == 0 or "lack the steps from 0" in str(flaws(churn.syncers[1].saved["state"]))
+    assert min(churn.run().check().syncer.worth) > 0.85 * 80 and not churn.named_loss
 
 
 def reanchors(churn):
-    return [row for one in churn.syncers for row in one.events("merge") if row["reanchor"]]
+    return [row for row in churn.syncer.events("merge") if row["reanchor"]]
 
 
 @pytest.mark.parametrize("blow", ["stop_and_resume", "replace_machine"])
@@ -171,7 +169,7 @@ def test_a_machine_that_has_slept_and_wakes_alone_does_not_pull_the_model_back(b
     churn = Churn([GOOD, GOOD], steps=150).run(20)
     churn.sleep(1, 95)
     getattr(churn.run(100), blow)(*((5, 60) if blow == "stop_and_resume" else (0, 60)))
-    assert min(churn.run().check().syncers[0].worth) > 0.7 * 150
+    assert min(churn.run().check().syncer.worth) > 0.7 * 150
     assert not churn.said(SAYS_LOSS) and not reanchors(churn)
 
 
@@ -180,7 +178,7 @@ def test_steps_on_older_weights_count_only_if_they_hold_many_more_tokens(stop_s,
     churn = Churn([GOOD, GOOD], steps=300).run(20)
     churn.cut_link(1, 150)
     churn.run(stop_s).stop_and_resume(160 - stop_s, 1000)
-    syncer = churn.run(210).syncers[0]
+    syncer = churn.run(210).syncer
     assert (syncer.core.run.progress > 170) == bool(reanchors(churn)) == is_replaced
     kept = [one["theta"] for one in syncer.saves if "replaced" in one["state"]]
     assert len(kept) == len(churn.said(["kept as the checkpoint"])) == is_replaced
@@ -188,21 +186,21 @@ def test_steps_on_older_weights_count_only_if_they_hold_many_more_tokens(stop_s,
     assert min((one @ first).item() for one in [*kept, syncer.theta][0]) > stop_s / 2
 
 
-def test_a_later_syncer_names_the_steps_that_a_sleeper_does_not_bring_back():
+def test_the_run_goes_on_from_a_sleeper_once_a_further_syncer_has_lost_the_later_steps():
     churn = Churn([GOOD, GOOD], syncers=2, steps=170).run(40)
     churn.sleep(1, 90)
     churn.run(120).restart_syncer(1, 5)
     churn.replace_machine(0, 1000)
-    assert 60 < churn.run().check().named_loss < 130
+    assert min(churn.run().check().syncer.worth) > 0.85 * 170
 
 
 def test_a_checkpoint_during_a_recovery_is_not_due_or_says_that_it_is_mixed():
     churn = Churn([THIN], steps=300, checkpoint_every_s=30).run(40)
     churn.restart_syncer(0, 100)
-    syncer, saved = churn.syncers[0], len(churn.syncers[0].saves)
+    syncer, saved = churn.syncer, len(churn.syncer.saves)
     assert 0 < len(reanchors(churn.run(220))) < 12 and len(syncer.saves) == saved
     syncer.core.request_checkpoint(churn.now)
-    state = churn.run(240).syncers[0].saved["state"]
+    state = churn.run(240).syncer.saved["state"]
     assert state["progress"] < 40 and "saved during a recovery" in str(flaws(state))
 
 
@@ -213,15 +211,16 @@ def test_a_checkpoint_says_that_it_is_mixed_also_if_the_recovery_has_waited_for_
         churn.replace_machine(site, 100)
     while not reanchors(churn):
         assert not churn.run(churn.heap[0][0]).is_over
-    churn.syncers[0].core.request_checkpoint(churn.now)
-    state = churn.run(churn.now + 1).syncers[0].saved["state"]
+    churn.syncer.core.request_checkpoint(churn.now)
+    state = churn.run(churn.now + 1).syncer.saved["state"]
     assert state["progress"] <= 45 and "saved during a recovery" in str(flaws(state))
 
 
-def test_living_learners_rebuild_a_part_whose_folder_is_lost():
+@pytest.mark.parametrize("index", [0, 1])
+def test_living_learners_rebuild_a_part_whose_folder_is_lost(index):
     churn = Churn([GOOD], syncers=2, steps=140).run(100)
-    churn.lose_folder(1, 5)
-    assert min(churn.run().check().syncers[1].worth) > 0.75 * 140 and not churn.said(SAYS_LOSS)
+    churn.lose_folder(index, 5)
+    assert min(churn.run().check().syncer.worth) > 0.75 * 140 and not churn.said(SAYS_LOSS)
 
 
 def test_a_run_of_a_large_model_waits_for_machines_that_all_sleep():
@@ -235,18 +234,18 @@ def test_uploads_that_the_last_step_has_made_late_do_not_use_up_the_wait(monkeyp
     """Whole fragments of 47 s each are under way at the end, and have to be sent again."""
     monkeypatch.setattr(pacing, "FEW_LEARNERS", 1)
     churn = drawn_churn(55).run().check()
-    assert min(churn.syncers[0].worth) > 0.9 * 400 and not churn.machines["1000"].lost_steps
+    assert min(churn.syncer.worth) > 0.9 * 400 and not churn.machines["1000"].lost_steps
 
 
 @pytest.mark.parametrize("merged", [5, 10])
 def test_a_crash_between_the_last_merges_and_their_checkpoint_loses_nothing(merged):
     churn = Churn([0.3, 0.3], steps=120).run(100)
-    syncer = churn.syncers[0]
+    syncer = churn.syncer
     churn.slow_down_disk(0, 5)
     while sum(row["last"] for row in syncer.events("merge")) < merged:
         assert not churn.run(churn.heap[0][0]).is_over
     churn.run(churn.now + 0.5).restart_syncer(0, 5)
-    assert min(churn.run().check().syncers[0].worth) > 100 and not syncer.warnings
+    assert min(churn.run().check().syncer.worth) > 100 and not syncer.warnings
 
 
 @pytest.mark.parametrize("dies_s", [180, 218, None])
@@ -275,13 +274,6 @@ def test_a_thin_link_that_the_last_merge_goes_without_has_not_failed():
     churn.change_link(1, 10.0)
     assert churn.run().check().said(["does not wait for the thin link"])
     assert not churn.machines["1001"].lost_steps
-
-
-@pytest.mark.parametrize("syncers", [2, 3])
-def test_syncers_that_may_save_more_often_than_they_merge_save_at_common_steps(syncers):
-    churn = Churn([GOOD], syncers, steps=120, checkpoint_every_s=0.5).run(90)
-    saved = [{one["state"]["progress"] for one in each.saves[-3:]} for each in churn.syncers]
-    assert len(set.intersection(*saved)) >= 2
 
 
 def test_a_run_whose_syncer_crashes_while_it_stops_goes_on_to_its_end():

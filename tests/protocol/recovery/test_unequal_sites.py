@@ -13,7 +13,7 @@ LARGE, SMALL, QUICK = (1000, 1.0), (10, 1.0), (10, 0.4)
 
 
 def status(run):
-    return run.syncers[0].core.status(run.now)
+    return run.syncer.core.status(run.now)
 
 
 def test_a_small_site_with_quick_steps_that_returns_late_replaces_nothing():
@@ -29,7 +29,7 @@ def test_the_recovery_merge_waits_for_the_large_site_and_the_clock_stands_meanwh
     run.take_over(40, 70, 0)
     waiting = status(run.run(120))
     assert _outlook(waiting) == "waits for 1000" and "waits for 1000" in str(waiting["problems"])
-    assert not waiting["merges"] and max(one.core.run.progress for one in run.syncers) < 30
+    assert not waiting["merges"] and run.syncer.core.run.progress < 30
     assert not status(run.run(150))["problems"]
     assert run.run().check().tokens_of(0) > 150_000 and not run.said(["replace", "lacks"])
 
@@ -39,10 +39,10 @@ def test_a_stop_during_that_wait_first_saves_the_sites_that_are_back_or_is_refus
     run = Unequal([LARGE, (500, 1.0)]).run(20)
     run.take_over(40, 1000, 0)
     run.run(100).pause(1, 1000 * is_paused)
-    saving = Saving(run.syncers[0].core.checkpoints, run.now, 90, recovers=True)
+    saving = Saving(run.syncer.core.checkpoints, run.now, 90, recovers=True)
     assert any(saving.advance(run.run(at_s).now) for at_s in range(101, 250))
     assert ("is not merged yet" in saving.error) == is_paused
-    assert is_paused or min(one[1] for one in run.syncers[0].saved["theta"]) > 45_000
+    assert is_paused or min(one[1] for one in run.syncer.saved["theta"]) > 45_000
 
 
 @pytest.mark.parametrize("later_s", [15, 10_000])
@@ -50,7 +50,7 @@ def test_the_wait_for_finished_sites_begins_when_the_first_is_back(later_s):
     timeouts = {"reanchor": 30, "flush": 300}
     run = Unequal([LARGE, (500, 1.0)], steps=60, timeouts=timeouts).run(20)
     run.take_over(50, 40, 40 + later_s)
-    (first, *_) = [row for row in run.run(160).syncers[0].events("merge") if row["t_s"] > 70]
+    (first, *_) = [row for row in run.run(160).syncer.events("merge") if row["t_s"] > 70]
     assert sorted(first["contributors"]) == (["1000", "1001"] if later_s < 30 else ["1000"])
 
 
@@ -68,7 +68,7 @@ def test_after_the_bound_the_large_site_replaces_merged_work_which_is_kept(is_fu
     merged = run.run(110).tokens_of(1)
     run.fill_disk(0, 1000 * is_full)
     assert run.run(250 if is_full else 140).tokens_of(0) > 100_000 and merged > 700
-    kept = [one for one in run.syncers[0].saves if "replaced" in one["state"]]
+    kept = [one for one in run.syncer.saves if "replaced" in one["state"]]
     if is_full:
         assert not kept and run.said(["No checkpoint of those could be written"])
     else:
@@ -89,7 +89,7 @@ def test_a_site_that_returns_while_rounds_are_open_keeps_the_work_of_its_outage(
     for site in (0, 1):
         run.change_link(site, 0.2)
         run.cut_link(site, 60 + site * later_s)
-    lost = run.run().check().syncers[0].events("lost")
+    lost = run.run().check().syncer.events("lost")
     assert not [row for row in lost if row["tokens"] > 30 * batch]
 
 
@@ -108,7 +108,7 @@ def test_equal_sites_whose_files_are_copied_one_by_one_all_keep_their_work():
     run.take_over(5, 35, 55, 75)
     run.run(130)
     assert min(map(run.tokens_of, range(3))) > 90_000
-    assert not run.syncers[0].warnings
+    assert not run.syncer.warnings
 
 
 def test_a_crash_neither_sets_a_budget_back_nor_shows_as_lost_tokens():
@@ -117,7 +117,7 @@ def test_a_crash_neither_sets_a_budget_back_nor_shows_as_lost_tokens():
     shown = status(run.run(130))
     assert shown["progress"] > 100 and shown["learners"]["1000"]["tokens_merged"] > 100_000
     assert run.run().check().machines["1000"].batch < 175
-    (syncer,) = run.syncers
+    syncer = run.syncer
     saved = syncer.saved["state"]
     summary = summarize([*syncer.tape, saved | {"event": "checkpoint", "t_s": run.now}])
     assert total_of(summary, "tokens_merged") == pytest.approx(saved["tokens_merged"], abs=1)
@@ -135,7 +135,7 @@ def test_revoking_the_large_site_ends_every_wait_for_it():
     run = Unequal([LARGE, SMALL], steps=160).run(20)
     run.take_over(5, 10_000, 0)
     assert status(run.run(35))["awaited"] == ["1000"]
-    run.syncers[0].core.run.attendance.revoke("1000", run.now)
+    run.syncer.core.run.attendance.revoke("1000", run.now)
     shown = status(run.run(50))
     assert shown["merges"] > 5 and shown["progress"] > 20 and not shown["problems"]
 
@@ -159,7 +159,7 @@ class LargeSiteIsQueued(Unequal):
 def test_a_large_site_that_is_queued_from_the_start_is_missed_aloud():
     plan = {"planned": ["1000", "1001"], "timeouts": {"start": 3}}
     run = LargeSiteIsQueued([SMALL, LARGE], steps=100, **plan).run(1)
-    run.syncers[0].core.run.attendance.explain("1001", "queued")
+    run.syncer.core.run.attendance.explain("1001", "queued")
     assert "1001 is queued" not in str(status(run.run(8))["warnings"])
     assert "1001 is queued. Its size is unknown" in str(status(run.run(30))["warnings"])
     run.restart_syncer(0, 1)
@@ -172,7 +172,7 @@ def test_a_large_site_that_is_queued_from_the_start_is_missed_aloud():
 def test_a_small_site_makes_no_quorum_that_would_overwrite_the_large_site():
     run = Unequal([LARGE, SMALL], steps=100).run(20)
     run.change_link(0, 0.6)
-    lost = [row for row in run.run().check().syncers[0].events("lost") if row["t_s"] > 20]
+    lost = [row for row in run.run().check().syncer.events("lost") if row["t_s"] > 20]
     assert not [row for row in lost if (row["learner"], row["cause"]) == ("1000", "absent")]
 
 
@@ -189,7 +189,7 @@ def test_weights_that_a_site_has_saved_count_like_living_ones(syncers):
     run.take_over(100)
     run.run(100).evict(0, 40)
     assert run.run().check().tokens_of(0) > 125_000 and run.now < 200
-    assert not any(one.warnings for one in run.syncers)
+    assert not run.syncer.warnings
 
 
 def test_saved_weights_do_not_undo_a_rollback():
@@ -201,7 +201,7 @@ def test_saved_weights_do_not_undo_a_rollback():
 
 def lose_a_rollback(outage_s):
     run = Unequal([LARGE], checkpoint_every_s=10).run(100)
-    syncer, mirror = run.syncers[0], list(run.syncers[0].saves)
+    syncer, mirror = run.syncer, list(run.syncer.saves)
     run.roll_back(70)
     step = syncer.saved["state"]["progress"]
     run.run(120).restart_syncer(0, outage_s)
@@ -237,7 +237,7 @@ def test_a_crash_that_all_learners_survive_lacks_nothing_under_a_budget(steps):
     """The longer the schedule is, the more of the run's steps pass in one step of a learner."""
     run = Unequal([LARGE, LARGE], steps=steps, budget_tokens=300_000).run(70)
     run.restart_syncer(0, 10)
-    assert run.run().syncers[0].done.status == "finished" and not run.said(["lacks"])
+    assert run.run().syncer.done.status == "finished" and not run.said(["lacks"])
 
 
 @each_seed(slow=5, once_failed=[1798989558])

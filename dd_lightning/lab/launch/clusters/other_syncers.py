@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dd_lightning.errors import ExitCode
 from dd_lightning.lab.launch.engine import syncer_job
-from dd_lightning.lab.launch.jobs.syncers import KEYS, saving_s
+from dd_lightning.lab.launch.jobs.syncers import KEYS
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.lab.launch.supervision import syncer_role
 from dd_lightning.transport import (
@@ -22,6 +22,7 @@ from dd_lightning.transport import (
 )
 
 ASK_S, LOOK_S = 5.0, 0.5
+END_S = 10.0  # they have nothing to save
 
 
 class OtherSyncers:
@@ -29,9 +30,7 @@ class OtherSyncers:
 
     def __init__(self, settings: Settings, folder: Path) -> None:
         self._folder, self._count = folder, settings.experiment.syncers
-        self._numbers = range(settings.syncers_here, self._count)
-        self._flush_s = settings.syncer.timeouts.flush
-        self._is_given_up = False
+        self._numbers = range(1, self._count if settings.launcher.is_cluster else 1)
 
     def _codes(self) -> dict[int, int]:
         """Return the exit codes of the jobs that have ended for good."""
@@ -44,21 +43,17 @@ class OtherSyncers:
         return sorted({*self._numbers} - self._codes().keys())
 
     def watch(self, seconds: float) -> None:
-        """Sleep for so long. Raises as `check`."""
-        self.check()
-        time.sleep(seconds)
-
-    def check(self, must_finish: bool = False) -> None:
-        """Raise OSError if a job has failed for good or, with `must_finish`, was interrupted."""
+        """Sleep for so long. Raises OSError if a job has failed for good."""
         for index, code in self._codes().items():
-            if code and (must_finish or code != ExitCode.INTERRUPTED):
+            if code and code != ExitCode.INTERRUPTED:
                 raise OSError(
                     f"{syncer_role(index)} has ended with exit code {code} before its part of the "
                     "model was finished; see its log"
                 )
+        time.sleep(seconds)
 
-    def tell_to_stop(self) -> None:
-        """Tell those that can be reached to write their last checkpoint and to end."""
+    def _tell_to_stop(self) -> None:
+        """End those that have missed the first syncer's last word, and can be reached."""
         key = key_file(self._folder / KEYS, OPERATOR, OPERATOR)
         for index in self.running():
             keys = load_dial_keys(key) if key.exists() else None
@@ -69,18 +64,9 @@ class OtherSyncers:
                 with contextlib.closing(channel):
                     channel.ask("stop", ASK_S)
 
-    def end(self) -> list[str]:
-        """Stop them and wait for their jobs. Return a sentence for each that does not end."""
-        if self._is_given_up or not self.running():
-            return []
-        within_s = self._flush_s + saving_s(self._folder)
-        until_s = time.monotonic() + within_s
+    def end(self) -> None:
+        """Let them end in order, once the first has. Jobs that take longer are cancelled later."""
+        until_s = time.monotonic() + END_S
         while self.running() and time.monotonic() < until_s:
-            self.tell_to_stop()
+            self._tell_to_stop()
             time.sleep(LOOK_S)
-        self._is_given_up = True
-        return [
-            f"{syncer_role(index)} did not end within {within_s:.0f} s, so its job is cancelled. A "
-            "larger timeouts.flush gives it longer"
-            for index in self.running()
-        ]

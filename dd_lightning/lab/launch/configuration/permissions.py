@@ -95,6 +95,7 @@ PERMISSIONS: dict[str, May] = {
     "launcher.restart_after_s": OF_THE_RUN,
     "launcher.queue_s": OF_THE_RUN | May.ADD,
     "launcher.address": May.RESUME | May.ADD,
+    "launcher.other_syncers": May.RESUME | May.ADD,
     "launcher.ssh_command": May.RESUME | May.ADD,
     "launcher.listen": May.RESUME,
     "launcher.mirror": May.RESUME,

@@ -1,6 +1,6 @@
 """The syncers of a launched run: their folders, command lines and ports.
 
-The first one keeps its files in the run's folder, as a single syncer does, and writes the loggers.
+The first one keeps its files in the run's folder, as a single syncer does, and decides all.
 Number K of N has the folder `shard-K-of-N` there.
 """
 
@@ -12,10 +12,8 @@ from pathlib import Path
 
 from dd_lightning.lab.launch.settings import Settings
 from dd_lightning.protocol.saving.checkpoint_interval import DISK_RATE
-from dd_lightning.records import TAPE
 from dd_lightning.syncer import list_checkpoints
-from dd_lightning.syncer.parts import is_trained
-from dd_lightning.transport import ALLOWED_FILE, SYNCER_FILE, part_folder
+from dd_lightning.transport import ALLOWED_FILE, SYNCER_FILE, part_folder, parts_in
 from dd_lightning.transport.addresses import PORTS_A_SYNCER, with_later_port
 
 SYNCER_CONFIG = "syncer.yaml"  # what the syncers are started with
@@ -36,7 +34,7 @@ def saving_s(run: Path) -> float:
     for file in list_checkpoints(run / "syncer"):
         with contextlib.suppress(FileNotFoundError):
             sizes.append(file.stat().st_size)
-    return LAST_WRITES * max(sizes) / DISK_RATE
+    return LAST_WRITES * max(sizes) * parts_in(run) / DISK_RATE
 
 
 def syncer_arguments(
@@ -52,19 +50,16 @@ def syncer_arguments(
     words = ["--listen", listen, "--run-dir", str(run), "--config", str(run / SYNCER_CONFIG)]
     if count > 1:
         words += ["--shard", f"{index}/{count}"]
-    own = part_folder(run, index, count)
-    if resume and not list_checkpoints(own / "syncer") and is_trained(run / "syncer"):
-        words += ["--resume", "--from-learners"]  # a copy in the mirror comes first
-    elif resume and (index == 0 or (own / TAPE).exists() or launcher.mirror):
-        words += ["--resume"]
-    elif index:  # a scheduler repeats the same command after a crash
-        words += ["--auto-resume"]
     if (keys := run / KEYS / SYNCER_FILE).exists():
         words += ["--key", str(keys), "--allow", str(run / KEYS / ALLOWED_FILE)]
-    for name, options in settings.loggers.items() if index == 0 else ():
+    if launcher.metrics is not None:
+        words += [f"--metrics={with_later_port(launcher.metrics, index)}"]
+    if index:  # all else is the first syncer's business
+        return words
+    if resume:
+        words += ["--resume"]
+    for name, options in settings.loggers.items():
         words += ["--logger", f"{name}={json.dumps(options)}"]
     if launcher.mirror is not None:
         words += [f"--mirror={launcher.mirror}"]
-    if launcher.metrics is not None:
-        words += [f"--metrics={with_later_port(launcher.metrics, index)}"]
     return words

@@ -31,7 +31,7 @@ from dd_lightning.syncer.mirror_seal import (
     unseal,
 )
 from dd_lightning.syncer.parts import syncer_folders
-from dd_lightning.transport import part_folder, parts_in
+from dd_lightning.transport import parts_in
 from dd_lightning.transport.addresses import part_name
 
 if TYPE_CHECKING:
@@ -134,20 +134,19 @@ def take_over(run: Path, url: str, given_key: str | None, say: Callable[[str], N
     key = read_recovery_key(key_file)
     try:
         count = within(LOOK_S, Mirror(url).count_syncers)
-        mirrors = [Mirror(url, part_name(n, count) if count > 1 else "") for n in range(count)]
-        parts = {mirror: within(LOOK_S, mirror.contents) for mirror in mirrors}
-        files = _open(parts[mirrors[0]], mirrors[0].url, key, key_file)
-        for mirror, contents in parts.items():
-            mirror.trusted = code_in(yaml.safe_load(files.get(SYNCER_CONFIG, b"")))
-            mirror.check_code(contents)
+        mirror = Mirror(url, part_name(0, count) if count > 1 else "")
+        contents = within(LOOK_S, mirror.contents)
+        files = _open(contents, mirror.url, key, key_file)
+        mirror.trusted = code_in(yaml.safe_load(files.get(SYNCER_CONFIG, b"")))
+        mirror.check_code(contents)
         for folder in filter(Path.exists, syncer_folders(run)):
             RunLock(folder, claim=False).release()  # no syncer runs here
-        say(f"taking over run {parts[mirrors[0]].run_id} from {mirrors[0].url}")
+        say(f"taking over run {contents.run_id} from {mirror.url}")
         for name in (CONFIG, SUMMARY):
             (run / name).unlink(missing_ok=True)
         for folder in syncer_folders(run):
             _set_aside(folder, say)
-        _fetch(run, parts)
+        _fetch(run, count, mirror, contents)
     except MirrorError as error:
         raise OutageError(f"launcher.mirror does not answer ({error}). Try again.") from error
     make_recovery_key(run, key)
@@ -187,13 +186,8 @@ def _open(first: Contents, url: str, key: bytes, key_file: Path) -> dict[str, by
     return files
 
 
-def _fetch(run: Path, parts: dict[Mirror, Contents]) -> None:
-    """Fetch each syncer's newest checkpoint, and older ones unless those are of one step."""
-    make_folders(run, len(parts))
-    steps = {one.step for each in parts.values() for c in each.copies[:1] for one in c.history[:1]}
-    for index, (mirror, contents) in enumerate(parts.items()):
-        own = part_folder(run, index, len(parts))
-        (own / "syncer").mkdir(parents=True, exist_ok=True)
-        mirror.fetch(contents, own)
-        for copy in contents.copies[:1] if len(steps) > 1 else ():
-            mirror.fetch_history(copy, own, keep=len(copy.history), older=0)
+def _fetch(run: Path, count: int, mirror: Mirror, contents: Contents) -> None:
+    """Fetch the newest checkpoint. The first syncer's mirror has all of its parts."""
+    make_folders(run, count)
+    (run / "syncer").mkdir(parents=True, exist_ok=True)
+    mirror.fetch(contents, run)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 
 import psutil
@@ -12,9 +13,10 @@ import torch
 
 from dd_lightning.cli import main
 from dd_lightning.records import read_tape
-from dd_lightning.syncer.parts import common_files, saved_steps, syncer_folders
+from dd_lightning.syncer.history import read_history
+from dd_lightning.syncer.parts import common_files, syncer_folders, with_parts
 from dd_lightning.theta import read_checkpoint
-from dd_lightning.transport import Ports
+from dd_lightning.transport import Ports, free_pair
 from tests.integration.test_cluster_runs import RUN_S, Launched
 from tests.sites import LOOPBACK, commands
 from tests.slurm_cluster import SlurmCluster
@@ -41,21 +43,19 @@ with dd_lightning.Learner(model, optimizer, max_steps=100) as learner:
 THIN = ("network=us_eu", "network.links.us_east-eu_west.mbit_s=0.3")  # learner 1
 
 
-def rows(run, index, event):
-    tape = syncer_folders(run)[index].with_name("tape.jsonl")
+def rows(run, event):
+    tape = run / "tape.jsonl"
     return [one for one in read_tape(tape) if one["event"] == event] if tape.exists() else []
 
 
-def newest_steps(run):
-    return [next((one.step for one in saved_steps(f).values()), 0) for f in syncer_folders(run)]
+def newest_step(run):
+    return next((one.step for one in read_history(run / "syncer")), 0)
 
 
 def until_both_save(run):
-    """Wait for a new checkpoint of a common step, and return that step."""
-    before = max(newest_steps(run.folder))
-    return run.until(
-        lambda: min(steps := newest_steps(run.folder)) == max(steps) > before and steps[0]
-    )
+    """Wait for a new checkpoint, and return its step."""
+    before = newest_step(run.folder)
+    return run.until(lambda: (step := newest_step(run.folder)) > before and step)
 
 
 def kill_syncer(run, index):
@@ -64,17 +64,20 @@ def kill_syncer(run, index):
 
 def check_the_end(run, steps):
     """Both parts are of the last step, and the export and the summary have both."""
-    assert newest_steps(run) == [steps] * 2
+    assert newest_step(run) == steps
     assert main(["export", str(run), "--format=state_dict", f"--out={run}/model.pt"]) == 0
     exported = torch.load(run / "model.pt")
-    for file in common_files(run):
+    for file in with_parts(common_files(run)[0]):
         part = read_checkpoint(file).whole
         assert part
         for tensor in part.values():
             assert any(torch.equal(tensor, one) for one in exported.values())
     summary = json.loads((run / "summary.json").read_text())
     assert summary["status"] == "finished"
-    assert summary["rounds"] > len(rows(run, 0, "merge"))
+    assert summary["parameters_sha256"] and {row["fragment"] % 2 for row in rows(run, "merge")} == {
+        0,
+        1,
+    }
 
 
 def test_kills_a_rollback_and_a_resume_with_a_thin_site(tmp_path, capsys):
@@ -86,25 +89,24 @@ def test_kills_a_rollback_and_a_resume_with_a_thin_site(tmp_path, capsys):
         run.until(lambda: any(one["learner"] == "1" for one in run.events("link")))
         for index in (0, 1):
             kill_syncer(folder, index)
-            run.until(lambda: len(rows(folder, index, "syncer_start")) == 2)  # noqa: B023
+            run.until(lambda: len(rows(folder, "syncer_start")) == 2 + index)  # noqa: B023
             until_both_save(run)
         family = psutil.Process(run.process.pid).children(recursive=True)
         next(one for one in family if "--learner 0" in " ".join(one.cmdline())).kill()
-        run.until(lambda: len({one["incarnation"] for one in rows(folder, 1, "join")}) == 3)
+        run.until(lambda: len({one["incarnation"] for one in rows(folder, "join")}) == 3)
         assert main(["rollback", str(folder), "--to-step", str(early)]) == 0
-        assert [rows(folder, index, "rollback")[0]["to_step"] for index in (0, 1)] == [early] * 2
+        assert rows(folder, "rollback")[0]["to_step"] == early
         until_both_save(run)
         capsys.readouterr()
         assert main(["status", str(folder), "--json"]) == 0
         assert len(json.loads(capsys.readouterr().out)["versions"]) == 6
         assert main(["stop", str(folder)]) == 0
         assert run.process.wait(RUN_S) == 130, run.said()
-    end = max(newest_steps(folder)) + 60
-    common_files(folder)[1].unlink()  # as if the second syncer had died before it saved
+    end = newest_step(folder) + 60
+    shutil.rmtree(folder / "shard-1-of-2")
     with Launched(folder, os.environ, "launcher.resume=last", f"trainer.max_steps={end}") as run:
         loss = run.summary()["loss"]
         assert loss["validation"] < loss["initial"]
-    assert "which all have saved" in folder.with_suffix(".log").read_text()
     check_the_end(folder, end)
     assert main(["report", str(folder)]) == 0
 
@@ -121,6 +123,34 @@ def test_a_site_joins_both_with_its_one_file(tmp_path):
     check_the_end(tmp_path / "run", 100)
 
 
+def test_a_further_syncer_joins_from_another_machine_with_its_one_file(tmp_path):
+    (tmp_path / "train.py").write_text(PROGRAM)
+    (machine := tmp_path / "machine").mkdir()
+    sites = tmp_path / "run" / "sites"
+    address = f"tcp://127.0.0.2:{free_pair('127.0.0.2')}"
+    with commands() as start:
+        words = (
+            "--sites=oslo",
+            "--folder=run",
+            "syncers=2",
+            f"++launcher.other_syncers=['{address}']",
+        )
+        home = start(tmp_path, "dd-lightning", "run", *words, LOOPBACK, "train.py")
+        home.until((sites / "oslo.site").exists)
+        shutil.copy(sites / "syncer-1.key", machine)
+        further = start(machine, "dd-lightning", "join", "syncer-1.key", f"listen={address}")
+        further.until(lambda: "listens" in further.output)
+        site = start(tmp_path, "dd-lightning", "join", sites / "oslo.site")
+        home.until(lambda: len(rows(tmp_path / "run", "merge")) > 12)
+        (folder,) = machine.glob("outputs/*/shard-1-of-2/syncer")
+        os.kill(Ports.read(folder).pid, signal.SIGKILL)
+        for command in (site, home, further):
+            command.ends_with(0)
+    assert len(rows(tmp_path / "run", "syncer_start")) == 2
+    shutil.rmtree(machine)
+    check_the_end(tmp_path / "run", 100)
+
+
 def test_on_slurm_each_is_a_job_that_is_started_again(tmp_path):
     options = ("launcher=slurm", "syncers=2", "learners=1", "trainer.max_steps=400")
     options += ("launcher.listen=tcp://127.0.0.1:0", "timeouts.flush=300")
@@ -132,7 +162,7 @@ def test_on_slurm_each_is_a_job_that_is_started_again(tmp_path):
         assert len(slurm.run("squeue", "-h", "-r").splitlines()) == 3
         kill_syncer(run.folder, 1)
         loss = run.summary()["loss"]
-    assert loss["validation"] < loss["initial"] and len(rows(run.folder, 1, "syncer_start")) == 2
+    assert loss["validation"] < loss["initial"] and len(rows(run.folder, "syncer_start")) == 2
     check_the_end(run.folder, 400)
 
 

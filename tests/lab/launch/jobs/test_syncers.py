@@ -7,7 +7,7 @@ from dd_lightning.lab.launch import check_settings, write_configs
 from dd_lightning.lab.launch.clusters.other_syncers import OtherSyncers
 from dd_lightning.lab.launch.clusters.syncer_job import syncer_options
 from dd_lightning.lab.launch.engine import ended_jobs, learner_job, syncer_job
-from dd_lightning.lab.launch.jobs.syncers import make_folders, syncer_arguments
+from dd_lightning.lab.launch.jobs.syncers import syncer_arguments
 from dd_lightning.syncer import parse
 from tests.sites import write_run
 from tests.unit.test_launch_settings import resolved
@@ -26,15 +26,6 @@ def test_each_has_its_ports_and_its_folder(tmp_path):
     assert first.loggers and not second.loggers
 
 
-def test_a_syncer_whose_folder_is_lost_is_rebuilt_once_the_run_has_trained(tmp_path):
-    settings = check_settings(resolved("syncers=2"))
-    make_folders(tmp_path, 2)
-    for merges in (0, 5):
-        (tmp_path / "syncer" / f"step-1-{merges}.ckpt").touch()
-        words = [syncer_arguments(settings, tmp_path, index, True) for index in (0, 1)]
-        assert ["--from-learners" in one for one in words] == [False, merges > 0]
-
-
 def test_a_site_file_has_all_addresses(tmp_path):
     mapped = "tcp://a.example:443,tcp://b.example:443"
     files = write_run(tmp_path, {"oslo": {}, "rome": {"address": mapped}}, "syncers=2")
@@ -44,12 +35,18 @@ def test_a_site_file_has_all_addresses(tmp_path):
         files["oslo"].overridden({"address": f"{mapped},tcp://c.example:443"})
 
 
-@pytest.mark.parametrize(
-    "words", ["syncers=0", "syncers=2 mode=simulate", "syncers=2 algorithm=diloco"]
-)
+@pytest.mark.parametrize("words", ["syncers=0", "syncers=2 algorithm=diloco"])
 def test_what_cannot_work_is_refused(words):
     with pytest.raises(SettingError, match=r"^syncers is"):
         check_settings(resolved(*words.split()))
+
+
+def test_a_site_that_dials_the_first_syncer_elsewhere_keeps_the_other_machines(tmp_path):
+    sites = {"oslo": {}, "rome": {"address": "tcp://gate.example:443"}}
+    files = write_run(tmp_path, sites, "syncers=2", "++launcher.other_syncers=['tcp://b.example:7']")
+    assert files["oslo"].address == "tcp://home.example:29400,tcp://b.example:7"
+    assert files["rome"].address == "tcp://gate.example:443,tcp://b.example:7"
+    assert "other_syncers" not in files["oslo"].settings["launcher"]  # older sites refuse the key
 
 
 def test_a_job_asks_for_the_memory_of_its_part():

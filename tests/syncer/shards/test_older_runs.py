@@ -1,0 +1,128 @@
+"""The folders of several syncers before 0.9.0 are resumed, rolled back and exported at one step.
+
+`tests/compatibility` has real ones. These have the disagreements that such syncers could reach.
+"""
+
+import shutil
+
+import pytest
+import torch
+
+from dd_lightning.cli import main
+from dd_lightning.commands.export import find_checkpoints
+from dd_lightning.errors import SettingError
+from dd_lightning.protocol import SyncerCore
+from dd_lightning.syncer.history import read_core, read_history
+from dd_lightning.syncer.parts import with_parts
+from dd_lightning.syncer.shards.migration import migrate
+from dd_lightning.syncer.shards.older_runs import SavedStep, common_checkpoint
+from dd_lightning.theta import STATE_KEY
+from tests.scripted_core import ScriptedCore
+
+pytestmark = pytest.mark.unit
+H = 12
+FIRST = "shard-0-of-2/syncer"
+
+
+def scripted():
+    return ScriptedCore(1, {"shard": "0/2"}).started("0").core
+
+
+def save(run, index, *steps, tokens_a_step=10, **more):
+    """Write what syncer `index` had of a run: every second row of each table by fragment."""
+    folder = run / f"shard-{index}-of-2" / "syncer"
+    folder.mkdir(parents=True, exist_ok=True)
+    state = scripted().state()
+    state["config"]["shard"] = f"{index}/2"
+    state["contains"], state["lines"] = state["contains"][index::2], state["lines"][index::2]
+    for account in state["accounts"]:
+        for name in ("marks", "ends", "merged", "lost", "merged_upto"):
+            account[name] = account[name][index::2]
+    for step in steps:
+        tokens, own = step * tokens_a_step, len(state["lines"])
+        core = state | {"progress": step, "merges": step, "step_tolerance": 0}
+        core |= {"versions": [[1, step]] * own, "line_tokens": [[tokens, tokens, 0]] * own}
+        core |= {"tokens_merged": tokens, **more}
+        torch.save({"state_dict": {}, STATE_KEY: {"core": core}}, folder / f"step-1-{step}.ckpt")
+
+
+def newest(run):
+    """Return the merges of each fragment in the checkpoint that the run goes on from."""
+    (file,) = find_checkpoints(run)
+    assert all(part.exists() for part in with_parts(file))
+    return [number for _, number in read_core(file)["versions"]]
+
+
+@pytest.fixture
+def run(tmp_path):
+    save(tmp_path, 0, 0, 32, 64, 96, 128)
+    save(tmp_path, 1, 0, 30, 64, 70)
+    return tmp_path
+
+
+def test_a_resume_goes_on_from_the_common_step_and_keeps_the_rest(run):
+    said = migrate(run / FIRST, 2, None, None)
+    assert "of step 64" in said and "different" not in said
+    assert set(newest(run)) == {64} and len(read_history(run / FIRST)) == 5 + 1
+    assert migrate(run / FIRST, 3, None, None) == ""
+
+
+def test_parts_that_hold_different_training_are_named_and_a_sick_learner_stays_out(run):
+    sick = {"0": {"in_a_row": 3, "kept_out": "its updates explode"}}
+    save(run, 1, 128, tokens_a_step=5, health=sick)
+    assert "different training: 1,280, 640 tokens" in migrate(run / FIRST, 2, None, None)
+    restored = read_core(find_checkpoints(run)[0])
+    core = SyncerCore(scripted().config, run_id="r", epoch=3, restored=restored)
+    assert [core.run.lineage.contents(fragment).tokens for fragment in (0, 1)] == [1280, 640]
+    assert core.state()["health"]["0"]["kept_out"]
+
+
+def test_a_part_on_another_machine_is_asked_for(run):
+    shutil.rmtree(run / "shard-1-of-2")
+    with pytest.raises(SettingError, match=r"shard-1-of-2 has no checkpoint.*Copy that folder"):
+        migrate(run / FIRST, 2, None, None)
+
+
+@pytest.mark.parametrize(
+    ("words", "merges"),
+    [
+        ("--to-step 70", [64, 64]),
+        ("--to-step 40", None),
+        ("--to-step 40 --allow-mixed", [32, 30]),
+        ("--to-checkpoint step-1-64.ckpt", [64, 64]),
+        ("--to-checkpoint step-1-96.ckpt step-1-64.ckpt", None),
+        ("--to-checkpoint step-1-96.ckpt step-1-64.ckpt --allow-mixed", [96, 64]),
+    ],
+)
+@pytest.mark.parametrize("was_resumed", [False, True])
+def test_a_rollback_is_of_one_step_or_is_refused(run, words, merges, was_resumed):
+    if was_resumed:
+        migrate(run / FIRST, 2, None, None)
+    before = read_history(run / FIRST)
+    assert main(["rollback", str(run), *words.split()]) == (0 if merges else 2)
+    assert newest(run)[:2] == merges if merges else read_history(run / FIRST) == before
+
+
+def test_so_is_an_export(run):
+    assert [one.name for one in find_checkpoints(run)] == ["step-1-64.ckpt"] * 2
+    assert find_checkpoints(run, allow_mixed=True)[1].name == "step-1-70.ckpt"
+    with pytest.raises(SettingError, match="no trained checkpoint of a common step"):
+        find_checkpoints(run, step=40)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "at_most", "wanted"),
+    [
+        ([(192,), (128,)], [(190,), (128,)], None, [128, 128]),
+        ([(192,), (128,)], [(192,), (128,)], 191, [128, 128]),
+        ([(187, H)], [(30, H)], None, None),
+        ([(187, H), (128,)], [(189, H), (128,)], None, [187, 189]),
+        ([(128,), (64,)], [(128, H, True), (64,)], None, [64, 64]),
+        ([(500, H, False, "a:9")], [(344, H, False, "a:9")], None, [500, 344]),
+        ([(500, H, False, "a:9")], [(344, H, False, "a:7")], None, None),
+        ([(128,)], [], None, None),
+    ],
+)
+def test_which_checkpoints_belong_together(first, second, at_most, wanted):
+    histories = [{one[0]: SavedStep(*one) for one in saved} for saved in (first, second)]
+    assert common_checkpoint(histories, at_most) == wanted
